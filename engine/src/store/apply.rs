@@ -131,12 +131,12 @@ impl Store {
     /// # Errors
     /// Those of the log and the tree, except `DiskFull` and `TooManyFiles`.
     pub(super) fn apply_durable(&self) -> Result<()> {
-        match self.apply_committed() {
-            Err(e) if e.is_shortage() => {
-                while self.apply_step()? == Progress::Worked {}
-                Ok(())
+        loop {
+            match self.apply_committed() {
+                // Now the flush is refused, and the next attempt does not wait for it. Or it was granted after all.
+                Err(e) if e.is_shortage() => {}
+                other => return other,
             }
-            other => other,
         }
     }
 
