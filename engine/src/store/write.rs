@@ -93,7 +93,10 @@ impl Store {
         let appended = self.append_records(records);
         self.wake_log.wake();
         let last = self.log.last();
-        self.time_reached(last.ts);
+        // The last record may be hours old if nothing was written since.
+        if !records.is_empty() {
+            self.time_reached(last.ts);
+        }
         appended.map(|()| last)
     }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::CommitTs;
+use mainstay_engine::store::Store;
 
 use super::{Driver, RoleName};
 use crate::core::Peer;
@@ -116,6 +117,15 @@ impl Driver {
         };
         if follows && sender.time > CommitTs(0) {
             store.set_time(sender.time);
+        }
+    }
+
+    /// Learns the time of the cluster from a primary whose release does not name it. Such a primary gives records the time of
+    /// its wall clock, which also comes with the records.
+    pub(super) fn follow_silent_clock(&self, store: &Store, primary: Peer, sent_at_us: u64) {
+        let is_silent = !self.clocks.lock().unwrap_or_else(PoisonError::into_inner).0.contains_key(&primary.node);
+        if is_silent && sent_at_us > 0 {
+            store.set_time(CommitTs(sent_at_us).max(store.log().last().ts));
         }
     }
 
