@@ -538,9 +538,6 @@ impl Core {
         if creator != Some(self.me.node) {
             return;
         }
-        if let Claim::Denied(why) = &self.claim {
-            return self.out.push(Effect::Refused(Refused(why.clone())));
-        }
         let member = |(node, addr): &(NodeId, String)| {
             let (kind, client_addr) = if *node == self.me.node {
                 (self.start.kind, self.start.client_addr.clone())
@@ -554,6 +551,10 @@ impl Core {
             Some(Member { node, disk, kind, in_sync: true, addr, client_addr })
         };
         let Some(mut members) = founders.iter().map(member).collect::<Option<Vec<_>>>() else { return };
+        // Only now, because a node that has not answered yet may know the cluster.
+        if let Claim::Denied(why) = &self.claim {
+            return self.out.push(Effect::Refused(Refused(why.clone())));
+        }
         members.sort_by_key(|m| m.node);
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;

@@ -408,6 +408,7 @@ impl Core {
         let now = self.facts.now;
         let mut core = Self::new(self.start.clone(), stored, now);
         (core.random, core.reads) = (self.random, self.reads);
+        core.claim = self.claim.clone();
         // The next attempt may fail as well.
         core.search.restart(now);
         #[cfg(any(test, feature = "sim"))]

@@ -46,6 +46,23 @@ impl<'a> NewCluster<'a> {
     /// # Errors
     /// The node belongs to a cluster and cannot find it. Says what the operator can do.
     pub(super) async fn check(&self) -> anyhow::Result<Ended> {
+        tokio::select! {
+            ended = self.check_empty() => ended,
+            () = self.has_joined() => {
+                self.driver.set_claim(Claim::Undisputed);
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Waits until the node belongs to a cluster.
+    async fn has_joined(&self) {
+        while self.driver.cluster().configuration.is_none() {
+            tokio::time::sleep(LEASE).await;
+        }
+    }
+
+    async fn check_empty(&self) -> anyhow::Result<Ended> {
         let listened = tokio::time::sleep(LISTEN_TIME);
         let is_owned = match self.repository {
             Some(repository) => self.is_owned(repository).await,

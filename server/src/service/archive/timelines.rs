@@ -181,6 +181,11 @@ impl Archive {
             match relate(repository, store, is_applied).await {
                 // It was replaced while it was compared.
                 _ if store.identity().timeline != own => continue,
+                // It copies the data of its primary, which compares the timelines itself.
+                Ok(Relation::Replaced(_)) if role.role == RoleName::Replica && role.primary.is_some() => {
+                    driver.set_claim(Claim::Undisputed);
+                    lock(&self.inner.other_cluster).clear();
+                }
                 Ok(relation) => {
                     let is_idle = matches!(relation, Relation::Replaced(_)) && comparison.was_newest;
                     match relation {
