@@ -271,7 +271,9 @@ impl Standby {
                 let cluster = if is_exercise { new.cluster } else { old.cluster };
                 let timeline = TimelineId(new.timeline.0 | 1);
                 let first = Lsn(last.lsn.0.saturating_add(TIMELINE_LSN_JUMP));
-                write_atomic(&*env.fs, store.dir(), STANDBY, format!("{timeline} {first} {cluster}").as_bytes())
+                // Earlier releases can finish a promotion if there is no third word.
+                let separate = if is_exercise { format!(" {cluster}") } else { String::new() };
+                write_atomic(&*env.fs, store.dir(), STANDBY, format!("{timeline} {first}{separate}").as_bytes())
                     .map_err(|e| final_if_sync(env, e.into()))?;
                 let start = TimelineStart { cluster, timeline, parent: old.timeline, fork: last.lsn };
                 store.append_timeline_start(last.epoch.next(), start, first)?;
