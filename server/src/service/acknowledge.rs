@@ -4,7 +4,6 @@
 //! failure, never another one \[I1\].
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering::Relaxed;
 
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
@@ -98,19 +97,9 @@ impl<T> Unacknowledged<T> {
                     continue;
                 }
             };
-            self.service.unknown.fetch_max(write.position.lsn.0, Relaxed);
             decided.push((tag, Err(unknown(&write.position, why))));
         }
         decided
-    }
-}
-
-impl<T> Drop for Unacknowledged<T> {
-    fn drop(&mut self) {
-        // Their clients have closed the connection.
-        if let Some((_, last)) = self.writes.back() {
-            self.service.unknown.fetch_max(last.position.lsn.0, Relaxed);
-        }
     }
 }
 

@@ -24,7 +24,6 @@ mod watch;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
@@ -80,8 +79,6 @@ pub struct Service {
     /// One permit for each KiB of unacknowledged writes.
     writes: Arc<Semaphore>,
     archive_waits: Arc<Semaphore>,
-    /// Highest LSN of a write whose client did not learn its outcome.
-    unknown: Arc<AtomicU64>,
     scans: Arc<Semaphore>,
     arrivals: Arrivals,
     answers: ReplyBudget,
@@ -105,7 +102,6 @@ impl Service {
             leases: Arc::default(),
             writes: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
             archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
-            unknown: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             arrivals: Arrivals::new(memory_limit),
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),

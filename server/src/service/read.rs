@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,9 +117,8 @@ impl Service {
             // Wait for the first record of this epoch, because the commit LSN is stale before. Also wait for everything
             // that is committed by now: other clients may have received its acknowledgement.
             let committed = store.committed().get();
-            // A client that did not learn the outcome of a write reads next, and the write must not appear after that.
-            let is_unknown = self.unknown.load(Relaxed) > committed.0;
-            let floor = start.max(if at.settled || is_unknown { store.log().last().lsn } else { committed });
+            // A client that did not learn the outcome of a write asks for this, because the write must not appear later.
+            let floor = start.max(if at.settled { store.log().last().lsn } else { committed });
             let current = async {
                 let ((), applied) = tokio::join!(self.driver.fresh(arrived), store.applied().reached(floor));
                 applied.is_ok()
