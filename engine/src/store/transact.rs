@@ -58,6 +58,13 @@ impl Newest {
         self.view.ts()
     }
 
+    /// The whole state. The result of the transaction then depends on every record in the log.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        self.depends_on.set(self.view.lsn());
+        &self.view
+    }
+
     /// Returns the value of a key; `None` if it is absent, deleted or expired.
     ///
     /// # Errors
@@ -80,8 +87,7 @@ impl Newest {
     /// `end` means the end of the keyspace.
     #[must_use]
     pub fn scan(&self, keyspace: Keyspace, start: &[u8], end: &[u8], reverse: bool) -> Scan {
-        self.depends_on.set(self.view.lsn());
-        self.view.scan(keyspace, start, end, reverse)
+        self.view().scan(keyspace, start, end, reverse)
     }
 
     /// Returns the sequence number of a session's last write, and where it is in the log (without its chain hash).
