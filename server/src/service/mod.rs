@@ -12,6 +12,7 @@ mod failure;
 mod history;
 mod lease;
 mod lost;
+pub mod metadata;
 mod node;
 mod range;
 mod read;
