@@ -62,7 +62,7 @@ impl Pipeline {
 }
 
 fn put(key: &[u8], value: &[u8]) -> Request {
-    let put = v1::Put { key: key.to_vec().into(), value: value.to_vec().into(), ttl_ms: 0, lease: 0 };
+    let put = v1::Put { key: key.to_vec().into(), value: value.to_vec().into(), ..Default::default() };
     let operations = vec![v1::Operation { op: Some(Op::Put(put)) }];
     Request::Write(v1::WriteRequest { operations, ..Default::default() })
 }
@@ -268,7 +268,8 @@ async fn a_node_reads_few_requests_of_a_client_that_takes_no_replies() {
     let mut pipeline = Pipeline::open(&node.client).await;
     // The node executes the reads of a message in order, and the large replies hold up all others.
     let reads = (0..4096).map(|i| get(if i < 90 { b"large" } else { b"other" }));
-    pipeline.send(1, 0, [put(b"first", b"v")].into_iter().chain(reads)).await;
+    pipeline.send(1, 0, [put(b"first", b"v")]).await;
+    pipeline.send(2, 0, reads).await;
     pipeline.send(4098, 0, [put(b"too many", b"v")]).await;
     until("the first write", || async { client.get("first").await.unwrap() }, Option::is_some).await;
     for _ in 0..50 {
