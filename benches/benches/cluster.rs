@@ -1,7 +1,7 @@
 //! Compares a cluster with etcd and Redis, if they are installed. Then measures puts, gets and scans on one node, and on
-//! three nodes in each mode. The nodes are real processes on this machine.
+//! three nodes in each mode, and transactions on one key. The nodes are real processes on this machine.
 //!
-//! `cargo bench -p mainstay-benches --bench cluster -- [peers|modes] [--quick] [--json FILE]`
+//! `cargo bench -p mainstay-benches --bench cluster -- [peers|modes|hot-key] [--quick] [--json FILE]`
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use hdrhistogram::Histogram;
 use mainstay_benches::{Nodes, binary, compare, figure};
-use mainstay_client::{Client, Scan};
+use mainstay_client::{Client, Condition, Scan, Write};
 
 struct Plan {
     seconds: Duration,
@@ -33,18 +33,22 @@ fn main() -> anyhow::Result<()> {
         match arg.as_str() {
             "--quick" => (plan.seconds, plan.keys, plan.rounds) = (Duration::from_secs(2), 10_000, 1),
             "--json" => plan.json = Some(args.next().context("--json needs a file")?.into()),
-            "peers" | "modes" => plan.part = Some(arg),
+            "peers" | "modes" | "hot-key" => plan.part = Some(arg),
             // Cargo passes this to every benchmark.
             "--bench" => {}
-            other => anyhow::bail!("unknown argument {other}; use peers, modes, --quick or --json FILE"),
+            other => anyhow::bail!("unknown argument {other}; use peers, modes, hot-key, --quick or --json FILE"),
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    if plan.part.as_deref() != Some("modes") {
+    let runs = |part| plan.part.as_deref().is_none_or(|only| only == part);
+    if runs("peers") {
         let nodes = Nodes::start(&plan.binary, 3, "quorum")?;
         runtime.block_on(compare::run(&nodes, plan.seconds, plan.rounds, plan.json.as_deref()))?;
     }
-    if plan.part.as_deref() == Some("peers") {
+    if runs("hot-key") {
+        runtime.block_on(hot_key(&plan))?;
+    }
+    if !runs("modes") {
         return Ok(());
     }
     println!("1 KiB values, 16-byte keys, medians of {} runs of {:?}", plan.rounds, plan.seconds);
@@ -89,10 +93,32 @@ async fn measure(plan: &Plan, nodes: &Nodes, name: &str) -> anyhow::Result<()> {
     figure(file, "scan", name, entries as f64 / start.elapsed().as_secs_f64(), "entries/s", None)
 }
 
+/// Compares transactions on one key with plain puts to different keys. All values are short, like a number.
+async fn hot_key(plan: &Plan) -> anyhow::Result<()> {
+    let file = plan.json.as_deref();
+    let mut plain = None;
+    for (kind, name) in [(Kind::ShortPut, "short-put"), (Kind::Increment, "increment"), (Kind::PutIf, "put-if")] {
+        // Each gets a new node, so that none pays for the compactions of another.
+        let nodes = Nodes::start(&plan.binary, 1, "async")?;
+        let client = Client::connect(&nodes.endpoints)?;
+        client.put(key(0), "0").await?;
+        let (rate, _, _) = rounds(plan, &client, 256, kind).await?;
+        figure(file, &format!("{name}-256"), "one node", rate, "op/s", None)?;
+        match plain {
+            Some(plain) => figure(file, &format!("{name}-share"), "one node", 100.0 * rate / plain, "% of puts", None)?,
+            None => plain = Some(rate),
+        }
+    }
+    Ok(())
+}
+
 #[derive(Clone, Copy)]
 enum Kind {
     Put,
     Get,
+    ShortPut,
+    Increment,
+    PutIf,
 }
 
 /// Returns the median rate in operations per second, and p50 and p99 of the latency in microseconds.
@@ -132,6 +158,11 @@ async fn one(
         let before = Instant::now();
         match kind {
             Kind::Put => drop(client.put(key(i), value.as_slice()).await?),
+            Kind::ShortPut => drop(client.put(key(i), "1000000").await?),
+            Kind::Increment => drop(client.increment(key(0), 1).await?),
+            Kind::PutIf => {
+                drop(client.write(Write::new().condition(Condition::exists(key(0))).put(key(0), "1000000")).await?)
+            }
             Kind::Get => drop(client.get(key(i)).await?),
         }
         latencies.record(u64::try_from(before.elapsed().as_micros())?)?;
