@@ -111,7 +111,7 @@ impl Write {
     pub fn put_leased(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: &Lease) -> Self {
         let key = key.into().into();
         let value = value.into().into();
-        self.op(Op::Put(v1::Put { key, value, ttl_ms: 0, lease: lease.id }))
+        self.op(Op::Put(v1::Put { key, value, lease: lease.id, ..Default::default() }))
     }
 }
 
@@ -122,7 +122,7 @@ impl Client {
     /// # Errors
     /// `BAD_REQUEST` if `ttl` is out of range, or no primary was found in time.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
-        let request = v1::GrantLeaseRequest { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        let request = v1::GrantLeaseRequest { id: 0, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
         let (granted, sent) = self
             .at_primary(Kind::Change, |a| async move {
                 let sent = clock::now();
@@ -156,7 +156,11 @@ impl Client {
         futures::future::join_all(revoked).await.into_iter().collect()
     }
 
-    async fn revoke_id(&self, id: u64) -> Result<()> {
+    /// Ends the lease with this ID, and waits until its keys are deleted.
+    ///
+    /// # Errors
+    /// No primary answered in time, or the user may not write all keys of the lease.
+    pub async fn revoke_id(&self, id: u64) -> Result<()> {
         let request = v1::RevokeLeaseRequest { id };
         let call = |a: Attempt| async move { a.kv().revoke_lease(a.request(request)).await };
         self.at_primary(Kind::Change, call).await.map(drop)

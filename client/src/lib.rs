@@ -72,6 +72,7 @@ mod outcomes;
 mod pipeline;
 mod read;
 mod retry;
+mod rewrite;
 mod route;
 mod session;
 mod spread;
@@ -95,6 +96,7 @@ pub use mainstay_proto::v1::{
 pub use nodes::Limits;
 pub use read::{Consistency, Entries, Entry, Read, ReadOptions, Scan};
 pub use retry::Retry;
+pub use rewrite::Metadata;
 pub use stats::{InProgress, NodeStats, Stats};
 pub use tls::{Tls, tls_failure};
 pub use watch::{Change, Changes, LostChanges, Operation};

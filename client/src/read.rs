@@ -166,9 +166,18 @@ impl Entries {
     /// # Errors
     /// The read failed, or the connection broke. Start the scan again.
     pub async fn next(&mut self) -> Result<Option<Entry>> {
+        Ok(self.next_with_metadata().await?.map(|(entry, _)| entry))
+    }
+
+    /// The same as [`Entries::next`], with what a [rewrite](crate::Write::rewrite) needs.
+    ///
+    /// # Errors
+    /// The same as [`Entries::next`].
+    pub async fn next_with_metadata(&mut self) -> Result<Option<(Entry, crate::Metadata)>> {
         loop {
             if let Some(e) = self.page.next() {
-                return Ok(Some(e.into()));
+                let metadata = crate::Metadata { lease: e.lease, fields: e.metadata.to_vec() };
+                return Ok(Some((e.into(), metadata)));
             }
             match self.pages.message().await {
                 Ok(Some(page)) => {

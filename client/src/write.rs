@@ -59,6 +59,11 @@ impl Condition {
     }
 }
 
+/// Rounds a time to live up to milliseconds.
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_micros().div_ceil(1000)).unwrap_or(u64::MAX).max(1)
+}
+
 /// Operations that are executed atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
@@ -80,14 +85,14 @@ impl Write {
     /// Sets a key.
     #[must_use]
     pub fn put(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
-        self.op(Op::Put(v1::Put { key: key.into().into(), value: value.into().into(), ttl_ms: 0, lease: 0 }))
+        self.op(Op::Put(v1::Put { key: key.into().into(), value: value.into().into(), ..Default::default() }))
     }
 
     /// Sets a key that expires after `ttl`, counted from the commit timestamp. `ttl` is rounded up to milliseconds.
     #[must_use]
     pub fn put_ttl(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, ttl: Duration) -> Self {
-        let ttl_ms = u64::try_from(ttl.as_micros().div_ceil(1000)).unwrap_or(u64::MAX).max(1);
-        self.op(Op::Put(v1::Put { key: key.into().into(), value: value.into().into(), ttl_ms, lease: 0 }))
+        let ttl_ms = ttl_ms(ttl);
+        self.op(Op::Put(v1::Put { key: key.into().into(), value: value.into().into(), ttl_ms, ..Default::default() }))
     }
 
     /// Deletes a key.
@@ -146,6 +151,15 @@ impl Client {
     /// # Errors
     /// [`crate::Error::class`] tells whether the write was executed.
     pub async fn write(&self, write: Write) -> Result<Written> {
+        Ok(self.write_skipping(write).await?.0)
+    }
+
+    /// The same as [`Client::write`], but also returns which [rewrites](Write::rewrite) were skipped because their lease
+    /// has ended. The first rewrite has the number 0.
+    ///
+    /// # Errors
+    /// The same as [`Client::write`].
+    pub async fn write_skipping(&self, write: Write) -> Result<(Written, Vec<usize>)> {
         let session = self.sessions().take();
         let mut request = write.request;
         (request.session, request.sequence) = (session.id, session.sequence);
@@ -160,8 +174,9 @@ impl Client {
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
         let done = self.at_primary(kind, |a| async move { a.write(request.clone()).await }).await?;
-        let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented } = done;
-        Ok(Written { epoch, lsn, level, degraded, commit_ts_us, incremented })
+        let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented, skipped } = done;
+        let skipped = skipped.into_iter().map(|n| n as usize).collect();
+        Ok((Written { epoch, lsn, level, degraded, commit_ts_us, incremented }, skipped))
     }
 
     /// Sets a key.

@@ -238,8 +238,12 @@ impl Kv for FakeApi {
             if p == 2 && !whole {
                 return Err(Status::unavailable("the node goes away"));
             }
-            let entry =
-                |i: u8| v1::KeyValue { key: vec![p * 2 + i].into(), value: b"v"[..].into(), version: 1, expiry_us: 0 };
+            let entry = |i: u8| v1::KeyValue {
+                key: vec![p * 2 + i].into(),
+                value: b"v"[..].into(),
+                version: 1,
+                ..Default::default()
+            };
             Ok(v1::ScanPage { entries: vec![entry(0), entry(1)], lsn: 9 })
         });
         let mut pages: Response<Self::ScanStream> = Response::new(Box::pin(futures::stream::iter(pages)));

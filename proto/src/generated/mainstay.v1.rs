@@ -103,6 +103,14 @@ pub struct Put {
     /// both a time to live and a lease.
     #[prost(uint64, tag = "4")]
     pub lease: u64,
+    /// The value was read earlier or elsewhere, as in an undo or an import. For etcd's clients, the key then keeps its create
+    /// revision and gets its next version. If the lease has ended, the put is skipped. Rewrites are executed after the other
+    /// puts and the deletes of a write.
+    #[prost(bool, tag = "5")]
+    pub rewrite: bool,
+    /// With `rewrite`: `KeyValue.metadata` of the value.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub metadata: ::prost::bytes::Bytes,
 }
 /// Adds to a number. The number is stored as decimal text, and a missing key counts as 0. The key keeps its time to live,
 /// but not its lease. Increments are executed after the other operations of a write. Watches report them as puts.
@@ -186,12 +194,19 @@ pub struct WriteResponse {
     /// The results of the increments, in their order.
     #[prost(sint64, repeated, tag = "6")]
     pub incremented: ::prost::alloc::vec::Vec<i64>,
+    /// The rewrites that were skipped because their lease has ended. The first rewrite has the number 0.
+    #[prost(uint32, repeated, tag = "7")]
+    pub skipped: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseRequest {
     /// Time to live in milliseconds, from one second to one day.
     #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
+    /// The ID, to copy a lease from another cluster, or 0 for a new one. With an ID, the time to live can be up to 9 billion
+    /// seconds, and a lease that already exists is kept alive.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeepLeaseAliveRequest {
@@ -246,6 +261,12 @@ pub struct KeyValue {
     /// Expiry in microseconds since the Unix epoch, or 0 if the key does not expire.
     #[prost(uint64, tag = "4")]
     pub expiry_us: u64,
+    /// The lease that a client of etcd or a rewrite has given the key, or 0.
+    #[prost(uint64, tag = "5")]
+    pub lease: u64,
+    /// What other protocols store beside the value. Pass it unchanged to a rewrite.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub metadata: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
@@ -712,7 +733,8 @@ pub mod kv_client {
                 .insert(GrpcMethod::new("mainstay.v1.Kv", "KeepLeaseAlive"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a lease now. Returns when its keys are deleted, also if the lease had already ended.
+        /// Ends a lease now. Returns when its keys are deleted, also if the lease had already ended. The caller must be
+        /// allowed to write all these keys.
         pub async fn revoke_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeLeaseRequest>,
@@ -833,7 +855,8 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::KeepLeaseAliveRequest>,
         ) -> std::result::Result<tonic::Response<super::Lease>, tonic::Status>;
-        /// Ends a lease now. Returns when its keys are deleted, also if the lease had already ended.
+        /// Ends a lease now. Returns when its keys are deleted, also if the lease had already ended. The caller must be
+        /// allowed to write all these keys.
         async fn revoke_lease(
             &self,
             request: tonic::Request<super::RevokeLeaseRequest>,

@@ -6,6 +6,7 @@
 //! A node without TLS trusts every caller, because it listens only on its own machine or was started with `--insecure`.
 
 mod audit;
+mod lease;
 mod rules;
 mod users;
 

@@ -9,6 +9,7 @@ use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
 use tokio::time::Instant;
 
+use super::write::Results;
 use super::{Ack, Appended, Class, Code, Failure, Service};
 
 /// An acknowledged write.
@@ -22,6 +23,8 @@ pub struct Written {
     pub degraded: bool,
     /// The results of the increments, in their order.
     pub incremented: Vec<i64>,
+    /// The rewrites that were skipped because their lease has ended. The first rewrite has the number 0.
+    pub skipped: Vec<u32>,
 }
 
 /// The outcome of a write that was in the log.
@@ -113,6 +116,17 @@ pub(super) fn unknown(position: &Position, why: &str) -> Failure {
 }
 
 impl Service {
+    /// Waits for the outcome of a single write.
+    pub(super) async fn until_acknowledged(&self, write: Appended, ack: Ack) -> Outcome {
+        let mut waiting = Unacknowledged::new(self.clone(), ack);
+        waiting.push((), write);
+        loop {
+            if let Some(((), outcome)) = waiting.next().await.pop() {
+                return outcome;
+            }
+        }
+    }
+
     /// Waits until a record fulfills the condition for an acknowledgement.
     async fn reached(&self, ack: Ack, lsn: Lsn) -> Result<(), Closed> {
         let Ok(store) = self.store() else { return Err(Closed) };
@@ -138,7 +152,8 @@ impl Service {
             return Err(unknown(&write.position, "another node became the primary"));
         }
         let degraded = self.driver.cluster().is_degraded;
-        Ok(Written { position: write.position, level: ack.as_str(), degraded, incremented: write.incremented })
+        let Results { incremented, skipped } = write.results;
+        Ok(Written { position: write.position, level: ack.as_str(), degraded, incremented, skipped })
     }
 
     /// Checks that the log still contains this record. If another node became the primary, the watermark may have

@@ -3,16 +3,16 @@
 //! A write with a time to live also adds an entry to an index in the system keyspace, ordered by expiry. The primary looks
 //! at the front of this index several times a second. It deletes what is due with ordinary records, so watches, replicas
 //! and the archive see the deletes. The index is part of the data, so a new primary or a restored node continues with it.
-//! A key that was written again must not be deleted: every delete has a condition.
+//! A key that was written again must not be deleted, so the deletes are transactions.
 
 use std::time::Duration;
 
-use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError};
+use mainstay_engine::batch::{Batch, Keyspace, LimitError};
 use mainstay_engine::limits::KEY_BYTES_MAX;
-use mainstay_engine::store::Store;
-use mainstay_engine::tree::{Entry, View};
+use mainstay_engine::store::{Newest, Store, WriteId};
+use mainstay_engine::tree::Entry;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Result};
+use mainstay_engine::{Epoch, Lsn, Result};
 use tokio::sync::watch;
 
 use super::Service;
@@ -28,20 +28,15 @@ pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// A scan normally starts where the one before it ended. After this many scans, it starts at the beginning of the
 /// index.
 pub(super) const SCANS_PER_PASS: u32 = 240;
-/// Maximum number of index entries that one record removes. Other writers wait while its conditions are checked.
-pub(super) const RECORD_ENTRIES: usize = 64;
+/// Maximum number of index entries that one record removes. Other writers wait while their keys are read.
+const RECORD_ENTRIES: usize = 64;
 /// Maximum number of records that are written before the primary waits for them to commit.
 const RECORDS: usize = 32;
 
-/// Adds a put with an expiry and its index entry to a batch.
-pub(super) fn put(
-    batch: &mut Batch,
-    key: &[u8],
-    value: &[u8],
-    expiry: CommitTs,
-) -> std::result::Result<(), LimitError> {
-    batch.put_expiring(key, value, expiry)?;
-    add_index_entry(batch, INDEX, expiry.0, key)
+/// Adds a put to a batch, with an index entry if the value expires.
+pub(super) fn put_value(batch: &mut Batch, key: &[u8], value: &Value<'_>) -> std::result::Result<(), LimitError> {
+    batch.put_with(Keyspace::USER, key, value)?;
+    value.expiry.map_or(Ok(()), |expiry| add_index_entry(batch, INDEX, expiry.0, key))
 }
 
 /// Adds an entry to an index of keys that are deleted together. `kind` is the first byte of the index, and `number` says
@@ -63,7 +58,7 @@ pub(super) fn index_key(kind: u8, number: u64, key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the user's key of an index entry.
-fn indexed_key(entry: &Entry) -> Result<Vec<u8>> {
+pub(super) fn indexed_key(entry: &Entry) -> Result<Vec<u8>> {
     let start = entry.key.get(INDEX_PREFIX..).unwrap_or_default();
     Ok([start, Value::decode(&entry.envelope)?.data].concat())
 }
@@ -119,15 +114,18 @@ fn delete_due(store: &Store, epoch: Epoch, from: &mut Vec<u8>) -> Result<Option<
     let view = store.view();
     let now = store.time();
     let mut reached = index_key(INDEX, now.0.saturating_add(1), b"");
-    let mut due = view.scan(Keyspace::SYSTEM, from, &reached, false);
+    // Other kinds of system keys come before the index.
+    let start = from.as_slice().max(&[INDEX][..]);
+    let mut due = view.scan(Keyspace::SYSTEM, start, &reached, false);
     let mut written = None;
     let mut records = 0;
     while records < RECORDS {
         let entries = due.by_ref().take(RECORD_ENTRIES).collect::<Result<Vec<_>>>()?;
         let Some(last) = entries.last() else { break };
-        // An expired value counts as absent.
-        if let Some(lsn) = delete(store, epoch, &view, &entries, |_| Expect::Absent)? {
-            (written, records) = (Some(lsn), records + 1);
+        let deleted = store.transact(WriteId::default(), epoch, |newest| Ok((delete(newest, &entries)?, ())))?;
+        if let Some(position) = deleted.position {
+            written = Some(position.lsn);
+            records += 1;
         }
         if records == RECORDS {
             reached.clone_from(&last.key);
@@ -140,44 +138,24 @@ fn delete_due(store: &Store, epoch: Epoch, from: &mut Vec<u8>) -> Result<Option<
     Ok(written)
 }
 
-/// Deletes index entries and the keys that they name, except keys that were written again. `expect` returns the state of a
-/// key that was not. Returns the record, or `None` if there is nothing to delete.
-pub(super) fn delete(
-    store: &Store,
-    epoch: Epoch,
-    view: &View,
-    entries: &[Entry],
-    expect: impl Fn(&Entry) -> Expect,
-) -> Result<Option<Lsn>> {
-    let mut due = Vec::new();
+/// Returns a batch that deletes index entries and the keys that they name, except keys that were written again.
+fn delete(newest: &Newest, entries: &[Entry]) -> Result<Option<Batch>> {
+    let mut batch = Batch::new();
     for entry in entries {
         let key = indexed_key(entry)?;
-        // The same record wrote the entry and the key, so they have the same version. A key that cannot be read is left for
-        // the next pass: its table may be repaired by then.
-        if let Ok(changed) = view.changed_after(entry.lsn, Keyspace::USER, &key) {
-            due.push((entry, key, changed));
+        // The same record wrote the entry and the key, so they have the same version. An expired value counts as absent.
+        let has_expired = newest
+            .view()
+            .changed_after(entry.lsn, Keyspace::USER, &key)
+            .and_then(|changed| Ok(!changed && newest.get_with(Keyspace::USER, &key, |_, _| ())?.is_none()));
+        // A key that cannot be read is left for the next pass: its table may be repaired by then.
+        let Ok(has_expired) = has_expired else { continue };
+        batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
+        if has_expired {
+            batch.delete(&key)?;
         }
     }
-    while !due.is_empty() {
-        let mut batch = Batch::new();
-        let mut conditions = Vec::new();
-        for (entry, key, changed) in &due {
-            batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
-            if !changed {
-                batch.delete(key)?;
-                conditions.push(Condition { keyspace: Keyspace::USER, key: key.clone(), expect: expect(entry) });
-            }
-        }
-        match store.append(epoch, &batch, &conditions) {
-            Ok(position) => return Ok(Some(position.lsn)),
-            // The key was written again after the view was taken.
-            Err(Error::ConditionFailed(failed)) => {
-                due.iter_mut().filter(|(_, key, _)| *key == failed.key).for_each(|(_, _, changed)| *changed = true);
-            }
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(None)
+    Ok((!batch.is_empty()).then_some(batch))
 }
 
 #[cfg(test)]
@@ -188,9 +166,13 @@ mod tests {
     use mainstay_engine::batch::{Op, ops};
     use mainstay_engine::clock::Clock;
     use mainstay_engine::store::{Durability, Identity};
-    use mainstay_engine::{ClusterId, Env, Options, TimelineId};
+    use mainstay_engine::{ClusterId, CommitTs, Env, Options, TimelineId};
 
     use super::*;
+
+    fn put(batch: &mut Batch, key: &[u8], data: &[u8], expiry: CommitTs) -> std::result::Result<(), LimitError> {
+        put_value(batch, key, &Value { expiry: Some(expiry), metadata: &[], data })
+    }
 
     /// A clock that only the test moves, in microseconds.
     #[derive(Debug)]
@@ -268,6 +250,15 @@ mod tests {
         fn index_entries(&self) -> usize {
             self.store.view().scan(Keyspace::SYSTEM, b"", b"", false).count()
         }
+    }
+
+    #[test]
+    fn other_system_keys_are_not_taken_for_index_entries() {
+        let mut world = World::new();
+        let key = [&[SystemKey::Repository as u8][..], b"s3://bucket/prefix"].concat();
+        world.write(|batch| _ = batch.put_with(Keyspace::SYSTEM, &key, &Value::plain(b"")).unwrap());
+        assert_eq!(world.deleted_at(5_000), [b""; 0]);
+        assert!(world.store.get(Keyspace::SYSTEM, &key).unwrap().is_some());
     }
 
     #[test]

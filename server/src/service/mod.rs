@@ -21,6 +21,7 @@ mod session;
 pub mod standby;
 pub mod status;
 pub mod system_keys;
+mod transaction;
 mod watch;
 mod write;
 
@@ -43,11 +44,12 @@ pub use cluster::{Cluster, Forced};
 pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
 pub use history::{History, KeyChange};
-pub use lease::Lease;
+pub use lease::{LEASE_TTL_MAX, Lease, LeaseState, Revoked, detach as detach_from_lease, exists as lease_exists};
 pub use lost::Lost;
 pub use node::{Check, Node};
 pub use range::prefix_end;
 pub use read::{Entry, Range, ReadAt};
+pub use transaction::{Abort, Decided, put_next_version};
 pub use watch::{Change, Changed};
 pub use write::{Ack, Appended, Operation, Write, deadline};
 
@@ -76,7 +78,7 @@ pub struct Service {
     archived: Watermark,
     archiving: bool,
     sessions: Arc<session::Sessions>,
-    leases: Arc<lease::Leases>,
+    leases: Arc<lease::Timers>,
     /// One permit for each KiB of unacknowledged writes.
     writes: Arc<Semaphore>,
     archive_waits: Arc<Semaphore>,

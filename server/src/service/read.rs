@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
+use super::metadata::Portable;
 use super::{Class, Code, Failure, Service, without_advice};
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 
@@ -48,6 +49,8 @@ pub struct Entry {
     pub version: Lsn,
     /// Expiry in microseconds since the Unix epoch, or 0 if the key does not expire.
     pub expiry_us: u64,
+    /// What travels with the value.
+    pub metadata: Portable,
 }
 
 /// The range and the options of a scan.
@@ -86,7 +89,8 @@ fn entry(
 ) -> Result<Entry, Failure> {
     let value = Value::decode(envelope).map_err(|e| Failure::from(Error::from(e)))?;
     let data = if keys_only { Bytes::new() } else { answers.hold(value.data) };
-    Ok(Entry { key, value: data, version, expiry_us: value.expiry.map_or(0, |e| e.0) })
+    let metadata = Portable::of(value.metadata).map_err(Error::from)?;
+    Ok(Entry { key, value: data, version, metadata, expiry_us: value.expiry.map_or(0, |e| e.0) })
 }
 
 impl Service {

@@ -1,95 +1,95 @@
 //! Exactly-once writes: a write that a client sends again gets the result of the first attempt.
 //!
-//! The store keeps the last result of each session, but only of committed writes. This module remembers the newer ones.
+//! The store keeps the last write of each session, and a transaction finds it there. So that plain writes need no
+//! transaction, this module caches the sequence numbers of recent sessions.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use mainstay_engine::store::{Store, WriteId};
-use mainstay_engine::{Epoch, Error, Position};
+use mainstay_engine::store::{Newest, WriteId};
+use mainstay_engine::{Epoch, Position};
 
-use super::{Class, Code, Failure};
+use super::{Abort, Failure};
 
-/// Maximum number of sessions in memory.
+/// Number of sessions in memory at which the idle ones are removed.
 const SESSIONS_MAX: usize = 1 << 16;
 
-/// The last write of each session that wrote recently, in one epoch of this node as primary.
+/// The sessions that wrote recently.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<(Epoch, LastWrites)>);
+pub(super) struct Sessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
-type LastWrites = HashMap<u64, (WriteId, Position)>;
+/// The sequence number of a session's last write, if it is known. It is valid in one epoch of this node as primary.
+type LastWrite = Mutex<Option<(Epoch, u64)>>;
+
+/// Whether the log may already contain a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    /// Ask [`earlier_attempt`].
+    Unknown,
+}
 
 impl Sessions {
-    /// Returns the position of write `id` in the log. Calls `append` if the log does not contain it yet. The caller
-    /// must first wait until all records before `epoch` are applied.
-    ///
-    /// # Errors
-    /// `Overloaded` if there are too many sessions, `NotPrimary` if the epoch has ended, `BadRequest` if the session
-    /// has a later write or another one with this number, and errors of `append`.
-    pub(super) fn append<E: From<Failure>>(
+    /// Calls `append`, which must succeed only if `id` is then the last write of its session in the log.
+    pub(super) fn append<T, E>(
         &self,
-        store: &Store,
         epoch: Epoch,
         id: WriteId,
-        read_failed: impl FnOnce(Error) -> Failure,
-        append: impl FnOnce() -> Result<Position, E>,
-    ) -> Result<Position, E> {
-        // Hold the lock until the write is in the log, so that a concurrent retry finds it there.
-        let mut guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (newest, sessions) = &mut *guard;
-        if epoch > *newest {
-            *newest = epoch;
-            sessions.clear();
-        } else if epoch < *newest {
-            return Err(Failure::epoch_ended().into());
+        append: impl FnOnce(Attempt) -> Result<T, E>,
+    ) -> Result<T, E> {
+        if id.session == 0 {
+            return append(Attempt::First);
         }
-        let last = match sessions.get(&id.session) {
-            Some(last) => Some(*last),
-            None => store.last_write(id.session).map_err(read_failed)?,
-        };
-        match last {
-            Some((last, position)) if last.sequence == id.sequence => {
-                // Nodes before this check stored no fingerprint.
-                if last.request == id.request || last.request == 0 || id.request == 0 {
-                    return Ok(position);
-                }
-                let text = format!(
-                    "a session sent two different writes with the number {}, and this one was not executed; each client, \
-                     thread and process needs a session of its own",
-                    id.sequence
-                );
-                return Err(Failure::bad(text).into());
-            }
-            Some((last, _)) if last.sequence > id.sequence => {
-                let text = format!(
-                    "write {} of a session arrived after write {}; it was not executed",
-                    id.sequence, last.sequence
-                );
-                return Err(Failure::bad(text).into());
-            }
-            _ => {}
-        }
-        if sessions.len() >= SESSIONS_MAX {
-            let applied = store.applied().get();
-            sessions.retain(|_, (_, position)| position.lsn > applied);
-            if sessions.len() >= SESSIONS_MAX {
-                let text = "too many sessions have writes that are not committed; try again shortly";
-                return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text).into());
-            }
-        }
-        let position = append()?;
-        sessions.insert(id.session, (id, position));
-        Ok(position)
+        let session = self.get(id.session);
+        // Hold the lock until the write is in the log, so that a concurrent retry finds it there. Each session has its
+        // own lock, because `append` may wait for a disk.
+        let mut last = session.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_first = last.take().is_some_and(|(known_in, sequence)| known_in == epoch && sequence < id.sequence);
+        let appended = append(if is_first { Attempt::First } else { Attempt::Unknown })?;
+        *last = Some((epoch, id.sequence));
+        Ok(appended)
     }
+
+    fn get(&self, session: u64) -> Arc<LastWrite> {
+        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if sessions.len() >= SESSIONS_MAX {
+            sessions.retain(|_, session| Arc::strong_count(session) > 1);
+        }
+        Arc::clone(sessions.entry(session).or_default())
+    }
+}
+
+/// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, or another one
+/// with this number.
+pub(super) fn earlier_attempt(newest: &Newest, id: WriteId) -> Result<Option<Position>, Abort> {
+    let text = match newest.last_write(id.session)? {
+        Some((last, position)) if last.sequence == id.sequence => {
+            // Earlier releases stored no fingerprint.
+            if last.request == id.request || last.request == 0 || id.request == 0 {
+                return Ok(Some(position));
+            }
+            format!(
+                "a session sent two different writes with the number {}, and this one was not executed; each client, \
+                 thread and process needs a session of its own",
+                id.sequence
+            )
+        }
+        Some((last, _)) if last.sequence > id.sequence => {
+            format!("write {} of a session arrived after write {}; it was not executed", id.sequence, last.sequence)
+        }
+        _ => return Ok(None),
+    };
+    Err(Abort::Refused(Failure::bad(text)))
 }
 
 #[cfg(test)]
 mod tests {
     use mainstay_engine::batch::Batch;
-    use mainstay_engine::store::Identity;
+    use mainstay_engine::store::{Identity, Store};
     use mainstay_engine::{ClusterId, Env, Options, TimelineId};
 
     use super::*;
+    use crate::service::{Class, Code};
 
     /// Sends write `sequence` of a session.
     fn send(sessions: &Sessions, store: &Store, sequence: u64) -> Result<Position, Failure> {
@@ -101,8 +101,17 @@ mod tests {
         let epoch = store.log().last().epoch;
         let mut batch = Batch::new();
         batch.put(b"key", &sequence.to_le_bytes()).unwrap();
-        sessions
-            .append(store, epoch, id, Failure::from, || store.append_as(id, epoch, &batch, &[]).map_err(Failure::from))
+        sessions.append(epoch, id, |attempt| {
+            if attempt == Attempt::First {
+                return Ok(store.append_as(id, epoch, &batch, &[])?);
+            }
+            let done = store.transact(id, epoch, |newest| match earlier_attempt(newest, id) {
+                Ok(earlier) => Ok((earlier.is_none().then_some(&batch), Ok(earlier))),
+                Err(Abort::Refused(failure)) => Ok((None, Err(failure))),
+                Err(Abort::Store(e)) => Err(e),
+            })?;
+            Ok(done.result?.or(done.position).unwrap())
+        })
     }
 
     #[test]
@@ -115,7 +124,7 @@ mod tests {
             let threads: Vec<_> = (0..8).map(|_| s.spawn(|| send(&sessions, &store, 1).unwrap())).collect();
             threads.into_iter().map(|t| t.join().unwrap()).collect()
         });
-        assert_eq!(copies, [store.log().last(); 8]);
+        assert_eq!(copies.iter().map(|p| p.lsn).collect::<Vec<_>>(), [store.log().last().lsn; 8]);
         let second = send(&sessions, &store, 2).unwrap();
         assert_eq!(second.lsn, copies[0].lsn.next());
         // A delayed retry must not overwrite a later write.

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use mainstay_engine::batch::{Batch, Condition, Expect};
 use mainstay_engine::store::{Store, WriteId};
+use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -17,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::acknowledge::{Outcome, unknown};
 use super::append::Rejected;
-use super::{Class, Code, Failure, Service, Unacknowledged, WRITE_KIB_MIN, Written, expiry, lease};
+use super::metadata::Portable;
+use super::{Class, Code, Failure, Service, WRITE_KIB_MIN, expiry, lease};
 
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +57,19 @@ pub enum Operation<'a> {
     Put(&'a [u8], &'a [u8], Option<Duration>),
     /// Sets a key that is deleted when a lease ends: key, value, lease.
     PutLeased(&'a [u8], &'a [u8], u64),
+    /// Sets a key to a value that was read earlier or elsewhere, as etcd's clients would: see [`super::put_next_version`].
+    Rewrite {
+        /// The key.
+        key: &'a [u8],
+        /// The value.
+        value: &'a [u8],
+        /// The time to live.
+        ttl: Option<Duration>,
+        /// The lease, or 0. If it has ended, the operation is skipped.
+        lease: u64,
+        /// The fields of the value's metadata.
+        fields: &'a [u8],
+    },
     /// Adds to the number in a key.
     Increment(&'a [u8], i64),
     /// Deletes a key.
@@ -69,6 +84,31 @@ pub fn deadline(timeout: Option<Duration>) -> Instant {
     Instant::now() + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
 }
 
+/// Fails if the client has stopped waiting.
+pub(super) fn check_deadline(deadline: Instant, now: Instant) -> Result<(), Failure> {
+    if deadline <= now {
+        let text = "the client's timeout expired before this node could execute the write";
+        return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+    }
+    Ok(())
+}
+
+/// See [`Operation::Rewrite`].
+#[derive(Debug)]
+pub(super) struct Rewrite {
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+    pub(super) expiry: Option<CommitTs>,
+    pub(super) metadata: Portable,
+}
+
+/// What the operations of a write return; see [`super::Written`].
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    pub(super) incremented: Vec<i64>,
+    pub(super) skipped: Vec<u32>,
+}
+
 /// A write request.
 #[derive(Debug)]
 pub struct Write {
@@ -76,6 +116,7 @@ pub struct Write {
     pub(super) conditions: Vec<Condition>,
     /// The numbers to increment, and by how much.
     pub(super) increments: Vec<(Vec<u8>, i64)>,
+    pub(super) rewrites: Vec<Rewrite>,
     ack: Ack,
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
@@ -87,7 +128,15 @@ impl Write {
     /// client sends it several times. See [`deadline`].
     #[must_use]
     pub fn new(conditions: Vec<Condition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
-        let mut write = Self { batch: Batch::new(), conditions: Vec::new(), increments: Vec::new(), ack, deadline, id };
+        let mut write = Self {
+            batch: Batch::new(),
+            conditions: Vec::new(),
+            increments: Vec::new(),
+            rewrites: Vec::new(),
+            ack,
+            deadline,
+            id,
+        };
         for condition in &conditions {
             let (kind, value) = match &condition.expect {
                 Expect::Exists => (b'e', &[][..]),
@@ -110,10 +159,22 @@ impl Write {
         }
     }
 
-    /// Whether the write waits for nothing but its commit. Then [`Unacknowledged`] can serve it together with others.
+    /// Whether the write waits only for its commit. Then [`super::Unacknowledged`] can serve it together with others.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.ack == Ack::Committed && self.increments.is_empty()
+        self.ack == Ack::Committed
+    }
+
+    /// Whether it has operations that read the current values.
+    pub(super) const fn has_results(&self) -> bool {
+        !self.increments.is_empty() || !self.rewrites.is_empty()
+    }
+
+    /// The approximate size of its record.
+    fn bytes(&self) -> usize {
+        let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
+        let increments = self.increments.iter().map(|(key, _)| key.len());
+        self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>()
     }
 
     /// Adds an operation. Times to live start at `now`, which must not be later than the commit timestamp.
@@ -122,17 +183,30 @@ impl Write {
     /// The operation exceeds a limit.
     pub fn add(&mut self, op: Operation<'_>, now: CommitTs) -> Result<(), Failure> {
         match op {
-            Operation::Put(key, value, _) => self.note(b'p', key, value),
-            Operation::PutLeased(key, value, _) => self.note(b'l', key, value),
+            Operation::Put(key, value, _) | Operation::Rewrite { key, value, lease: 0, .. } => {
+                self.note(b'p', key, value)
+            }
+            Operation::PutLeased(key, value, _) | Operation::Rewrite { key, value, .. } => self.note(b'l', key, value),
             Operation::Increment(key, by) => self.note(b'i', key, &by.to_le_bytes()),
             Operation::Delete(key) => self.note(b'd', key, b""),
             Operation::DeleteRange(start, end) => self.note(b'r', start, end),
         }
+        let after = |ttl: Duration| CommitTs(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
         let added = match op {
-            Operation::Put(key, value, None) => self.batch.put(key, value).map(drop),
-            Operation::Put(key, value, Some(ttl)) => {
-                let ttl = u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX);
-                expiry::put(&mut self.batch, key, value, CommitTs(now.0.saturating_add(ttl)))
+            Operation::Put(key, data, ttl) => {
+                expiry::put_value(&mut self.batch, key, &Value { expiry: ttl.map(after), metadata: &[], data })
+            }
+            Operation::Rewrite { key, value, ttl, lease, fields } => {
+                let malformed =
+                    |_| Failure::bad("the metadata of a put is not a list of fields; pass it as it was read");
+                let metadata = Portable { lease, ..Portable::of(fields).map_err(malformed)? };
+                self.rewrites.push(Rewrite {
+                    key: key.to_vec(),
+                    value: value.to_vec(),
+                    expiry: ttl.map(after),
+                    metadata,
+                });
+                Ok(())
             }
             Operation::PutLeased(key, value, lease) => lease::put(self, key, value, lease),
             Operation::Increment(key, by) => {
@@ -150,9 +224,6 @@ impl Write {
     }
 }
 
-/// A write that was admitted, and the permit that counts it as waiting.
-type Admitted = (Write, OwnedSemaphorePermit);
-
 /// A write that is in the log, but was not acknowledged yet.
 #[derive(Debug)]
 pub struct Appended {
@@ -160,9 +231,8 @@ pub struct Appended {
     /// The epoch in which this node was the primary. For a repeated write, the record may be older.
     pub(super) epoch: Epoch,
     pub(super) deadline: Instant,
-    /// The results of the increments. For a repeated write, they are missing.
-    pub(super) incremented: Vec<i64>,
-    _permit: OwnedSemaphorePermit,
+    pub(super) results: Results,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 impl Service {
@@ -186,8 +256,7 @@ impl Service {
     /// # Errors
     /// The write was rejected.
     pub async fn start(&self, write: Write) -> Result<BoxFuture<'static, Outcome>, Failure> {
-        let session = write.id.session;
-        let increments = write.increments.len();
+        let ack = write.ack;
         let deadline = write.deadline;
         let full = |_| {
             let text = "too many writes are waiting for the archive; try again later, or use another level";
@@ -195,33 +264,20 @@ impl Service {
         };
         let place = || Arc::clone(&self.archive_waits).try_acquire_owned().map_err(full);
         let place = (write.ack == Ack::Archived).then(place).transpose()?;
+        let permit = self.admit(&write)?;
+        let (store, epoch) = self.until_ready(write.bytes()).await?;
+        check_deadline(deadline, Instant::now())?;
+        let appended = match self.append_one(store, epoch, &write) {
+            Ok((position, results)) => Appended { position, epoch, deadline, results, _permit: permit },
+            Err(rejected) => return Err(self.explain(rejected).await),
+        };
         let service = self.clone();
-        let mut waiting = Unacknowledged::new(self.clone(), write.ack);
-        let mut epoch = Epoch::default();
-        for appended in self.append(vec![write]).await {
-            match appended {
-                Ok(appended) => {
-                    epoch = appended.epoch;
-                    waiting.push((), appended);
-                }
-                Err(rejected) => return Err(self.explain(rejected).await),
-            }
-        }
         let acknowledged = async move {
-            let written = loop {
-                let Some(((), outcome)) = waiting.next().await.pop() else { continue };
-                break outcome?;
-            };
+            let written = service.until_acknowledged(appended, ack).await?;
             if place.is_some() {
                 service.until_archived(&written.position, epoch, deadline).await?;
             }
-            if written.incremented.len() == increments {
-                return Ok(written);
-            }
-            // An earlier attempt has appended the write.
-            let results = tokio::time::timeout_at(deadline, service.first_results(session, &written.position));
-            let late = |_| Err(unknown(&written.position, "its results were not available in time"));
-            Ok(Written { incremented: results.await.unwrap_or_else(late)?, ..written })
+            Ok(written)
         };
         Ok(acknowledged.boxed())
     }
@@ -243,31 +299,24 @@ impl Service {
     /// Appends writes to the log, in their order. Returns a result for each. [`Service::explain`] returns the failure of a
     /// rejected write.
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<Appended, Rejected>> {
-        let admitted: Vec<_> = writes.into_iter().map(|w| self.admit(w)).collect();
-        let ready = self.until_ready(&admitted).await;
+        let admitted: Vec<_> = writes.into_iter().map(|w| self.admit(&w).map(|permit| (w, permit))).collect();
+        let bytes = admitted.iter().flatten().map(|(write, _)| write.bytes()).sum();
+        let ready = self.until_ready(bytes).await;
         let now = Instant::now();
-        let append = |admitted: Result<Admitted, Failure>| {
+        let append = |admitted: Result<(Write, _), Failure>| {
             let (write, permit) = admitted?;
             let (store, epoch) = ready.clone()?;
-            if write.deadline <= now {
-                let text = "the client's timeout expired before this node could execute the write";
-                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text).into());
-            }
-            let mut incremented = Vec::new();
-            // This rarely blocks: only if the log's buffers are full, or if the conditions are checked in tables.
-            let mut append = || self.append_one(store, epoch, &write, &mut incremented);
-            let position = match write.id.session {
-                0 => append()?,
-                _ => self.sessions.append(store, epoch, write.id, |e| self.read_failed(e), append)?,
-            };
-            Ok(Appended { position, epoch, deadline: write.deadline, incremented, _permit: permit })
+            check_deadline(write.deadline, now)?;
+            // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
+            let (position, results) = self.append_one(store, epoch, &write)?;
+            Ok(Appended { position, epoch, deadline: write.deadline, results, _permit: permit })
         };
         admitted.into_iter().map(append).collect()
     }
 
     /// Checks a write without looking at the data, and counts it as waiting.
-    fn admit(&self, write: Write) -> Result<Admitted, Failure> {
-        if write.batch.is_empty() && write.increments.is_empty() {
+    fn admit(&self, write: &Write) -> Result<OwnedSemaphorePermit, Failure> {
+        if write.batch.is_empty() && !write.has_results() {
             return Err(Failure::bad("the write contains no operation"));
         }
         if write.ack == Ack::Archived && !self.archiving {
@@ -277,50 +326,29 @@ impl Service {
                 "the server has no repository, so it cannot acknowledge a write as archived; use another level",
             ));
         }
-        let full =
-            |_| Failure::new(Code::Overloaded, Class::NotExecuted, "too many writes are waiting; try again shortly");
-        let kib = (write.batch.encoded_len() / 1024 + 1).max(WRITE_KIB_MIN);
-        let permit = Arc::clone(&self.writes).try_acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX));
-        Ok((write, permit.map_err(full)?))
+        self.reserve(write.bytes())
     }
 
-    /// Waits until this node can append these writes. Returns the store and the epoch.
-    async fn until_ready(&self, writes: &[Result<Admitted, Failure>]) -> Result<(&Arc<Store>, Epoch), Failure> {
-        let writes = || writes.iter().flatten().map(|(write, _)| write);
-        let Some(deadline) = writes().map(|w| w.deadline).max() else {
-            return self.primary().map(|(store, epoch, _)| (store, epoch));
-        };
-        let (store, epoch, start) = self.writable().await?;
-        if writes().any(|w| w.id.session != 0) {
-            self.until_applied(store, epoch, start, deadline).await?;
-        }
+    /// Counts a write of this size as waiting, until the permit is dropped.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Failure> {
+        let full =
+            |_| Failure::new(Code::Overloaded, Class::NotExecuted, "too many writes are waiting; try again shortly");
+        let kib = (bytes / 1024 + 1).max(WRITE_KIB_MIN);
+        let permit = Arc::clone(&self.writes).try_acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX));
+        permit.map_err(full)
+    }
+
+    /// Waits until this node can append writes of this size. Returns the store and the epoch.
+    pub(super) async fn until_ready(&self, bytes: usize) -> Result<(&Arc<Store>, Epoch), Failure> {
+        let (store, epoch, _) = self.writable().await?;
         // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
-        let wait = store.pace(writes().map(|w| w.batch.encoded_len()).sum());
+        let wait = store.pace(bytes);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
         Ok((store, epoch))
     }
 
-    /// Waits until all records of earlier epochs are applied. After that, the store knows the results of earlier
-    /// writes.
-    async fn until_applied(&self, store: &Store, epoch: Epoch, start: Lsn, deadline: Instant) -> Result<(), Failure> {
-        if store.applied().get() >= start {
-            return Ok(());
-        }
-        let applied = tokio::select! {
-            in_time = tokio::time::timeout_at(deadline, store.applied().reached(start)) => matches!(in_time, Ok(Ok(_))),
-            () = self.until_role_ends(epoch) => false,
-        };
-        if applied {
-            return Ok(());
-        }
-        let text = "this node has become the primary, but has not committed its first record yet; try again shortly";
-        Err(Failure::new(Code::NotReady, Class::NotExecuted, text))
-    }
-}
-
-impl Service {
     /// Waits until everything that is committed now is archived.
     ///
     /// # Errors

@@ -131,6 +131,23 @@ async fn a_caller_needs_a_certificate_or_a_token() {
 }
 
 #[tokio::test]
+async fn a_user_revokes_only_leases_whose_keys_it_may_write() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    let app = place.user("app", "read-write", &["app/"]).await;
+    let lease = place.admin.lease(Duration::from_secs(600)).await.unwrap();
+    place.admin.write(Write::new().put_leased("app/1", "", &lease).put_leased("lock", "", &lease)).await.unwrap();
+    refused("a lease with another key", "PERMISSION_DENIED", app.revoke_id(lease.id()).await);
+    for key in ["app/1", "lock"] {
+        assert!(place.admin.get(key).await.unwrap().is_some(), "{key}");
+    }
+    place.admin.put("lock", "without the lease").await.unwrap();
+    app.revoke_id(lease.id()).await.unwrap();
+    assert!(place.admin.get("app/1").await.unwrap().is_none());
+    assert!(place.admin.get("lock").await.unwrap().is_some());
+}
+
+#[tokio::test]
 async fn roles_and_prefixes_limit_every_way_in() {
     let scratch = Scratch::new();
     let place = Place::new(&scratch);

@@ -47,7 +47,7 @@ async fn put_and_die(addr: &str, key: &'static [u8], ttl: Duration) {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap();
     let mut node = KvClient::new(endpoint.connect().await.unwrap());
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap();
-    let lease = node.grant_lease(v1::GrantLeaseRequest { ttl_ms }).await.unwrap().into_inner().id;
+    let lease = node.grant_lease(v1::GrantLeaseRequest { ttl_ms, id: 0 }).await.unwrap().into_inner().id;
     let put = v1::Put { key: key.into(), lease, ..Default::default() };
     let operations = vec![v1::Operation { op: Some(v1::operation::Op::Put(put)) }];
     node.write(v1::WriteRequest { operations, ..Default::default() }).await.unwrap();
@@ -77,4 +77,19 @@ async fn a_lease_lives_as_long_as_its_client_also_after_a_failover() {
     assert!(lease.is_alive());
     drop(lease);
     let _ = until("the lock to be free", || client.get("lock"), |found| matches!(found, Ok(None))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_can_have_more_keys_than_one_record_deletes() {
+    let scratch = Scratch::new();
+    let mut node = Node::new(&scratch, 1, &[]);
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    let lease = client.lease(Duration::from_secs(600)).await.unwrap();
+    let write = (0..10_500u32).fold(Write::new(), |write, n| write.put_leased(n.to_be_bytes(), "", &lease));
+    let written = client.write(write).await.unwrap();
+    client.revoke(lease).await.unwrap();
+    let mut left = client.scan(mainstay_client::Scan::all()).await.unwrap();
+    assert_eq!(left.next().await.unwrap(), None);
+    assert_eq!(left.lsn(), written.lsn + 2);
 }

@@ -40,6 +40,7 @@ mod repair;
 mod repository;
 mod restore;
 mod retention;
+mod rewrites;
 mod s3;
 mod single_node;
 mod stale_reads;

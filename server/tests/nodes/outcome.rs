@@ -43,7 +43,7 @@ async fn send(addr: &str) -> Result<v1::WriteResponse, tonic::Status> {
 }
 
 async fn send_value(addr: &str, value: &str) -> Result<v1::WriteResponse, tonic::Status> {
-    let put = v1::Put { key: b"k"[..].into(), value: value.as_bytes().to_vec().into(), ttl_ms: 0, lease: 0 };
+    let put = v1::Put { key: b"k"[..].into(), value: value.as_bytes().to_vec().into(), ..Default::default() };
     let operations = vec![v1::Operation { op: Some(Op::Put(put)) }];
     let request = v1::WriteRequest { operations, session: 7, sequence: 3, ..Default::default() };
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap();

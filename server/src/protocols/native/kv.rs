@@ -115,16 +115,18 @@ pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Re
     let conditions = r.conditions.into_iter().map(condition).collect::<Result<_, _>>()?;
     let id = WriteId { session: r.session, sequence: r.sequence, request: 0 };
     let mut write = Write::new(conditions, ack, deadline, id);
+    let ttl = |p: &v1::Put| (p.ttl_ms != 0).then(|| Duration::from_millis(p.ttl_ms));
     for operation in &r.operations {
         let op = match operation.op.as_ref().ok_or_else(|| Failure::bad("the write contains an empty operation"))? {
             Op::Put(p) if p.lease != 0 && p.ttl_ms != 0 => {
                 return Err(Failure::bad("a put has both a time to live and a lease; choose one"));
             }
-            Op::Put(p) if p.lease != 0 => Operation::PutLeased(&p.key, &p.value, p.lease),
-            Op::Put(p) => {
-                let ttl = (p.ttl_ms != 0).then(|| Duration::from_millis(p.ttl_ms));
-                Operation::Put(&p.key, &p.value, ttl)
+            Op::Put(p) if p.rewrite => {
+                Operation::Rewrite { key: &p.key, value: &p.value, ttl: ttl(p), lease: p.lease, fields: &p.metadata }
             }
+            Op::Put(p) if !p.metadata.is_empty() => return Err(Failure::bad("a put with metadata must be a rewrite")),
+            Op::Put(p) if p.lease != 0 => Operation::PutLeased(&p.key, &p.value, p.lease),
+            Op::Put(p) => Operation::Put(&p.key, &p.value, ttl(p)),
             Op::Increment(i) => Operation::Increment(&i.key, i.by),
             Op::Delete(d) => Operation::Delete(&d.key),
             Op::DeleteRange(d) => Operation::DeleteRange(&d.start, &d.end),
@@ -142,6 +144,7 @@ pub(super) fn written(w: Written) -> v1::WriteResponse {
         degraded: w.degraded,
         commit_ts_us: w.position.ts.0,
         incremented: w.incremented,
+        skipped: w.skipped,
     }
 }
 
@@ -157,7 +160,14 @@ pub(super) fn found(entries: Vec<Entry>, lsn: Lsn, epoch: Epoch, age: Option<Dur
 }
 
 fn key_value(e: Entry) -> v1::KeyValue {
-    v1::KeyValue { key: e.key.into(), value: e.value, version: e.version.0, expiry_us: e.expiry_us }
+    v1::KeyValue {
+        key: e.key.into(),
+        value: e.value,
+        version: e.version.0,
+        expiry_us: e.expiry_us,
+        lease: e.metadata.lease,
+        metadata: e.metadata.fields.into(),
+    }
 }
 
 pub(super) fn event(c: Change) -> v1::WatchEvent {
@@ -166,7 +176,7 @@ pub(super) fn event(c: Change) -> v1::WatchEvent {
             Changed::Put(key, value, expiry) => {
                 // At least 1, because 0 means that the key does not expire.
                 let ttl_ms = expiry.map_or(0, |e| e.0.saturating_sub(c.ts.0).div_ceil(1000).max(1));
-                Op::Put(v1::Put { key: key.into(), value: value.into(), ttl_ms, lease: 0 })
+                Op::Put(v1::Put { key: key.into(), value: value.into(), ttl_ms, ..Default::default() })
             }
             Changed::Delete(key) => Op::Delete(v1::Delete { key: key.into() }),
             Changed::DeleteRange(start, end) => {
@@ -200,8 +210,8 @@ impl Kv for KvApi {
     }
 
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::Lease> {
-        let ttl = Duration::from_millis(request.into_inner().ttl_ms);
-        self.service.grant_lease(ttl).await.map(lease).map_err(status)
+        let r = request.into_inner();
+        self.service.ensure_lease(r.id, Duration::from_millis(r.ttl_ms)).await.map(lease).map_err(status)
     }
 
     async fn keep_lease_alive(&self, request: Request<v1::KeepLeaseAliveRequest>) -> Answer<v1::Lease> {
@@ -209,7 +219,7 @@ impl Kv for KvApi {
     }
 
     async fn revoke_lease(&self, request: Request<v1::RevokeLeaseRequest>) -> Answer<v1::RevokeLeaseResponse> {
-        self.service.revoke_lease(request.into_inner().id).await.map_err(status)?;
+        caller(&request)?.revoke_lease(&self.service, request.get_ref().id).await.map_err(status)?;
         Ok(Response::new(v1::RevokeLeaseResponse {}))
     }
 

@@ -15,7 +15,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 /// Maximum memory for the parts of a decoded message, in bytes. The largest write that the store accepts needs less.
 const MEMORY_MAX: usize = 32 << 20;
 /// Upper limit for the memory of a part that is a message.
-const PART_BYTES: usize = 104;
+const PART_BYTES: usize = 120;
 const _: () = assert!(size_of::<v1::Request>() <= PART_BYTES);
 const _: () = assert!(size_of::<v1::Operation>() <= PART_BYTES && size_of::<v1::Condition>() <= PART_BYTES);
 /// Messages up to this size are not counted, because their parts cannot exceed the limit: each has at least two bytes.
@@ -180,7 +180,12 @@ mod tests {
 
     #[test]
     fn parts_are_counted_at_every_depth() {
-        let put = v1::Put { key: vec![b'k'; 200].into(), value: vec![0x0a; 3000].into(), ttl_ms: 1 << 40, lease: 0 };
+        let put = v1::Put {
+            key: vec![b'k'; 200].into(),
+            value: vec![0x0a; 3000].into(),
+            ttl_ms: 1 << 40,
+            ..Default::default()
+        };
         let operation = v1::Operation { op: Some(v1::operation::Op::Put(put)) };
         let condition = v1::Condition { key: b"k"[..].into(), expect: None };
         let conditions = vec![condition, v1::Condition::default()];

@@ -1,0 +1,104 @@
+//! When leases end. Only the primary's memory says so, and only for one epoch.
+//!
+//! A client can choose the ID of a lease that has ended. So a timer names the record that granted its lease, and never ends
+//! a later lease with the same ID.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mainstay_engine::{Epoch, Lsn};
+
+/// Maximum number of leases.
+pub(super) const LEASES_MAX: usize = 100_000;
+
+/// The timers of all leases, by ID.
+#[derive(Debug, Default)]
+pub(in crate::service) struct Timers(Mutex<(Epoch, HashMap<u64, Timer>)>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Timer {
+    /// LSN of the lease's entry in the store, or 0 while it is being written.
+    pub(super) granted: Lsn,
+    /// Time of the monotonic clock. `None` once it is decided that the lease ends.
+    pub(super) ends: Option<Duration>,
+}
+
+/// The locked timers of an epoch.
+pub(super) struct Locked<'a>(MutexGuard<'a, (Epoch, HashMap<u64, Timer>)>);
+
+impl Timers {
+    /// Locks the timers, and forgets those of earlier epochs. Returns `None` if `epoch` has ended.
+    pub(super) fn of(&self, epoch: Epoch) -> Option<Locked<'_>> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.0 < epoch {
+            *known = (epoch, HashMap::new());
+        }
+        (known.0 == epoch).then_some(Locked(known))
+    }
+}
+
+impl Locked<'_> {
+    /// Counts a lease that will be written before `until`. Returns false if there are too many.
+    pub(super) fn reserve(&mut self, id: u64, until: Duration) -> bool {
+        let has_room = self.0.1.len() < LEASES_MAX || self.0.1.contains_key(&id);
+        if has_room {
+            self.start(id, Timer { granted: Lsn::ZERO, ends: Some(until) });
+        }
+        has_room
+    }
+
+    /// Starts a timer unless its lease, or a later one with this ID, has one. Returns the timer of the ID.
+    pub(super) fn start(&mut self, id: u64, timer: Timer) -> &mut Timer {
+        let known = self.0.1.entry(id).or_insert(timer);
+        if known.granted < timer.granted {
+            *known = timer;
+        }
+        known
+    }
+
+    /// Removes the timer of a lease, unless the lease was granted after `lsn`.
+    pub(super) fn remove(&mut self, id: u64, lsn: Lsn) {
+        if self.0.1.get(&id).is_some_and(|timer| timer.granted <= lsn) {
+            self.0.1.remove(&id);
+        }
+    }
+
+    /// Returns the leases that must end, with the LSNs of their grants. They can no longer be kept alive.
+    pub(super) fn due(&mut self, now: Duration) -> Vec<(u64, Lsn)> {
+        let due = self.0.1.iter_mut().filter(|(_, timer)| timer.ends.is_none_or(|end| end <= now));
+        due.map(|(id, timer)| {
+            timer.ends = None;
+            (*id, timer.granted)
+        })
+        .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_a_limit_for_leases() {
+        let timers = Timers::default();
+        let add = |id| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1));
+        assert!((0..LEASES_MAX as u64).all(add));
+        assert!(!add(u64::MAX));
+        timers.of(Epoch(1)).unwrap().remove(7, Lsn::ZERO);
+        assert!(add(u64::MAX));
+    }
+
+    #[test]
+    fn the_end_of_a_lease_does_not_affect_a_later_one_with_its_id() {
+        let timers = Timers::default();
+        let mut timers = timers.of(Epoch(1)).unwrap();
+        let ended = Timer { granted: Lsn(1), ends: None };
+        timers.start(7, ended);
+        timers.start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)) });
+        timers.remove(7, Lsn(2));
+        timers.start(7, ended);
+        assert_eq!(timers.due(Duration::from_secs(8)), []);
+        assert_eq!(timers.due(Duration::from_secs(9)), [(7, Lsn(3))]);
+    }
+}
