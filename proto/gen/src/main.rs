@@ -10,31 +10,45 @@ use anyhow::Context;
 use prost::Message;
 use protox::prost_reflect::prost_types::{FileDescriptorProto, FileDescriptorSet};
 
-/// Returns the code for some files, whose services use this codec.
-fn code(files: &[FileDescriptorProto], codec: &str) -> anyhow::Result<Vec<u8>> {
+/// Returns the code for a package in some files, whose services use this codec.
+fn code(files: &[FileDescriptorProto], package: &str, codec: &str) -> anyhow::Result<Vec<u8>> {
     let out = std::env::temp_dir().join(format!("mainstay-proto-gen-{}", std::process::id()));
     fs::create_dir_all(&out)?;
     let files = FileDescriptorSet { file: files.to_vec() };
     tonic_prost_build::configure().bytes(".").codec_path(codec).out_dir(&out).compile_fds(files)?;
-    let code = fs::read(out.join("mainstay.v1.rs")).context("the generator wrote no file")?;
+    let code = fs::read(out.join(format!("{package}.rs"))).context("the generator wrote no file")?;
     fs::remove_dir_all(&out)?;
     Ok(code)
 }
 
-/// Returns the paths of the generated files and their contents.
-fn generate() -> anyhow::Result<[(PathBuf, Vec<u8>); 2]> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let files = ["kv", "admin", "users", "peer"].map(|n| format!("mainstay/v1/{n}.proto"));
-    let mut descriptors = protox::compile(files, [&root.join("proto")])?;
-    let (peer, clients) = descriptors.file.split_last().context("there are no files")?;
-    // Only nodes check the bytes of each message.
-    let parts = [code(clients, "tonic_prost::ProstCodec")?, code(std::slice::from_ref(peer), "crate::CheckedCodec")?];
+/// Encodes descriptors without the comments and their positions.
+fn encode(mut descriptors: FileDescriptorSet) -> Vec<u8> {
     for file in &mut descriptors.file {
-        // The comments and their positions.
         file.source_code_info = None;
     }
+    descriptors.encode_to_vec()
+}
+
+/// Returns the paths of the generated files and their contents.
+fn generate() -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
+    const PLAIN: &str = "tonic_prost::ProstCodec";
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let dir = root.join("src/generated");
-    Ok([(dir.join("mainstay.v1.rs"), parts.concat()), (dir.join("mainstay.v1.bin"), descriptors.encode_to_vec())])
+    let files = ["kv", "admin", "users", "peer"].map(|n| format!("mainstay/v1/{n}.proto"));
+    let native = protox::compile(files, [&root.join("proto")])?;
+    let (peer, clients) = native.file.split_last().context("there are no files")?;
+    // Only nodes check the bytes of each message.
+    let checked = code(std::slice::from_ref(peer), "mainstay.v1", "crate::CheckedCodec")?;
+    let parts = [code(clients, "mainstay.v1", PLAIN)?, checked];
+    let mut generated = vec![(dir.join("mainstay.v1.rs"), parts.concat()), (dir.join("mainstay.v1.bin"), encode(native))];
+
+    let files = ["kv", "rpc", "lock", "election"].map(|n| format!("etcd/{n}.proto"));
+    let etcd = protox::compile(files, [&root.join("proto")])?;
+    for package in etcd.file.iter().map(FileDescriptorProto::package) {
+        generated.push((dir.join(format!("{package}.rs")), code(&etcd.file, package, PLAIN)?));
+    }
+    generated.push((dir.join("etcd.bin"), encode(etcd)));
+    Ok(generated)
 }
 
 fn main() -> anyhow::Result<()> {
