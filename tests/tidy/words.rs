@@ -66,7 +66,9 @@ fn violations(name: &str, text: &str) -> Vec<String> {
         for identifier in code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|w| !w.is_empty()) {
             let said = format!("_{}_", snake(identifier));
             for (word, instead) in BANNED_NAMES {
-                if said.contains(&format!("_{word}_")) {
+                // The messages of the etcd API have this word in their names.
+                let is_given = word == "leader" && name.contains("etcd");
+                if !is_given && said.contains(&format!("_{word}_")) {
                     out.push(format!("{name}:{}: `{identifier}`: use {instead}", i + 1));
                 }
             }

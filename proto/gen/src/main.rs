@@ -40,7 +40,8 @@ fn generate() -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
     // Only nodes check the bytes of each message.
     let checked = code(std::slice::from_ref(peer), "mainstay.v1", "crate::CheckedCodec")?;
     let parts = [code(clients, "mainstay.v1", PLAIN)?, checked];
-    let mut generated = vec![(dir.join("mainstay.v1.rs"), parts.concat()), (dir.join("mainstay.v1.bin"), encode(native))];
+    let mut generated =
+        vec![(dir.join("mainstay.v1.rs"), parts.concat()), (dir.join("mainstay.v1.bin"), encode(native))];
 
     let files = ["kv", "rpc", "lock", "election"].map(|n| format!("etcd/{n}.proto"));
     let etcd = protox::compile(files, [&root.join("proto")])?;

@@ -164,6 +164,18 @@ impl Caller {
         accounts.permissions(&name)
     }
 
+    /// Checks that the caller has a valid token of this user. Records a refusal in the audit log.
+    ///
+    /// # Errors
+    /// The same as [`Self::permissions`].
+    pub fn check_token_of(&self, user: &str) -> Result<(), Failure> {
+        self.permissions()?;
+        match &self.identity {
+            Identity::Token(hash) if self.access.0.accounts.token(hash)?.is_some_and(|t| t.user == user) => Ok(()),
+            _ => Err(self.refused(unauthenticated("the token belongs to another user"))),
+        }
+    }
+
     /// Describes an action further for the audit log. `text` must not contain keys, values or secrets.
     pub fn note(&self, text: impl Into<String>) {
         let _ = self.detail.set(text.into());

@@ -29,6 +29,8 @@ pub struct Config {
     pub peer_listen: SocketAddr,
     /// Address for metrics and health checks; `None` takes port 7402 on loopback, or any free port if it is in use.
     pub http_listen: Option<SocketAddr>,
+    /// Address for the etcd API; `None` turns it off.
+    pub etcd_listen: Option<SocketAddr>,
     /// Peer addresses `HOST:PORT` of all nodes, including this one. Empty for a single node.
     pub peers: BTreeMap<u64, String>,
     /// Peer addresses of an existing cluster that this node joins.
@@ -100,8 +102,17 @@ pub struct Backups {
     pub rto: Option<Duration>,
 }
 
+/// The port that clients of etcd use by default.
+const ETCD_PORT: u16 = 2379;
 const KIB: u64 = 1 << 10;
 const GIB: u64 = 1 << 30;
+
+fn etcd_listen(l: &Layers, may_be_public: bool) -> Result<Option<SocketAddr>, ConfigError> {
+    let Some(text) = text(l, "listen.etcd") else { return Ok(None) };
+    let address = text.parse().map(|ip| SocketAddr::new(ip, ETCD_PORT)).or_else(|_| parse(l, "listen.etcd"))?;
+    loopback_only(address, may_be_public).map_err(|what| invalid(l, "listen.etcd", what))?;
+    Ok(Some(address))
+}
 
 impl Config {
     /// Checks the layers and returns the configuration.
@@ -153,6 +164,7 @@ impl Config {
             listen,
             peer_listen,
             http_listen,
+            etcd_listen: etcd_listen(l, insecure || tls.is_some())?,
             join,
             kind: kind(l)?,
             moved: parse(l, "node.moved")?,
@@ -223,6 +235,7 @@ impl Config {
             "listen.client" => self.listen.to_string(),
             "listen.peer" => self.peer_listen.to_string(),
             "listen.http" => self.http_listen?.to_string(),
+            "listen.etcd" => self.etcd_listen?.to_string(),
             "listen.insecure" => self.insecure.to_string(),
             "tls.cert" => self.tls.as_ref()?.cert.display().to_string(),
             "tls.key" => self.tls.as_ref()?.key.display().to_string(),

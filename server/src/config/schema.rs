@@ -82,6 +82,7 @@ pub const KEYS: &[Key] = &[
         None,
         "address for the console, metrics and health checks, IP:PORT; default 127.0.0.1:7402, or a free port if that is in use",
     ).flag("http-listen", "IP:PORT"),
+    key("listen.etcd", None, "address for clients of etcd, IP:PORT, or only IP for port 2379; off by default").flag("etcd-listen", "IP:PORT"),
     key("listen.advertise", None, "host name or IP that others use to reach this node, if it listens on 0.0.0.0").flag("advertise", "HOST"),
     key("listen.insecure", Some("false"), "allow listening beyond loopback without TLS or authentication").switch("insecure"),
     key("tls.cert", None, "certificate of this node (PEM); turns on TLS for all ports and the check of users"),

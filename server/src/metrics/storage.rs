@@ -44,6 +44,12 @@ impl StorageFacts {
         self.stats.space.room == Room::WritesRefused || self.stats.open_files.writes_refused
     }
 
+    /// Size of the tables and the memtables, in bytes.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        self.stats.tree.table_bytes() + self.stats.tree.memtable_bytes
+    }
+
     /// The disk of the data directory.
     #[must_use]
     pub fn disk(&self) -> Disk {

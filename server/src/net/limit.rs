@@ -30,7 +30,7 @@ pub fn connections_max(port: Port, memory_limit: u64) -> usize {
     let others = (PEER_CONNECTIONS_MAX + HTTP_CONNECTIONS_MAX) as u64;
     let max = (files / 2).saturating_sub(others).min(memory_limit / CONNECTION_BYTES).max(1);
     match port {
-        Port::Clients => usize::try_from(max).unwrap_or(usize::MAX),
+        Port::Clients | Port::Etcd => usize::try_from(max).unwrap_or(usize::MAX),
         Port::Peers => PEER_CONNECTIONS_MAX,
         Port::Http => HTTP_CONNECTIONS_MAX,
     }

@@ -157,7 +157,7 @@ impl PortState {
         };
         let connection = Connection { remote, certificate, activity };
         let mut read_again: &[u8] = &[];
-        if self.port != Port::Http {
+        if matches!(self.port, Port::Clients | Port::Peers) {
             let mut first = [0; PREFACE.len()];
             bytes.read_exact(&mut first).await?;
             if first != PREFACE {

@@ -49,6 +49,8 @@ pub enum Port {
     Peers,
     /// HTTP for monitoring, browsers and load balancers.
     Http,
+    /// gRPC and JSON for the clients of etcd.
+    Etcd,
 }
 
 impl Port {
@@ -58,6 +60,7 @@ impl Port {
             Port::Clients => "clients",
             Port::Peers => "peers",
             Port::Http => "HTTP",
+            Port::Etcd => "etcd clients",
         }
     }
 }

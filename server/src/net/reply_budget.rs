@@ -159,6 +159,12 @@ impl ReplyBudget {
         Counted { answers: self.clone(), bytes, chunk: None }
     }
 
+    /// Counts the memory of a whole answer until this part of it is dropped.
+    #[must_use]
+    pub fn count_with(&self, part: Bytes, bytes: usize) -> Bytes {
+        Bytes::from_owner(Held { data: part, _counted: self.count(bytes) })
+    }
+
     /// Copies a value, and counts the copy until it is dropped.
     #[must_use]
     pub fn hold(&self, value: &[u8]) -> Bytes {

@@ -109,6 +109,7 @@ struct Loaded {
     clients: Arc<ServerConfig>,
     peers: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
+    etcd: Arc<ServerConfig>,
     /// For connections to other nodes.
     outgoing: Arc<ClientTlsConfig>,
     expires: Timestamp,
@@ -149,6 +150,7 @@ impl Tls {
             Port::Clients => &loaded.clients,
             Port::Peers => &loaded.peers,
             Port::Http => &loaded.http,
+            Port::Etcd => &loaded.etcd,
         };
         TlsAcceptor::from(Arc::clone(config))
     }
@@ -220,6 +222,7 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
         clients: config(Port::Clients)?,
         peers: config(Port::Peers)?,
         http: config(Port::Http)?,
+        etcd: config(Port::Etcd)?,
         outgoing: Arc::new(outgoing),
         expires,
     })
@@ -255,7 +258,7 @@ fn server_config(
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
     let verifier = match port {
         // Clients without a certificate use a token.
-        Port::Clients | Port::Http => verifier.allow_unauthenticated(),
+        Port::Clients | Port::Http | Port::Etcd => verifier.allow_unauthenticated(),
         Port::Peers => verifier,
     };
     let verifier = Arc::new(SubjectVerifier { chain: verifier.build()?, port });
@@ -265,7 +268,11 @@ fn server_config(
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain.to_vec(), key)
         .context("the key does not belong to the certificate")?;
-    config.alpn_protocols = vec![if port == Port::Http { b"http/1.1".to_vec() } else { b"h2".to_vec() }];
+    config.alpn_protocols = match port {
+        Port::Clients | Port::Peers => vec![b"h2".to_vec()],
+        Port::Http => vec![b"http/1.1".to_vec()],
+        Port::Etcd => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
+    };
     // Every connection must prove again that its certificate is valid.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

@@ -135,8 +135,13 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
     let servers = Servers::new(config, &service, &archive, tls.clone());
-    let ready_line =
-        ReadyLine { config, client: listeners.client_addr, peer: listeners.peer_addr, http: listeners.http_addr };
+    let ready_line = ReadyLine {
+        config,
+        client: listeners.client_addr,
+        peer: listeners.peer_addr,
+        http: listeners.http_addr,
+        etcd: listeners.etcd_addr,
+    };
     let ports = servers.serve(config, listeners, &peers_runtime.handle, &end)?;
     let tasks = start_tasks(&service, &archive, &servers, &end);
 
@@ -262,19 +267,21 @@ struct ReadyLine<'a> {
     client: SocketAddr,
     peer: SocketAddr,
     http: SocketAddr,
+    etcd: Option<SocketAddr>,
 }
 
 impl ReadyLine<'_> {
     fn print(&self, driver: &Driver) {
         let role = driver.role().borrow().clone();
         let line = format!(
-            "ready node={} client={} peer={} http={} role={} epoch={}",
+            "ready node={} client={} peer={} http={} role={} epoch={}{}",
             self.config.node_id,
             self.client,
             self.peer,
             self.http,
             role.role.as_str(),
-            role.epoch
+            role.epoch,
+            self.etcd.map_or_else(String::new, |addr| format!(" etcd={addr}"))
         );
         let mut out = std::io::stdout().lock();
         // Ignore errors: standard output may be closed.

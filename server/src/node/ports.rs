@@ -21,6 +21,7 @@ use crate::access::{Access, Accounts};
 use crate::config::Config;
 use crate::net::{Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
 use crate::peers::PeerApi;
+use crate::protocols::etcd::{self, Etcd};
 use crate::protocols::guard;
 use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
@@ -35,9 +36,11 @@ pub(super) struct Listeners {
     pub(super) client: std::net::TcpListener,
     pub(super) peer: std::net::TcpListener,
     pub(super) http: std::net::TcpListener,
+    etcd: Option<std::net::TcpListener>,
     pub(super) client_addr: SocketAddr,
     pub(super) peer_addr: SocketAddr,
     pub(super) http_addr: SocketAddr,
+    pub(super) etcd_addr: Option<SocketAddr>,
 }
 
 async fn bind(config: &Config) -> anyhow::Result<Listeners> {
@@ -51,7 +54,12 @@ async fn bind(config: &Config) -> anyhow::Result<Listeners> {
     let client_addr = client.local_addr()?;
     let peer_addr = peer.local_addr()?;
     let http_addr = http.local_addr()?;
-    Ok(Listeners { client, peer, http, client_addr, peer_addr, http_addr })
+    let etcd = match config.etcd_listen {
+        Some(addr) => Some(listen(addr).await?),
+        None => None,
+    };
+    let etcd_addr = etcd.as_ref().map(std::net::TcpListener::local_addr).transpose()?;
+    Ok(Listeners { client, peer, http, etcd, client_addr, peer_addr, http_addr, etcd_addr })
 }
 
 /// Binds the ports and locks the data directory.
@@ -107,9 +115,13 @@ impl Servers {
         listeners: Listeners,
         peers: &tokio::runtime::Handle,
         end: &watch::Receiver<bool>,
-    ) -> anyhow::Result<[JoinHandle<()>; 3]> {
+    ) -> anyhow::Result<Vec<JoinHandle<()>>> {
         let listen = |port, socket| {
-            let max = connections_max(port, config.memory_limit);
+            let mut max = connections_max(port, config.memory_limit);
+            if config.etcd_listen.is_some() && matches!(port, Port::Clients | Port::Etcd) {
+                // The two ports share the files and the memory for clients.
+                max = max.div_ceil(2);
+            }
             Listener::new(port, socket, self.node.tls.clone(), max).context("cannot listen")
         };
         let connections = connections_max(Port::Clients, config.memory_limit);
@@ -118,9 +130,24 @@ impl Servers {
         let client = tokio::spawn(self.client(&limits, listen(Port::Clients, listeners.client)?, end.clone())?);
         let http = listen(Port::Http, listeners.http)?;
         let http = tokio::spawn(http::serve(self.node.clone(), self.access.clone(), http, end.clone()));
+        let mut ports = vec![client, http];
+        if let Some((socket, addr)) = listeners.etcd.zip(listeners.etcd_addr) {
+            let scheme = if self.node.tls.is_some() { "https" } else { "http" };
+            let host =
+                config.advertise.as_ref().map_or_else(|| addr.to_string(), |host| format!("{host}:{}", addr.port()));
+            let api = Etcd::new(
+                self.node.clone(),
+                self.access.clone(),
+                format!("{scheme}://{host}"),
+                config.memory_limit,
+                end.clone(),
+            );
+            ports.push(tokio::spawn(serve_etcd(etcd::router(&api, &limits), listen(Port::Etcd, socket)?, end.clone())));
+        }
         let _entered = peers.enter();
         let peer = tokio::spawn(self.peer(listen(Port::Peers, listeners.peer)?, end.clone()));
-        Ok([client, http, peer])
+        ports.push(peer);
+        Ok(ports)
     }
 
     fn client(
@@ -140,12 +167,7 @@ impl Servers {
             .add_service(users)
             .add_service(limits.administration(health))
             .add_service(limits.administration(native::reflection()?));
-        // A node has many clients, and each could fill its windows with requests that have to wait.
-        let mut server = base()
-            .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(4 << 20)
-            .max_concurrent_streams(1024)
-            .trace_fn(trace::span);
+        let mut server = for_clients();
         let serving = serve(server.add_routes(self.checked(routes)), listener, end);
         Ok(async move {
             tokio::join!(serving, reporting);
@@ -164,6 +186,24 @@ impl Servers {
         let guard = axum::middleware::from_fn_with_state(self.access.clone(), guard::check);
         routes.into_axum_router().layer(guard).into()
     }
+}
+
+async fn serve_etcd(router: axum::Router, listener: Listener, end: watch::Receiver<bool>) {
+    // Some gRPC libraries answer pings only every five seconds while their program makes no call.
+    let mut server = for_clients()
+        .http2_keepalive_interval(Some(Duration::from_secs(10)))
+        .http2_keepalive_timeout(Some(Duration::from_secs(20)))
+        .accept_http1(true);
+    serve(server.add_routes(router.into()), listener, end).await;
+}
+
+fn for_clients() -> Server {
+    // A node has many clients, and each could fill its windows with requests that have to wait.
+    base()
+        .initial_stream_window_size(1 << 20)
+        .initial_connection_window_size(4 << 20)
+        .max_concurrent_streams(1024)
+        .trace_fn(trace::span)
 }
 
 fn base() -> Server {

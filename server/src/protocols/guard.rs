@@ -28,7 +28,9 @@ const PATHS: [&str; 6] = ["/metrics", "/v1/cluster", "/v1/events", "/v1/backups"
 
 /// The paths of all gRPC calls.
 static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-    let files = FileDescriptorSet::decode(mainstay_proto::DESCRIPTORS).unwrap_or_default().file;
+    let sets = [mainstay_proto::DESCRIPTORS, mainstay_proto::etcd::DESCRIPTORS];
+    let files: Vec<_> =
+        sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap_or_default().file).collect();
     let services = files.iter().flat_map(|f| f.service.iter().map(|s| (f.package(), s)));
     let calls = services.flat_map(|(package, service)| {
         service.method.iter().map(move |m| format!("/{package}.{}/{}", service.name(), m.name()))
@@ -38,7 +40,7 @@ static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
 
 /// Returns the name of a request for the log. It contains nothing that the caller can choose freely: a path can contain a
 /// key, and many different paths would use up the limit for refusals.
-fn route(path: &str) -> &'static str {
+pub(super) fn route(path: &str) -> &'static str {
     if let Some(call) = CALLS.get(path) {
         return call.trim_start_matches("/mainstay.v1.");
     }

@@ -167,7 +167,7 @@ impl Service {
         &self.archived
     }
 
-    fn store(&self) -> Result<&Arc<Store>, Failure> {
+    pub(crate) fn store(&self) -> Result<&Arc<Store>, Failure> {
         self.driver.store().ok_or_else(|| {
             let why = self.driver.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
             Failure::new(Code::NotReady, Class::NotExecuted, format!("this node has no data yet: {why}"))

@@ -260,7 +260,7 @@ impl Service {
 
     /// Converts the error of a read. If a table is damaged, also starts a check of the whole table in the background,
     /// so that `status` and `mainstay repair` know of the damage before the next scrub.
-    pub(super) fn read_failed(&self, e: Error) -> Failure {
+    pub(crate) fn read_failed(&self, e: Error) -> Failure {
         let table = match &e {
             Error::Corruption { path, .. } | Error::Io { path, .. } => path.file_name().and_then(|n| n.to_str()),
             _ => None,

@@ -15,6 +15,8 @@ pub enum SystemKey {
     Lease = b'l',
     /// A lease that has ended, but whose keys are not deleted yet.
     EndedLease = b'm',
+    /// The revision up to which a client of etcd has compacted.
+    CompactRevision = b'p',
     /// The results of increments.
     Increments = b'r',
     /// The result of an exactly-once write. Only the engine uses it.

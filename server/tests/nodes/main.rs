@@ -25,6 +25,7 @@ mod deploy;
 mod doctor;
 mod encryption;
 mod end_to_end;
+mod etcd;
 mod expiry;
 mod failing_disk;
 mod http;

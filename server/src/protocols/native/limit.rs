@@ -36,14 +36,14 @@ const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The only stream that everybody may open.
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// The calls whose results programs may process slowly.
-const STREAMS: [&str; 2] = ["/mainstay.v1.Kv/Scan", "/mainstay.v1.Kv/Watch"];
+const STREAMS: [&str; 3] = ["/mainstay.v1.Kv/Scan", "/mainstay.v1.Kv/Watch", "/etcdserverpb.Watch/Watch"];
 
 const ARRIVED_TOO_SLOWLY: &str =
     "the request arrived too slowly, and the node needs its memory for others; send it again";
 
 /// Returns the error of a request that was not executed because of a limit.
-fn overloaded(why: &str) -> Status {
-    status(Failure::new(Code::Overloaded, Class::NotExecuted, why))
+fn overloaded(why: &str) -> Failure {
+    Failure::new(Code::Overloaded, Class::NotExecuted, why)
 }
 
 /// The limits that the clients of a node share.
@@ -51,6 +51,7 @@ fn overloaded(why: &str) -> Status {
 pub struct Limits {
     arrivals: Arrivals,
     data: Data,
+    status: fn(Failure) -> Status,
     strangers: Strangers,
 }
 
@@ -95,6 +96,7 @@ impl Limits {
         let requests = connections_max.saturating_mul(4).min(Semaphore::MAX_PERMITS);
         Self {
             arrivals: arrivals.clone(),
+            status,
             data: Data {
                 requests: Arc::new(Semaphore::new(requests)),
                 answers: answers.clone(),
@@ -102,6 +104,12 @@ impl Limits {
             },
             strangers: Strangers { calls: Arc::default(), streams: Arc::new(Semaphore::new(STRANGERS_MAX)) },
         }
+    }
+
+    /// Returns the same limits for a protocol that has other errors.
+    #[must_use]
+    pub fn reporting_with(&self, status: fn(Failure) -> Status) -> Self {
+        Self { status, ..self.clone() }
     }
 
     /// Applies all limits to a service.
@@ -115,7 +123,13 @@ impl Limits {
     }
 
     fn limited<S>(&self, service: S, data: Option<Data>) -> Limited<S> {
-        Limited { service, arrivals: self.arrivals.clone(), data, strangers: self.strangers.clone() }
+        Limited {
+            service,
+            arrivals: self.arrivals.clone(),
+            data,
+            status: self.status,
+            strangers: self.strangers.clone(),
+        }
     }
 }
 
@@ -125,6 +139,7 @@ pub struct Limited<S> {
     service: S,
     arrivals: Arrivals,
     data: Option<Data>,
+    status: fn(Failure) -> Status,
     strangers: Strangers,
 }
 
@@ -148,6 +163,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // `protocols::guard` adds the caller if it knows it.
         let is_known = request.extensions().get::<Caller>().is_some();
+        let status = self.status;
         let is_stream = request.uri().path() == HEALTH_WATCH;
         let places = match is_known {
             true => self.data.as_ref().map(|data| &data.requests),
@@ -157,7 +173,7 @@ where
         let place = places.map(|p| Arc::clone(p).try_acquire_owned()).transpose();
         let Ok(place) = place else {
             let why = "too many requests are in progress; try again shortly";
-            return std::future::ready(Ok(overloaded(why).into_http())).boxed();
+            return std::future::ready(Ok(status(overloaded(why)).into_http())).boxed();
         };
         let is_slow = STREAMS.contains(&request.uri().path());
         let answers = self.data.as_ref().map(|data| if is_slow { &data.streams } else { &data.answers });
@@ -165,10 +181,11 @@ where
         let framing = Framing {
             bytes_max: if is_known { usize::MAX } else { STRANGER_BYTES_MAX },
             fields: parts::fields_of(request.uri().path()),
+            uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
             ..Framing::default()
         };
         let arrival = self.arrivals.start();
-        let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival })));
+        let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
         let response =
             response.map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));
         if is_known {
@@ -178,7 +195,7 @@ where
         async move {
             match tokio::time::timeout(STRANGER_TIMEOUT, Abortable::new(response, call)).await {
                 Ok(Ok(response)) => response,
-                _ => Ok(overloaded("the request arrived too slowly; send it again").into_http()),
+                _ => Ok(status(overloaded("the request arrived too slowly; send it again")).into_http()),
             }
         }
         .boxed()
@@ -217,6 +234,7 @@ struct Incoming {
     body: Body,
     framing: Framing,
     arrival: Arrival,
+    status: fn(Failure) -> Status,
 }
 
 impl hyper::body::Body for Incoming {
@@ -226,7 +244,7 @@ impl hyper::body::Body for Incoming {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         if this.arrival.poll_dropped(cx).is_ready() {
-            return Poll::Ready(Some(Err(overloaded(ARRIVED_TOO_SLOWLY))));
+            return Poll::Ready(Some(Err((this.status)(overloaded(ARRIVED_TOO_SLOWLY)))));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         if let Some(data) = frame.as_ref().and_then(|f| f.as_ref().ok()).and_then(Frame::data_ref) {
@@ -235,7 +253,7 @@ impl hyper::body::Body for Incoming {
                 Err(failure) => {
                     // Nothing of the message stays in memory.
                     this.arrival.update(0);
-                    return Poll::Ready(Some(Err(status(failure))));
+                    return Poll::Ready(Some(Err((this.status)(failure))));
                 }
             }
         }
@@ -261,6 +279,8 @@ struct Framing {
     bytes_max: usize,
     /// The fields of the messages, if they can have many parts.
     fields: Option<&'static Fields>,
+    /// Length up to which the parts of a message are not counted.
+    uncounted_bytes: usize,
     /// The parts of the current message, if it is large.
     parts: Option<Parts>,
 }
@@ -284,7 +304,7 @@ impl Framing {
                 return refused("a request without a valid certificate or token must be small");
             }
             if self.received == self.prefix.len() {
-                let is_large = length > parts::UNCOUNTED_BYTES;
+                let is_large = length > self.uncounted_bytes;
                 self.parts = self.fields.filter(|_| is_large).map(Parts::new);
             }
             let part = data.len().min(end - self.received);

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use mainstay_proto::v1;
+use mainstay_proto::{etcd, v1};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -18,9 +18,18 @@ const MEMORY_MAX: usize = 32 << 20;
 const PART_BYTES: usize = 120;
 const _: () = assert!(size_of::<v1::Request>() <= PART_BYTES);
 const _: () = assert!(size_of::<v1::Operation>() <= PART_BYTES && size_of::<v1::Condition>() <= PART_BYTES);
-/// Messages up to this size are not counted, because their parts cannot exceed the limit: each has at least two bytes.
-pub(super) const UNCOUNTED_BYTES: usize = 512 << 10;
-const _: () = assert!(UNCOUNTED_BYTES / 2 * PART_BYTES <= MEMORY_MAX);
+/// The same for the etcd API. In nested transactions, each part can have a list of its own, with room for four.
+const ETCD_PART_BYTES: usize = 4 * size_of::<etcd::RequestOp>();
+
+/// Returns the memory of a part in the call or the message with this name.
+fn part_bytes(name: &str) -> usize {
+    if name.trim_start_matches(['/', '.']).starts_with("mainstay.") { PART_BYTES } else { ETCD_PART_BYTES }
+}
+
+/// Returns the size up to which the messages of a call cannot exceed the limit: each part has at least two bytes.
+pub(super) fn uncounted_bytes(path: &str) -> usize {
+    MEMORY_MAX / part_bytes(path) * 2
+}
 
 /// The fields of a message that can have parts, by their number.
 pub(super) type Fields = HashMap<u64, Field>;
@@ -29,26 +38,30 @@ pub(super) type Fields = HashMap<u64, Field>;
 pub(super) struct Field {
     /// Memory that each occurrence needs.
     bytes: usize,
+    /// Whether it is a list of numbers, in which each byte can be an occurrence.
+    is_packed: bool,
     /// Name of the message in it.
     message: Option<&'static str>,
 }
 
-static FILES: LazyLock<FileDescriptorSet> =
-    LazyLock::new(|| FileDescriptorSet::decode(mainstay_proto::DESCRIPTORS).unwrap_or_default());
+static FILES: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
+    FileDescriptorSet::decode(&*[mainstay_proto::DESCRIPTORS, etcd::DESCRIPTORS].concat()).unwrap_or_default()
+});
 
 /// The fields of each message.
-static MESSAGES: LazyLock<HashMap<&'static str, Fields>> = LazyLock::new(|| {
-    let messages = FILES.file.iter().flat_map(|f| &f.message_type);
+static MESSAGES: LazyLock<HashMap<String, Fields>> = LazyLock::new(|| {
+    let messages = FILES.file.iter().flat_map(|f| f.message_type.iter().map(|m| (f.package(), m)));
     messages
-        .map(|message| {
+        .map(|(package, message)| {
             let fields = message.field.iter().filter_map(|f| {
-                let message = (f.r#type() == Type::Message).then(|| short(f.type_name()));
-                let part = if message.is_some() { PART_BYTES } else { size_of::<Bytes>() };
+                let message = (f.r#type() == Type::Message).then(|| f.type_name());
+                let part = message.map_or(size_of::<Bytes>(), part_bytes);
                 let bytes = if f.label() == Label::Repeated { part } else { 0 };
-                let field = Field { bytes, message };
+                let is_packed = !matches!(f.r#type(), Type::Message | Type::Bytes | Type::String);
+                let field = Field { bytes, is_packed, message };
                 (bytes > 0 || message.is_some()).then(|| (u64::try_from(f.number()).unwrap_or_default(), field))
             });
-            (message.name(), fields.collect())
+            (format!(".{package}.{}", message.name()), fields.collect())
         })
         .collect()
 });
@@ -58,16 +71,11 @@ static CALLS: LazyLock<HashMap<String, &'static Fields>> = LazyLock::new(|| {
     let services = FILES.file.iter().flat_map(|f| f.service.iter().map(|s| (f.package(), s)));
     let calls = services.flat_map(|(package, service)| {
         service.method.iter().filter_map(move |m| {
-            Some((format!("/{package}.{}/{}", service.name(), m.name()), MESSAGES.get(short(m.input_type()))?))
+            Some((format!("/{package}.{}/{}", service.name(), m.name()), MESSAGES.get(m.input_type())?))
         })
     });
     calls.collect()
 });
-
-/// Returns the name of a message without its package.
-fn short(name: &str) -> &str {
-    name.rsplit('.').next().unwrap_or_default()
-}
 
 /// Returns the fields of the message that a call takes. Other services have no field with many parts.
 pub(super) fn fields_of(path: &str) -> Option<&'static Fields> {
@@ -149,7 +157,8 @@ impl Parts {
             }
             Next::Length(field) => {
                 let end = self.at.saturating_add(usize::try_from(value).unwrap_or(usize::MAX));
-                self.memory += field.map_or(0, |f| f.bytes);
+                let bytes = field.map_or(0, |f| f.bytes.saturating_mul(if f.is_packed { end - self.at } else { 1 }));
+                self.memory = self.memory.saturating_add(bytes);
                 match field.and_then(|f| MESSAGES.get(f.message?)) {
                     Some(fields) => {
                         self.around.push((fields, end));

@@ -1,0 +1,120 @@
+//! The errors of the etcd API. Clients compare their texts, and decide by the status code whether to retry.
+
+use mainstay_engine::codec::Malformed;
+use tonic::{Code as Grpc, Status};
+
+use crate::service::{Class, Code, Failure};
+
+/// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
+/// requests that were not executed \[I1\].
+const NOT_EXECUTED: &str = "there is no connection available";
+
+macro_rules! errors {
+    ($($name:ident: $grpc:ident, $code:ident, $text:literal;)+) => {
+        /// Why a request has failed.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Error {
+            $(#[doc = $text] $name,)+
+            /// A failure that all protocols share.
+            Failed(Failure),
+        }
+
+        impl Error {
+            /// Returns the code for metrics.
+            #[must_use]
+            pub const fn code(&self) -> Code {
+                match self {
+                    $(Self::$name => Code::$code,)+
+                    Self::Failed(failure) => failure.code,
+                }
+            }
+        }
+
+        impl From<Error> for Status {
+            fn from(error: Error) -> Self {
+                match error {
+                    $(Error::$name => Self::new(Grpc::$grpc, concat!("etcdserver: ", $text)),)+
+                    Error::Failed(failure) => status(failure),
+                }
+            }
+        }
+    };
+}
+
+errors! {
+    EmptyKey: InvalidArgument, BadRequest, "key is not provided";
+    KeyNotFound: InvalidArgument, BadRequest, "key not found";
+    ValueProvided: InvalidArgument, BadRequest, "value is provided";
+    LeaseProvided: InvalidArgument, BadRequest, "lease is provided";
+    TooManyOperations: InvalidArgument, Limit, "too many operations in txn request";
+    DuplicateKey: InvalidArgument, BadRequest, "duplicate key given in txn request";
+    InvalidSort: InvalidArgument, BadRequest, "invalid sort option";
+    RequestTooLarge: InvalidArgument, Limit, "request is too large";
+    ResponseTooLarge: ResourceExhausted, Limit, "response is too large; read the range in pages, with a limit";
+    Compacted: OutOfRange, HistoryGone, "mvcc: required revision has been compacted";
+    FutureRevision: OutOfRange, BadRequest, "mvcc: required revision is a future revision";
+    NoSpace: ResourceExhausted, DiskFull, "mvcc: database space exceeded";
+    TooManyRequests: ResourceExhausted, Overloaded, "too many requests";
+    LeaseNotFound: NotFound, LeaseGone, "requested lease not found";
+    LeaseExists: FailedPrecondition, BadRequest, "lease already exists";
+    LeaseTtlTooLarge: OutOfRange, Limit, "too large lease TTL";
+    NoLeader: Unavailable, NotReady, "no leader";
+    NotLeader: FailedPrecondition, NotPrimary, "not leader";
+    BadTransferee: FailedPrecondition, Refused, "bad leader transferee";
+    TimedOut: Unavailable, Indeterminate, "request timed out";
+    PermissionDenied: PermissionDenied, PermissionDenied, "permission denied";
+    InvalidToken: Unauthenticated, Unauthenticated, "invalid auth token";
+    NoUser: InvalidArgument, Unauthenticated, "user name is empty";
+    LoginFailed: InvalidArgument, Unauthenticated, "authentication failed, invalid user ID or password";
+    AuthNotEnabled: FailedPrecondition, BadRequest, "authentication is not enabled";
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<Malformed> for Error {
+    fn from(e: Malformed) -> Self {
+        Failure::new(Code::Corruption, Class::NeverRetry, format!("a stored value is damaged: {e}")).into()
+    }
+}
+
+/// Converts a failure into the error of etcd with the same meaning. If there is none, the failure keeps its message.
+#[must_use]
+pub fn status(failure: Failure) -> Status {
+    tracing::debug!(code = failure.code.as_str(), why = failure.message, "an etcd request failed");
+    let error = match failure.code {
+        _ if failure.class == Class::Indeterminate => Error::TimedOut,
+        Code::NotPrimary | Code::NotReady => return Status::unavailable(NOT_EXECUTED),
+        Code::Overloaded => Error::TooManyRequests,
+        Code::DiskFull => Error::NoSpace,
+        Code::Limit => Error::RequestTooLarge,
+        Code::LeaseGone => Error::LeaseNotFound,
+        Code::HistoryGone | Code::LogGone => Error::Compacted,
+        Code::Unauthenticated => Error::InvalidToken,
+        Code::PermissionDenied => Error::PermissionDenied,
+        _ => return verbatim(&failure),
+    };
+    error.into()
+}
+
+/// Returns a status with the message of the failure.
+pub(super) fn verbatim(failure: &Failure) -> Status {
+    Status::new(Grpc::from_i32(failure.code.meaning().grpc), format!("mainstay: {failure}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_never_repeat_a_write_whose_outcome_is_unknown() {
+        for code in Code::ALL {
+            let status = status(Failure::new(*code, Class::Indeterminate, ""));
+            assert_eq!(status.message(), "etcdserver: request timed out");
+        }
+        assert_eq!(status(Failure::epoch_ended()).message(), NOT_EXECUTED);
+    }
+}

@@ -1,0 +1,85 @@
+//! Checks who sends a call, and whether the role of this caller allows it. Handlers must also check the keys.
+
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use axum::middleware::Next;
+use axum::response::Response;
+use tonic::Status;
+
+use super::error::{Error, status, verbatim};
+use super::unsupported;
+use crate::access::{Access, Action, Caller, Login};
+use crate::net::Connection;
+use crate::protocols::guard::route;
+use crate::service::Code;
+
+/// The only call that everybody may send.
+pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Returns the action of a call. Calls that are not listed are reserved for administrators.
+fn action(service: &str, method: &str) -> Action {
+    match (service, method) {
+        // The handler of a transaction checks its writes.
+        ("KV", "Range" | "Txn")
+        | ("Watch", _)
+        | ("Lease", "LeaseTimeToLive" | "LeaseLeases")
+        | ("Election", "Leader" | "Observe") => Action::Read,
+        ("KV" | "Lease" | "Lock" | "Election", _) => Action::Write,
+        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") | ("Auth", "AuthStatus") => Action::Observe,
+        _ => Action::Administer,
+    }
+}
+
+/// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
+pub(super) async fn check(State(access): State<Access>, mut request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    if path == AUTHENTICATE {
+        // Without a caller, the call has the limits for strangers.
+        return next.run(request).await;
+    }
+    let (service, method) = path.split_once('.').and_then(|(_, call)| call.split_once('/')).unwrap_or_default();
+    if let Some(refusal) = unsupported::refusal(service, method) {
+        return refusal.into_http();
+    }
+    let action = action(service, method);
+    let login = login(request.headers());
+    let has_token = login != Login::None;
+    let connection = request.extensions().get::<Connection>();
+    let caller = access.caller(login, connection, route(path));
+    if let Err(failure) = caller.check(action, []) {
+        let refusal = if failure.code != Code::Unauthenticated || has_token {
+            status(failure)
+        } else if connection.is_some_and(|c| c.certificate.is_some()) {
+            // Another login would not help, so the operator needs the reason.
+            verbatim(&failure)
+        } else {
+            Error::NoUser.into()
+        };
+        return refusal.into_http();
+    }
+    let audited = (action == Action::Administer).then(|| caller.clone());
+    request.extensions_mut().insert(caller);
+    let response = next.run(request).await;
+    if let Some(caller) = audited {
+        caller.record(match Status::from_header_map(response.headers()).map(|s| s.code()) {
+            None | Some(tonic::Code::Ok) => "ok",
+            Some(tonic::Code::Unavailable) => Code::Indeterminate.as_str(),
+            Some(_) => Code::Refused.as_str(),
+        });
+    }
+    response
+}
+
+fn login(headers: &HeaderMap) -> Login {
+    let value = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).filter(|value| !value.is_empty());
+    value.map_or(Login::None, |value| {
+        let token = value.as_bytes();
+        Login::Token(token.strip_prefix(b"Bearer ").unwrap_or(token).to_vec())
+    })
+}
+
+/// Returns the caller of a request that has passed [`check`].
+pub(super) fn caller<T>(request: &tonic::Request<T>) -> Result<Caller, Error> {
+    Ok(crate::protocols::guard::caller(request.extensions())?)
+}

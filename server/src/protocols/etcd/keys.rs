@@ -1,0 +1,83 @@
+//! Converts between etcd's ranges, keys and revisions and those of the store.
+
+use bytes::Bytes;
+use mainstay_engine::Lsn;
+use mainstay_engine::codec::Malformed;
+use mainstay_engine::value::Value;
+use mainstay_proto::etcd::KeyValue;
+
+use crate::access::Keys;
+use crate::service::metadata::EtcdField;
+
+/// The keys that the fields `key` and `range_end` of a request select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Span<'a> {
+    /// One key.
+    One(&'a [u8]),
+    /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
+    Between(&'a [u8], &'a [u8]),
+    /// No key, because the end is not after the start.
+    Nothing,
+}
+
+impl<'a> Span<'a> {
+    /// Interprets the two fields.
+    #[must_use]
+    pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
+        match range_end {
+            [] => Self::One(key),
+            [0] => Self::Between(key, &[]),
+            end if end > key => Self::Between(key, end),
+            _ => Self::Nothing,
+        }
+    }
+
+    /// Whether the span includes this key.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match *self {
+            Self::One(one) => key == one,
+            Self::Between(start, end) => start <= key && (end.is_empty() || key < end),
+            Self::Nothing => false,
+        }
+    }
+
+    /// Returns the keys that a caller needs permission for.
+    #[must_use]
+    pub const fn keys(&self) -> Option<Keys<'a>> {
+        match *self {
+            Self::One(key) => Some(Keys::Prefix(key)),
+            Self::Between(start, end) => Some(Keys::Range(start, end)),
+            Self::Nothing => None,
+        }
+    }
+}
+
+/// Returns the revision of an LSN.
+#[must_use]
+pub fn revision(lsn: Lsn) -> i64 {
+    i64::try_from(lsn.0).unwrap_or(i64::MAX)
+}
+
+/// Converts a value that was written at `lsn`.
+///
+/// # Errors
+/// The envelope or its metadata is malformed.
+pub fn key_value(key: &[u8], lsn: Lsn, envelope: &[u8]) -> Result<KeyValue, Malformed> {
+    let (numbers, value) = decode(lsn, envelope)?;
+    Ok(KeyValue { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), ..numbers })
+}
+
+/// Returns a [`KeyValue`] without key and value, and the value. Copies nothing.
+pub(super) fn decode(lsn: Lsn, envelope: &[u8]) -> Result<(KeyValue, &[u8]), Malformed> {
+    let value = Value::decode(envelope)?;
+    let field = EtcdField::read(value.metadata, lsn)?;
+    let numbers = KeyValue {
+        create_revision: revision(Lsn(field.create_revision)),
+        mod_revision: revision(lsn),
+        version: field.version.cast_signed(),
+        lease: field.lease.cast_signed(),
+        ..KeyValue::default()
+    };
+    Ok((numbers, value.data))
+}

@@ -1,0 +1,122 @@
+//! The etcd v3 API, as a second view of the same keys. A revision is an LSN.
+//!
+//! Clients of etcd compare the texts of errors, so every failure must go through [`error`].
+
+mod auth;
+mod cluster;
+pub mod collect;
+mod compact;
+pub mod error;
+mod guard;
+pub mod keys;
+mod kv;
+mod maintenance;
+mod range;
+mod unsupported;
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::middleware::from_fn_with_state;
+use mainstay_engine::Lsn;
+use mainstay_proto::etcd::ResponseHeader;
+use mainstay_proto::etcd::auth_server::AuthServer;
+use mainstay_proto::etcd::cluster_server::ClusterServer;
+use mainstay_proto::etcd::kv_server::KvServer;
+use mainstay_proto::etcd::maintenance_server::MaintenanceServer;
+use tonic::service::Routes;
+use tonic::{Response, Status};
+
+use super::native::Limits;
+use crate::access::Access;
+use crate::metrics;
+use crate::net::MESSAGE_BYTES_MAX;
+use crate::service::{Node, Service};
+use error::Error;
+
+/// The release of etcd that a node reports. Clients choose their features by it.
+pub const VERSION: &str = "3.6.0";
+
+/// Implements all services of etcd. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Etcd(Arc<State>);
+
+/// What the services share.
+#[derive(Debug)]
+pub struct State {
+    node: Node,
+    access: Access,
+    /// Becomes true when the node stops.
+    pub end: tokio::sync::watch::Receiver<bool>,
+    /// Where clients reach this port.
+    url: String,
+    ranges: range::Ranges,
+}
+
+impl Deref for Etcd {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
+    }
+}
+
+impl Etcd {
+    /// Creates the services of a node.
+    #[must_use]
+    pub fn new(
+        node: Node,
+        access: Access,
+        url: String,
+        memory_limit: u64,
+        end: tokio::sync::watch::Receiver<bool>,
+    ) -> Self {
+        Self(Arc::new(State { node, access, end, url, ranges: range::Ranges::new(memory_limit) }))
+    }
+
+    fn service(&self) -> &Service {
+        &self.node.service
+    }
+
+    /// Returns the header of a response at this revision.
+    fn header(&self, lsn: Lsn) -> Option<ResponseHeader> {
+        let driver = self.service().driver();
+        Some(ResponseHeader {
+            cluster_id: driver.store().map_or(0, |store| (store.identity().cluster.0 >> 64) as u64),
+            member_id: driver.me().0,
+            revision: keys::revision(lsn),
+            raft_term: driver.role().borrow().epoch.0,
+        })
+    }
+
+    /// Returns the header of a response that contains no keys.
+    fn header_now(&self) -> Option<ResponseHeader> {
+        self.header(self.service().driver().store().map_or(Lsn::ZERO, |store| store.applied().get()))
+    }
+
+    /// Counts and times a request.
+    async fn counted<T>(
+        &self,
+        request: metrics::Request,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Response<T>, Status> {
+        let driver = self.service().driver();
+        let began = driver.now();
+        let result = work.await;
+        let took = driver.now().saturating_sub(began);
+        self.service().metrics().finished(request, took, result.as_ref().err().map(Error::code));
+        Ok(Response::new(result?))
+    }
+}
+
+/// Returns the gRPC services, with the check of callers and the limits.
+pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
+    let limits = limits.reporting_with(error::status);
+    Routes::new(limits.data(KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)))
+        .add_service(limits.administration(ClusterServer::new(etcd.clone())))
+        .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
+        .add_service(limits.administration(AuthServer::new(etcd.clone())))
+        .into_axum_router()
+        .layer(from_fn_with_state(etcd.access.clone(), guard::check))
+}

@@ -1,0 +1,167 @@
+//! Executes `Range` calls within the limits of memory and threads.
+//!
+//! An answer is one message, and its size is not known in advance. So a call is tried as a small one first, and starts
+//! again with more memory if that is not enough. While it waits for its turn, it holds no keys.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use mainstay_engine::Lsn;
+use mainstay_engine::tree::View;
+use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
+use mainstay_proto::etcd::{RangeRequest, RangeResponse};
+use tokio::sync::Semaphore;
+
+use super::Etcd;
+use super::collect::{Collector, check};
+use super::error::Error;
+use super::keys::{Span, revision};
+use crate::access::{Action, Caller};
+use crate::net::ReplyBudget;
+use crate::service::{ReadAt, blocking};
+
+/// Maximum number of keys that a call reads without a thread of its own.
+const SMALL_KEYS: usize = 128;
+/// Maximum size of its answer, in bytes.
+const SMALL_BYTES: usize = 64 << 10;
+/// Maximum number of answers of medium size that are built at the same time.
+const MEDIUM_MAX: usize = 8;
+/// Maximum size of such an answer, in bytes. Larger ones are built one at a time.
+const MEDIUM_BYTES: usize = 4 << 20;
+/// Number of unfinished lists whose count is remembered.
+const LISTS_MAX: usize = 64;
+
+/// What the `Range` calls of a node share.
+#[derive(Debug)]
+pub(super) struct Ranges {
+    /// Maximum size of an answer, in bytes.
+    pub(super) bytes_max: usize,
+    pub(super) medium: Arc<Semaphore>,
+    large: Arc<Semaphore>,
+    /// Each page of a list counts all remaining keys. Counting them again would make a list quadratic.
+    lists: Mutex<VecDeque<(Rest, usize)>>,
+}
+
+/// Identifies the rest of a list by a hash of its revision, start and end.
+#[derive(Debug, PartialEq, Eq)]
+struct Rest(blake3::Hash);
+
+impl Rest {
+    fn new(lsn: Lsn, start: &[u8], end: &[u8]) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        Self(
+            hasher.update(&lsn.0.to_le_bytes()).update(&start.len().to_le_bytes()).update(start).update(end).finalize(),
+        )
+    }
+}
+
+impl Ranges {
+    pub(super) fn new(memory_limit: u64) -> Self {
+        Self {
+            // The largest value must fit, and clients accept at most 2 GiB.
+            bytes_max: (memory_limit / 4).clamp(32 << 20, 1 << 30) as usize,
+            medium: Arc::new(Semaphore::new(MEDIUM_MAX)),
+            large: Arc::new(Semaphore::new(1)),
+            lists: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of keys in the range if the previous page has counted them.
+    fn take_count(&self, lsn: Lsn, request: &RangeRequest) -> Option<usize> {
+        let rest = is_page(request).then(|| Rest::new(lsn, &request.key, &request.range_end))?;
+        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = lists.iter().position(|(other, _)| *other == rest)?;
+        lists.remove(at).map(|(_, count)| count)
+    }
+
+    /// Remembers the number of keys after a page.
+    fn keep_count(&self, lsn: Lsn, request: &RangeRequest, page: &RangeResponse) {
+        let Some(last) = page.kvs.last().filter(|_| page.more && is_page(request)) else { return };
+        let rest = Rest::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
+        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        lists.truncate(LISTS_MAX - 1);
+        lists.push_front((rest, usize::try_from(page.count).unwrap_or(0).saturating_sub(page.kvs.len())));
+    }
+}
+
+/// Whether a request asks for the first keys of a range, without a filter.
+fn is_page(r: &RangeRequest) -> bool {
+    r.limit > 0
+        && !r.range_end.is_empty()
+        && r.sort_target() == SortTarget::Key
+        && r.sort_order() != SortOrder::Descend
+        && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4]
+}
+
+/// A call that is ready to be read.
+#[derive(Clone)]
+struct Read {
+    request: RangeRequest,
+    view: View,
+    known_count: usize,
+}
+
+impl Read {
+    fn attempt(&self, etcd: &Etcd, keys_max: usize, bytes_max: usize) -> Result<RangeResponse, Error> {
+        let mut collector = Collector::new(&self.request, bytes_max);
+        collector.keys_max = keys_max;
+        collector.known_count = self.known_count;
+        // Kubernetes asks for 10,000 objects of any size, and could not start if that failed.
+        collector.may_end_early = bytes_max == etcd.ranges.bytes_max;
+        collector.read(etcd.service(), &self.view)?;
+        let bytes = collector.bytes();
+        let mut response = collector.finish();
+        if let Some(first) = response.kvs.first_mut().filter(|_| bytes > ReplyBudget::SMALL) {
+            first.key = etcd.service().answers().count_with(Bytes::clone(&first.key), bytes);
+        }
+        Ok(response)
+    }
+}
+
+impl Etcd {
+    pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
+        check(&request)?;
+        caller.check(Action::Read, Span::new(&request.key, &request.range_end).keys())?;
+        let (mut view, _) = self.service().view(ReadAt { stale: request.serializable, ..ReadAt::default() }).await?;
+        let newest = view.lsn();
+        if request.revision > revision(newest) {
+            return Err(Error::FutureRevision);
+        }
+        if request.revision > 0 {
+            view = self.view_at(request.revision)?;
+        }
+        let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
+        let read = Read { request, view, known_count };
+        let answers = self.service().answers();
+        let mut result =
+            read.attempt(self, SMALL_KEYS, if answers.are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES });
+        for (places, bytes_max) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
+            if !matches!(result, Err(Error::ResponseTooLarge)) {
+                break;
+            }
+            let read = read.clone();
+            result = Box::pin(self.in_turn(places, move |etcd| read.attempt(etcd, usize::MAX, bytes_max))).await;
+        }
+        let response = result?;
+        self.ranges.keep_count(read.view.lsn(), &read.request, &response);
+        Ok(RangeResponse { header: self.header(newest), ..response })
+    }
+
+    /// Runs a long read on a thread of its own, as soon as there are a place and memory for its answer.
+    pub(super) async fn in_turn<T: Send + 'static>(
+        &self,
+        places: &Arc<Semaphore>,
+        read: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let place = Arc::clone(places).acquire_owned().await;
+        self.service().answers().until_few().await;
+        let etcd = self.clone();
+        blocking(move || {
+            // The read continues if the client cancels the call.
+            let _place = place;
+            Ok(read(&etcd))
+        })
+        .await?
+    }
+}

@@ -1,0 +1,95 @@
+//! Tests of the etcd API.
+
+#![allow(dead_code, reason = "not all parts have a test yet")]
+
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+
+use bytes::Bytes;
+use mainstay_proto::etcd::RangeRequest;
+use tonic::transport::Channel;
+
+use crate::support::{Cluster, Node, PATIENCE, Scratch, free_port};
+
+/// Turns on the etcd port of a node that is not running.
+pub(crate) fn enable(node: &mut Node) {
+    node.args.extend(["--etcd-listen".to_owned(), format!("127.0.0.1:{}", free_port())]);
+}
+
+/// Starts `n` nodes with an etcd port.
+pub(crate) fn cluster(scratch: &Scratch, n: u64) -> Cluster {
+    let mut cluster = Cluster::new(scratch, n, "quorum", &[]);
+    cluster.nodes.iter_mut().for_each(enable);
+    cluster.start();
+    cluster
+}
+
+pub(crate) fn url(node: &Node) -> String {
+    let scheme = if node.args.iter().any(|arg| arg == "--tls-cert") { "https" } else { "http" };
+    format!("{scheme}://{}", node.args.iter().skip_while(|arg| *arg != "--etcd-listen").nth(1).unwrap())
+}
+
+/// Returns a connection without TLS. It connects again after a restart of the node.
+pub(crate) fn channel(node: &Node) -> Channel {
+    Channel::from_shared(url(node)).unwrap().connect_lazy()
+}
+
+pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(text.as_ref())
+}
+
+/// Returns a request for all keys with a prefix.
+pub(crate) fn prefix(prefix: &str) -> RangeRequest {
+    let range_end = mainstay::service::prefix_end(prefix.as_bytes()).into();
+    RangeRequest { key: bytes(prefix), range_end, ..RangeRequest::default() }
+}
+
+/// Finds a program in `PATH`. Without it, the test is skipped, or fails if `MAINSTAY_REQUIRE_ETCD` is set.
+pub(crate) fn program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
+    if found.is_none() {
+        assert!(std::env::var_os("MAINSTAY_REQUIRE_ETCD").is_none(), "{name} must be installed");
+        println!("skipped: install {name} to run this test");
+    }
+    found
+}
+
+/// A real etcd with one member.
+pub(crate) struct RealEtcd {
+    pub(crate) url: String,
+    child: Child,
+}
+
+impl RealEtcd {
+    /// Starts an empty etcd, if it is installed.
+    pub(crate) fn start(scratch: &Scratch) -> Option<Self> {
+        let mut health = Command::new(program("etcdctl")?);
+        let url = format!("http://127.0.0.1:{}", free_port());
+        let peer = format!("http://127.0.0.1:{}", free_port());
+        let child = Command::new(program("etcd")?)
+            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(["--initial-cluster", &format!("default={peer}"), "--data-dir"])
+            .arg(scratch.join("etcd"))
+            .stdout(Stdio::null())
+            .stderr(std::fs::File::create(scratch.join("etcd.log")).unwrap())
+            .spawn()
+            .unwrap();
+        let etcd = Self { url, child };
+        health.args(["--endpoints", &etcd.url, "endpoint", "health"]);
+        let end = Instant::now() + PATIENCE;
+        while !health.output().unwrap().status.success() {
+            assert!(Instant::now() < end, "etcd did not start");
+        }
+        Some(etcd)
+    }
+}
+
+impl Drop for RealEtcd {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
