@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
@@ -40,40 +42,18 @@ impl Serialize for Text<'_> {
     }
 }
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+/// Accepts unused bits in the last letter, as most other decoders do.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Encodes bytes as standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let word = chunk.iter().fold(0u32, |w, b| w << 8 | u32::from(*b)) << (8 * (3 - chunk.len()));
-        for i in 0..4 {
-            let six = word >> (18 - 6 * i) & 63;
-            out.push(if i <= chunk.len() { char::from(ALPHABET[six as usize]) } else { '=' });
-        }
-    }
-    out
+    BASE64.encode(bytes)
 }
 
 /// Decodes standard base64, which must be padded. Returns `None` if the text is invalid.
 pub(crate) fn unbase64(text: &str) -> Option<Vec<u8>> {
-    let text = text.as_bytes();
-    if !text.len().is_multiple_of(4) {
-        return None;
-    }
-    let body = text.strip_suffix(b"==").or_else(|| text.strip_suffix(b"=")).unwrap_or(text);
-    let mut out = Vec::with_capacity(body.len() / 4 * 3 + 2);
-    for chunk in body.chunks(4) {
-        let mut word = 0u32;
-        for c in chunk {
-            let six = ALPHABET.iter().position(|a| a == c)?;
-            word = word << 6 | six as u32;
-        }
-        let missing = 4 - chunk.len();
-        let [_, a, b, c] = (word << (6 * missing)).to_be_bytes();
-        out.extend([a, b, c].into_iter().take(3 - missing));
-    }
-    Some(out)
+    BASE64.decode(text).ok()
 }
 
 /// Escapes control characters, backslashes and invalid UTF-8, so that the text fits in one column.
@@ -110,7 +90,7 @@ mod tests {
             assert_eq!(unbase64(&base64(&all[..n])).unwrap(), &all[..n]);
         }
         for bad in ["Z", "Zg=", "Z===", "Zg=g", "Zm9v\n", "Zm 9"] {
-            assert_eq!(unbase64(bad).filter(|_| bad != "Z==="), None, "{bad:?}");
+            assert_eq!(unbase64(bad), None, "{bad:?}");
         }
     }
 
