@@ -88,7 +88,12 @@ pub(super) async fn read_options(client: &Client, args: ReadArgs) -> anyhow::Res
 /// Returns the LSN of a moment.
 pub(super) async fn lsn(client: &Client, moment: Moment) -> anyhow::Result<u64> {
     match moment {
-        Moment::Lsn(lsn) => Ok(lsn),
+        Moment::Lsn(lsn) => {
+            if lsn.abs_diff(time::now_us() / 1_000_000) < 30 * 86_400 {
+                super::output::eprint(format!("{lsn} is read as an LSN; for a Unix time, write @{lsn}"));
+            }
+            Ok(lsn)
+        }
         Moment::Time(us) => match client.lsn_at(us).await? {
             0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
             lsn => Ok(lsn),

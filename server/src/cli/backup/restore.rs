@@ -54,7 +54,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     to_latest: bool,
     /// Restore to the last record committed at or before this time: 2026-11-23T10:00:00Z, -15m, '10
-    /// minutes ago', @MICROS
+    /// minutes ago', @UNIXTIME
     #[arg(long, value_name = "TIME", value_parser = time::parse_moment, allow_hyphen_values = true)]
     to_time: Option<u64>,
     /// Restore to exactly this record
