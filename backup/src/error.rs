@@ -212,6 +212,16 @@ pub enum Error {
         /// The missing ranges.
         missing: Vec<Missing>,
     },
+    /// A base backup is ahead of the archive, and the target lies between them.
+    #[error(
+        "target {target} is not archived yet: the archive lacks LSN {next} and all later ones, and only a base backup is newer"
+    )]
+    NotArchived {
+        /// The requested target.
+        target: String,
+        /// The first record that the restore needs and the archive lacks.
+        next: Lsn,
+    },
     /// No base backup was taken at or before the target.
     #[error("there is no base backup at or before the target on timeline {timeline} or its parents")]
     NoBase {

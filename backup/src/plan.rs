@@ -21,6 +21,7 @@ use crate::log_transfer::{fetch_header, fetch_object};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TableRef};
+use crate::repository::names::{Listing, ObjectName};
 use crate::repository::spelling::{number, text, text_option};
 use crate::window::{Missing, Window, utc};
 
@@ -156,11 +157,21 @@ impl fmt::Display for RestorePlan {
 ///
 /// # Errors
 /// `Gap` with every missing range, `NoBase`, `BeforeWindow`, `AfterArchive`, `InJump`, `Ambiguous`, `UnknownTimeline`,
-/// `Diverged` if the archive has other records before a fork, or one of [`Catalog::load`].
+/// `NotArchived`, `Diverged` if the archive has other records before a fork, or one of [`Catalog::load`].
 pub async fn plan(repository: &Repository, target: Target, timeline: Option<TimelineId>) -> Result<RestorePlan> {
     let catalog = Catalog::load(repository).await?;
     let access = repository.access().await?;
-    Planner { catalog, access }.plan(target, timeline).await
+    let mut planner = Planner { catalog, access };
+    let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
+    let planned = planner.plan(target, timeline).await;
+    if let Err(Error::Gap { missing }) = &planned
+        && let [missing] = missing[..]
+        && missing.timeline == timeline
+        && planner.can_still_arrive(missing).await?
+    {
+        return Err(Error::NotArchived { target: target.to_string(), next: missing.first });
+    }
+    planned
 }
 
 /// The log objects of a history in order, and the gaps between them.
@@ -216,8 +227,18 @@ impl Planner {
         Ok(())
     }
 
-    async fn plan(mut self, target: Target, wanted: Option<TimelineId>) -> Result<RestorePlan> {
-        let timeline = choose_timeline(&self.access, &self.catalog, wanted).await?;
+    /// Whether missing records lie after the end of the archive, and were not accepted as a gap.
+    async fn can_still_arrive(&mut self, missing: Missing) -> Result<bool> {
+        let is_accepted = |name: &ObjectName| matches!(*name, ObjectName::Gap(timeline, _, last) if timeline == missing.timeline && last >= missing.first);
+        let (gaps, _) = self.access.list(Listing::Gaps).await?;
+        if gaps.iter().any(|gap| is_accepted(&gap.name)) {
+            return Ok(false);
+        }
+        self.catalog.list_log(&self.access, missing.timeline, missing.first, Lsn::MAX).await?;
+        Ok(self.catalog.archive(missing.timeline).last().is_none_or(|piece| piece.to < missing.first))
+    }
+
+    async fn plan(&mut self, target: Target, timeline: TimelineId) -> Result<RestorePlan> {
         let history = history(&self.catalog, timeline)?;
         let bases = bases(&self.catalog, &history);
         let (Some(oldest), Some(newest)) = (bases.first(), bases.last()) else {

@@ -107,10 +107,11 @@ async fn a_time_between_the_end_of_the_archive_and_a_later_base_is_rejected() {
     opaque_base(&store, history.position(45), WRITER).await;
     for ts in [CommitTs(ts_of(30).0 + 3), ts_of(31), ts_of(44), CommitTs(ts_of(44).0 + 3)] {
         match plan_for(&store, Target::Time(ts)).await {
-            Err(Error::Gap { missing }) => assert_eq!((missing[0].first, missing[0].last), (Lsn(31), Lsn(44)), "{ts}"),
+            Err(Error::NotArchived { next, .. }) => assert_eq!(next, Lsn(31), "{ts}"),
             other => panic!("{ts}: {other:?}"),
         }
     }
+    assert!(matches!(plan_for(&store, Target::Lsn(Lsn(35))).await, Err(Error::NotArchived { next: Lsn(31), .. })));
     for (ts, lsn) in [(ts_of(30), 30), (ts_of(29), 29), (ts_of(45), 45)] {
         let p = plan_for(&store, Target::Time(ts)).await.unwrap();
         assert_eq!((p.landing_lsn, p.answer), (Lsn(lsn), Answer::Exact), "{ts}");

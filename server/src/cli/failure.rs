@@ -105,7 +105,11 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
         E::Gap { .. } => {
             "choose a target before the gap, or at or after the next base; `mainstay backup list` shows the bases"
         }
-        E::AfterArchive { .. } | E::BeforeWindow { .. } | E::NoBase { .. } => {
+        E::AfterArchive { .. } | E::NotArchived { .. } => {
+            "if the cluster is running, try again in a few seconds: `mainstay status` shows how far the archive is; --to-latest \
+             restores the newest data in the repository"
+        }
+        E::BeforeWindow { .. } | E::NoBase { .. } => {
             "`mainstay backup list` shows the available backups; --to-latest restores the end of the archive"
         }
         E::Ambiguous(_) => "choose a timeline with --timeline; `mainstay backup list` shows the timelines",
