@@ -8,6 +8,7 @@ mod verify;
 
 use std::collections::BTreeMap;
 
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use mainstay_backup::{BaseInfo, Repository};
 use serde::Serialize;
@@ -33,7 +34,7 @@ Examples:
 pub enum BackupCommand {
     /// Take a base backup into the repository of the running cluster
     Create(CreateArgs),
-    /// List the base backups in a repository; needs no running node
+    /// List the base backups in a repository
     List(ListArgs),
     /// Check that the objects in a repository are there and undamaged
     Verify(VerifyArgs),
@@ -89,6 +90,37 @@ impl RepositoryArgs {
     }
 }
 
+/// A repository, by default that of the running cluster.
+#[derive(Clone, Debug, Args)]
+struct ClusterRepositoryArgs {
+    /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…; default: that of the running cluster
+    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY")]
+    repository: Option<String>,
+    #[command(flatten)]
+    key: KeyArgs,
+}
+
+impl ClusterRepositoryArgs {
+    async fn open(&self, global: &Global) -> anyhow::Result<Repository> {
+        let url = match &self.repository {
+            Some(url) => url.clone(),
+            None => repository_of_cluster(global).await?,
+        };
+        Ok(self.key.open(&url)?)
+    }
+}
+
+/// Returns the URL of the repository that the running cluster uses.
+async fn repository_of_cluster(global: &Global) -> anyhow::Result<String> {
+    let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
+    let archive = primary(&answers).and_then(|(_, status)| status.archive.as_ref());
+    let url = archive.map(|a| a.repository.clone()).filter(|url| !url.is_empty());
+    url.ok_or_else(|| {
+        let what = "the running cluster has no repository, or no primary that knows it".to_owned();
+        Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
+    })
+}
+
 /// The download rate.
 #[derive(Clone, Copy, Debug, Args)]
 pub(in crate::cli) struct RateArgs {
@@ -111,16 +143,17 @@ impl RateArgs {
     }
 }
 
-/// List the base backups in a repository; needs no running node
+/// List the base backups in a repository
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay backup list --repository file:///var/backups/mainstay
+  mainstay backup list
+  mainstay backup list --repository file:///var/backups/mainstay     needs no running node
   MAINSTAY_REPOSITORY=s3://bucket/prod mainstay backup list -o json")]
 pub struct ListArgs {
     /// The repository.
     #[command(flatten)]
-    repository: RepositoryArgs,
+    repository: ClusterRepositoryArgs,
 }
 
 pub(in crate::cli) async fn run(global: &Global, command: BackupCommand) -> anyhow::Result<Exit> {
@@ -242,7 +275,7 @@ fn kept_as(points: &BTreeMap<String, String>, base: &str) -> String {
 }
 
 async fn list(global: &Global, args: ListArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open()?;
+    let repository = args.repository.open(global).await?;
     let points = repository.restore_points().await?;
     let listed = Listed {
         bases: repository.bases().await?,

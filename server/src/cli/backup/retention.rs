@@ -1,11 +1,11 @@
-//! `mainstay backup pin`, `unpin` and `prune`: decide which backups stay. They need no running node.
+//! `mainstay backup pin`, `unpin` and `prune`: decide which backups stay. With `--repository`, they need no running node.
 
 use clap::Args;
 use mainstay_backup::prune::{Pruned, prune as run_prune};
 use mainstay_backup::retention::Policy;
 use serde::Serialize;
 
-use super::RepositoryArgs;
+use super::ClusterRepositoryArgs;
 use crate::cli::failure::{Hint, usage};
 use crate::cli::observe::status::{ask, primary};
 use crate::cli::{Global, connect, output};
@@ -22,7 +22,7 @@ pub struct PinArgs {
     base: String,
     /// The repository.
     #[command(flatten)]
-    repository: RepositoryArgs,
+    repository: ClusterRepositoryArgs,
 }
 
 /// Remove a restore point or the pin of a base backup
@@ -37,7 +37,7 @@ pub struct UnpinArgs {
     name: String,
     /// The repository.
     #[command(flatten)]
-    repository: RepositoryArgs,
+    repository: ClusterRepositoryArgs,
 }
 
 /// Delete the backups that the retention policy does not keep
@@ -58,7 +58,7 @@ pub struct PruneArgs {
     keep: Option<Policy>,
     /// The repository.
     #[command(flatten)]
-    repository: RepositoryArgs,
+    repository: ClusterRepositoryArgs,
 }
 
 #[derive(Serialize)]
@@ -68,7 +68,7 @@ struct Changed {
 }
 
 pub(in crate::cli) async fn pin(global: &Global, args: PinArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open()?;
+    let repository = args.repository.open(global).await?;
     repository.pin_base(&args.base).await?;
     let changed = Changed { repository: repository.url().to_owned(), name: args.base };
     let text = || format!("base {0} stays until you run `mainstay backup unpin {0}`", changed.name);
@@ -77,7 +77,7 @@ pub(in crate::cli) async fn pin(global: &Global, args: PinArgs) -> anyhow::Resul
 }
 
 pub(in crate::cli) async fn unpin(global: &Global, args: UnpinArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open()?;
+    let repository = args.repository.open(global).await?;
     repository.remove_restore_point(&args.name).await?;
     let changed = Changed { repository: repository.url().to_owned(), name: args.name };
     output::print(global.output, &changed, || format!("removed {}", changed.name))?;
@@ -94,7 +94,7 @@ struct Report {
 }
 
 pub(in crate::cli) async fn prune(global: &Global, args: PruneArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open()?;
+    let repository = args.repository.open(global).await?;
     let policy = match args.keep {
         Some(policy) => policy,
         None => configured_policy(global).await?,

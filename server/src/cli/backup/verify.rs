@@ -7,10 +7,7 @@ use mainstay_backup::verify::AcceptedGap;
 use mainstay_backup::{Verified, verify};
 use serde::Serialize;
 
-use super::RateArgs;
-use super::key::KeyArgs;
-use crate::cli::failure::Hint;
-use crate::cli::observe::status::{ask, primary};
+use super::{ClusterRepositoryArgs, RateArgs};
 use crate::cli::progress::Progress;
 use crate::cli::{Global, output};
 use crate::codes::Exit;
@@ -31,11 +28,8 @@ A gap that was accepted, because the log had to be deleted before it was archive
 
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
-    /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…
-    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY")]
-    repository: Option<String>,
     #[command(flatten)]
-    key: KeyArgs,
+    repository: ClusterRepositoryArgs,
     /// Share of the data to read, such as 10%
     #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
     sample: f64,
@@ -58,23 +52,8 @@ struct Outcome<'a> {
     seconds: f64,
 }
 
-/// Returns the URL of the repository that the running cluster uses.
-async fn repository_of_cluster(global: &Global) -> anyhow::Result<String> {
-    let answers = ask(global).await?;
-    let archive = primary(&answers).and_then(|(_, status)| status.archive.as_ref());
-    let url = archive.map(|a| a.repository.clone()).filter(|url| !url.is_empty());
-    url.ok_or_else(|| {
-        let what = "the running cluster has no repository, or no primary that knows it".to_owned();
-        Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
-    })
-}
-
 pub(in crate::cli) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
-    let url = match args.repository {
-        Some(url) => url,
-        None => repository_of_cluster(global).await?,
-    };
-    let repository = args.rate.limit(args.key.open(&url)?);
+    let repository = args.rate.limit(args.repository.open(global).await?);
     let progress = Mutex::new(Progress::bytes("verify", 0));
     let update = |done, total| {
         if let Ok(mut progress) = progress.lock() {
