@@ -3,16 +3,23 @@
 //! By default, glibc gives each thread its own arena and keeps freed memory there. A store with a memory limit of 64
 //! MiB and seven threads then uses up to 181 MiB, but only 94 MiB with these settings. mimalloc (219 MiB) and jemalloc
 //! (159 MiB) use more.
+//!
+//! Commands such as `restore` have no memory limit and end soon. They keep freed buffers, because mapping each one again
+//! costs a page fault for every 4 KiB.
 
 /// Applies the settings that the environment does not override. Call it before the first thread is started.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "calls into C: see inside")]
 pub(crate) fn limit_retained_memory() {
-    // A second arena costs little memory and halves the contention for the first. The threshold is glibc's initial
-    // value. Setting it explicitly prevents glibc from raising it.
+    // The arguments are not parsed yet. A command that is mistaken for a node is only slower.
+    let is_node = std::env::args_os().any(|arg| arg == "server");
+    // 128 KiB is glibc's initial value. Setting it explicitly prevents glibc from raising it.
+    let threshold = if is_node { 128 << 10 } else { 32 << 20 };
+    // A second arena costs little memory and halves the contention for the first.
     let settings = [
         ("MALLOC_ARENA_MAX", "glibc.malloc.arena_max", libc::M_ARENA_MAX, 2),
-        ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, 128 << 10),
+        ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, threshold),
+        ("MALLOC_TRIM_THRESHOLD_", "glibc.malloc.trim_threshold", libc::M_TRIM_THRESHOLD, threshold),
     ];
     let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
     for (variable, tunable, parameter, value) in settings {
