@@ -1,4 +1,4 @@
-//! Measures backups under load, restores beside `cp`, and the first read after an instant restore. The node and the
+//! Measures backups and imports under load, restores beside `cp`, and the first read after an instant restore. The node and the
 //! commands are real processes, and the repository is a directory on the same disk.
 //!
 //! `cargo bench -p mainstay-benches --bench recovery -- [--gib N] [--json FILE]`
@@ -93,7 +93,32 @@ impl Bench {
         drop(node);
         let replayed = self.restore("restore-log", &["--to-latest"])?;
         let seconds = replayed["phases"]["replay"].as_f64().context("no time of the replay")?;
-        self.figure("replay", LOG_GIB * 1024.0 * 1.048_576 / seconds, "MB/s")
+        self.figure("replay", LOG_GIB * 1024.0 * 1.048_576 / seconds, "MB/s")?;
+        self.import(&http).await
+    }
+
+    /// Measures an import into a new node, and the writes of other clients meanwhile.
+    async fn import(&self, http: &str) -> anyhow::Result<()> {
+        const RECORDS: u64 = 300_000;
+        let path = self.dir.path().join("import.jsonl");
+        let mut file = std::io::BufWriter::new(std::fs::File::create(&path)?);
+        for i in 0..RECORDS {
+            // Any letters are valid base64.
+            let letters: String = value(i, VALUE_BYTES / 3 * 4).iter().map(|b| char::from(b'a' + b % 26)).collect();
+            writeln!(file, r#"{{"key":"import-{i:016}","value_base64":"{letters}"}}"#)?;
+        }
+        file.into_inner()?.sync_all()?;
+        let args = ["--repository", &format!("{}-import", self.url), "--http-listen", http];
+        let node = Nodes::alone(&self.binary, &self.dir.path().join("import"), &args)?;
+        let mut command = tokio::process::Command::new(&self.binary);
+        command.args(["import", "-o", "json", "--endpoints", &node.endpoints.join(",")]).arg(path);
+        let mut out = None;
+        let during =
+            self.load(&Client::connect(&node.endpoints)?, http, async { out = command.output().await.ok() }).await?;
+        let out = out.filter(|out| out.status.success()).context("the import failed")?;
+        let done: serde_json::Value = serde_json::from_slice(&out.stdout)?;
+        self.figure("import", done["records_per_second"].as_f64().context("no rate of the import")?, "records/s")?;
+        self.figure("write-p95-import", during.write_p95, "ms")
     }
 
     fn figure(&self, name: &str, value: f64, unit: &str) -> anyhow::Result<()> {
@@ -168,11 +193,14 @@ impl Bench {
         }
         let (lags, times) = metrics.await??;
         let p99 = |h: &Histogram<u64>, unit: f64| h.value_at_quantile(0.99) as f64 / unit;
-        Ok(Load { write_p99: p99(&writes, 1e3), lag_p99: p99(&lags, 1e6), metrics_p99: p99(&times, 1e3) })
+        let write_p95 = writes.value_at_quantile(0.95) as f64 / 1e3;
+        Ok(Load { write_p95, write_p99: p99(&writes, 1e3), lag_p99: p99(&lags, 1e6), metrics_p99: p99(&times, 1e3) })
     }
 }
 
 struct Load {
+    /// Milliseconds.
+    write_p95: f64,
     /// Milliseconds.
     write_p99: f64,
     /// Seconds.

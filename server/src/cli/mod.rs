@@ -111,7 +111,7 @@ pub enum Command {
     History(history::HistoryArgs),
     /// Write the values of an earlier moment again
     Undo(undo::UndoArgs),
-    /// Import records from a JSON Lines file
+    /// Import records from a JSON Lines or CSV file
     Import(import::ImportArgs),
     /// Export keys and values as JSON Lines
     Export(export::ExportArgs),

@@ -1,8 +1,11 @@
-//! `mainstay import`: sends the records of a JSON Lines file in atomic batches, several at a time.
+//! `mainstay import`: sends the records of a file in atomic batches, several at a time.
 //! For each key, the last line of the file wins. The import stops at the first error and reports
 //! which lines were imported.
 
+mod csv;
+mod lines;
 mod read;
+mod record;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,30 +24,40 @@ use crate::cli::progress::Progress;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
-use read::{Batch, InputError, Kind, Reader};
+use csv::Columns;
+use lines::Lines;
+use read::{Batch, BatchSize, InputError, Reader};
+use record::Kind;
 
-/// Import records from a JSON Lines file
+/// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
+const IN_FLIGHT_BYTES: u64 = 4 << 20;
+
+/// Import records from a JSON Lines or CSV file
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   mainstay import users.jsonl
-  mainstay import users.jsonl.zst --parallel 16
+  mainstay import users.jsonl.zst
+  mainstay import users.csv --key-column id --value-column email
   mainstay export --endpoints old:7400 | mainstay import - --endpoints new:7400
 
 Each line is one record: {\"key\":\"a\",\"value\":\"1\"}. For bytes that are not UTF-8, use \"key_base64\"
 and \"value_base64\". \"ttl_ms\" or \"expiry_us\" let a record expire. {\"key\":\"a\",\"delete\":true}
 deletes a key; with \"end\":\"b\", it deletes all keys from a up to but not including b.
+A CSV file needs a header, such as key,value or key;value;ttl_ms.
 
 Each batch is atomic. The import stops at the first error and names the line. You can safely run it again.")]
 pub struct ImportArgs {
     /// The file, plain or zstd; - reads stdin
     #[arg(value_name = "FILE")]
     file: String,
-    /// Maximum number of records in a batch
-    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    batch_records: u32,
+    #[command(flatten)]
+    columns: Columns,
+    /// Maximum number of records in a batch; default: 50, or fewer if they have more than 64 KiB
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    batch_records: Option<u32>,
     /// Maximum number of batches sent at the same time
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: u16,
     /// When a batch counts as done
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
@@ -113,7 +126,9 @@ async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
 pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let consumed = Arc::new(AtomicU64::new(0));
-    let (reader, total) = Reader::open(&args.file, args.batch_records as usize, Arc::clone(&consumed))?;
+    let (lines, total) = Lines::open(&args.file, Arc::clone(&consumed))?;
+    let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
+    let reader = Reader { lines, columns: args.columns, size };
     let (tx, rx) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
@@ -184,6 +199,7 @@ impl Import {
         let mut waiting: Option<Batch> = None;
         // A batch that deletes a range may touch any key, so it runs alone.
         let mut is_range = false;
+        let mut bytes_in_flight = 0;
         let mut ended = false;
         let mut tick = tokio::time::interval(Duration::from_millis(200));
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -199,16 +215,22 @@ impl Import {
             };
             if let Some(batch) = waiting.take_if(|b| !is_failed && may_run(b)) {
                 is_range = batch.is_range();
+                bytes_in_flight += batch.bytes;
                 keys_in_flight.extend(batch.keys());
                 in_flight.push(send(self.client.clone(), batch, self.ack));
             }
             if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
                 return (tally, failure);
             }
-            let room = !is_failed && !ended && waiting.is_none() && in_flight.len() < self.parallel;
+            let room = !is_failed
+                && !ended
+                && waiting.is_none()
+                && in_flight.len() < self.parallel
+                && bytes_in_flight < IN_FLIGHT_BYTES;
             tokio::select! {
                 Some(sent) = in_flight.next(), if !in_flight.is_empty() => {
                     sent.keys.iter().for_each(|k| { keys_in_flight.remove(k); });
+                    bytes_in_flight -= sent.tally.bytes;
                     record_result(sent, &mut tally, &mut failure);
                 }
                 next = self.input.recv(), if room => match next {

@@ -1,60 +1,31 @@
-//! Reads JSON Lines, plain or compressed, and groups them into batches of operations. Lines have a
-//! maximum length, so that a malformed file cannot fill the memory. The reader stops at the first
-//! invalid line.
+//! Reads JSON Lines or CSV, and groups the records into batches of operations. The reader stops at the first invalid line.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
-use std::io::{BufRead, BufReader, Read};
-use std::sync::Arc;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use anyhow::Context;
-use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use crate::cli::connect::{check_key, check_value};
-use crate::format::text::unbase64;
+use super::csv::{Columns, Header};
+use super::lines::Lines;
+use super::record::{self, Operation};
 use crate::format::time;
 
-/// Maximum length of a line in bytes: the largest value in base64, its key, and some room.
-const LINE_BYTES_MAX: usize = 24 << 20;
-/// Maximum size of a batch in bytes of keys and values. A larger record gets its own batch.
-const BATCH_BYTES: u64 = 1 << 20;
-/// The first bytes of a zstd frame.
-const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-
-/// The operation of a line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Operation {
-    pub(super) key: Vec<u8>,
-    pub(super) kind: Kind,
+/// Maximum size of a batch. A larger record gets its own batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchSize {
+    pub(super) records: usize,
+    /// Bytes of keys and values.
+    pub(super) bytes: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Writes the key.
-    Put { value: Vec<u8>, ttl: Option<Duration> },
-    /// Deletes the key.
-    Delete,
-    /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
-    DeleteRange(Vec<u8>),
-}
+impl BatchSize {
+    /// The writes of other clients wait for whole batches, so these are small.
+    pub(super) const DEFAULT: Self = Self { records: 50, bytes: 64 << 10 };
 
-impl Operation {
-    fn bytes(&self) -> u64 {
-        let more = match &self.kind {
-            Kind::Put { value, .. } => value.len(),
-            Kind::Delete => 0,
-            Kind::DeleteRange(end) => end.len(),
-        };
-        (self.key.len() + more) as u64
-    }
-
-    const fn is_range(&self) -> bool {
-        matches!(self.kind, Kind::DeleteRange(_))
+    /// The size for a user who chooses the number of records.
+    pub(super) const fn of_records(records: usize) -> Self {
+        Self { records, bytes: 1 << 20 }
     }
 }
 
@@ -104,10 +75,10 @@ impl Batch {
     }
 
     /// Whether `next` must go into a new batch.
-    fn is_full(&self, next: &Operation, records_max: usize) -> bool {
+    fn is_full(&self, next: &Operation, size: BatchSize) -> bool {
         let same = self.by_key.get(&hash(&next.key)).and_then(|i| self.operations.get(*i));
         let clash = same.is_some_and(|o| o.key != next.key) || next.is_range() || self.is_range();
-        let is_large = self.operations.len() >= records_max || self.bytes + next.bytes() > BATCH_BYTES;
+        let is_large = self.operations.len() >= size.records || self.bytes + next.bytes() > size.bytes;
         self.records > 0 && (is_large || clash)
     }
 
@@ -126,183 +97,72 @@ impl Batch {
     }
 }
 
-/// A line of the input.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Line<'a> {
-    #[serde(borrow)]
-    key: Option<Cow<'a, str>>,
-    key_base64: Option<Cow<'a, str>>,
-    value: Option<Cow<'a, str>>,
-    value_base64: Option<Cow<'a, str>>,
-    ttl_ms: Option<u64>,
-    expiry_us: Option<u64>,
-    #[serde(default)]
-    delete: bool,
-    end: Option<Cow<'a, str>>,
-    end_base64: Option<Cow<'a, str>>,
-}
-
-/// Parses a line. Returns `None` if the record has expired.
-fn parse(line: &[u8], now_us: u64) -> Result<Option<Operation>, String> {
-    let parsed: Line<'_> = serde_json::from_slice(line).map_err(|e| {
-        let column = e.column();
-        // Remove the line number from the message: it is always 1.
-        let text = e.to_string();
-        let text = text.split(" at line ").next().unwrap_or_default();
-        format!("{text} (column {column})")
-    })?;
-    let key = bytes("key", parsed.key, parsed.key_base64)?;
-    let has_end = parsed.end.is_some() || parsed.end_base64.is_some();
-    if parsed.delete {
-        let value = parsed.value.or(parsed.value_base64);
-        let ttl = parsed.ttl_ms.or(parsed.expiry_us);
-        if value.is_some() || ttl.is_some() {
-            return Err("\"delete\" cannot have a value or an expiry".to_owned());
-        }
-        if !has_end {
-            check_key(&key)?;
-            return Ok(Some(Operation { key, kind: Kind::Delete }));
-        }
-        let end = bytes("end", parsed.end, parsed.end_base64)?;
-        if !end.is_empty() && end <= key {
-            return Err("\"end\" must be after \"key\"".to_owned());
-        }
-        return Ok(Some(Operation { key, kind: Kind::DeleteRange(end) }));
-    }
-    if has_end {
-        return Err("\"end\" needs \"delete\":true".to_owned());
-    }
-    let value = bytes("value", parsed.value, parsed.value_base64)?;
-    check_key(&key)?;
-    check_value(&value)?;
-    let ttl_ms = match (parsed.ttl_ms, parsed.expiry_us) {
-        (Some(_), Some(_)) => return Err("give only one of \"ttl_ms\" and \"expiry_us\"".to_owned()),
-        (Some(0), None) => return Err("\"ttl_ms\" must be greater than 0".to_owned()),
-        (None, None | Some(0)) => return Ok(Some(Operation { key, kind: Kind::Put { value, ttl: None } })),
-        (Some(ms), None) => ms,
-        (None, Some(at)) if at <= now_us => return Ok(None),
-        (None, Some(at)) => (at - now_us).div_ceil(1000),
-    };
-    Ok(Some(Operation { key, kind: Kind::Put { value, ttl: Some(Duration::from_millis(ttl_ms)) } }))
-}
-
-fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Vec<u8>, String> {
-    match (text, base64) {
-        (Some(text), None) => Ok(text.into_owned().into_bytes()),
-        (None, Some(b)) => unbase64(&b).ok_or_else(|| format!("\"{name}_base64\" is not base64")),
-        (None, None) => Err(format!("missing \"{name}\"")),
-        (Some(_), Some(_)) => Err(format!("give only one of \"{name}\" and \"{name}_base64\"")),
-    }
-}
-
 /// Reads an input in batches.
 pub(super) struct Reader {
-    input: Box<dyn BufRead + Send>,
-    records_max: usize,
-}
-
-/// Counts the bytes read before decompression.
-struct Counted<R> {
-    inner: R,
-    count: Arc<AtomicU64>,
-}
-
-impl<R: Read> Read for Counted<R> {
-    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        let n = self.inner.read(buf)?;
-        self.count.fetch_add(n as u64, Ordering::Relaxed);
-        Ok(n)
-    }
+    pub(super) lines: Lines,
+    pub(super) columns: Columns,
+    pub(super) size: BatchSize,
 }
 
 impl Reader {
-    /// Opens a file, or stdin for `-`. Also returns its size, or 0 if unknown. `consumed` counts the bytes read.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be opened or read.
-    #[expect(clippy::disallowed_methods, reason = "a file of the user, not of a store")]
-    pub(super) fn open(path: &str, records_max: usize, consumed: Arc<AtomicU64>) -> anyhow::Result<(Self, u64)> {
-        let (raw, total): (Box<dyn Read + Send>, u64) = if path == "-" {
-            (Box::new(std::io::stdin()), 0)
-        } else {
-            let file = std::fs::File::open(path).with_context(|| format!("cannot open {path}"))?;
-            let total = file.metadata().map_or(0, |m| if m.is_file() { m.len() } else { 0 });
-            (Box::new(file), total)
-        };
-        let reader = Self::new(Counted { inner: raw, count: consumed }, path.ends_with(".zst"), records_max);
-        Ok((reader.with_context(|| format!("cannot read {path}"))?, total))
-    }
-
-    fn new(raw: impl Read + Send + 'static, is_zstd: bool, records_max: usize) -> std::io::Result<Self> {
-        let mut raw = raw;
-        let mut head = Vec::with_capacity(ZSTD_MAGIC.len());
-        raw.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut head)?;
-        let is_zstd = is_zstd || head == ZSTD_MAGIC;
-        let raw = std::io::Cursor::new(head).chain(raw);
-        let input: Box<dyn BufRead + Send> = if is_zstd {
-            Box::new(BufReader::with_capacity(128 << 10, zstd::Decoder::new(raw)?))
-        } else {
-            Box::new(BufReader::with_capacity(128 << 10, raw))
-        };
-        Ok(Self { input, records_max })
-    }
-
     /// Sends batches until the input ends, a line is invalid, or the receiver is closed. Blocks.
     pub(super) fn run(mut self, out: &mpsc::Sender<Result<Batch, InputError>>) {
-        let mut batch = Batch::default();
-        let mut line = Vec::new();
-        let mut number = 0;
-        loop {
-            number += 1;
-            let operation = match self.next(&mut line) {
-                Ok(false) => break,
-                Ok(true) if line.iter().all(u8::is_ascii_whitespace) => continue,
-                Ok(true) => parse(&line, time::now_us()),
-                Err(what) => Err(what),
-            };
-            match operation {
-                Ok(Some(operation)) => {
-                    if batch.is_full(&operation, self.records_max)
-                        && out.blocking_send(Ok(std::mem::take(&mut batch))).is_err()
-                    {
-                        return;
-                    }
-                    batch.add(number, operation);
-                }
-                Ok(None) => batch.expired += 1,
-                Err(what) => {
-                    let _ = out.blocking_send(Err(InputError { line: number, what }));
-                    return;
-                }
-            }
-        }
-        if batch.records > 0 || batch.expired > 0 {
-            let _ = out.blocking_send(Ok(batch));
+        if let Err(error) = self.read(|batch| out.blocking_send(Ok(batch)).is_ok()) {
+            let _ = out.blocking_send(Err(error));
         }
     }
 
-    /// Reads the next line without its newline. Returns false at the end of the input.
-    fn next(&mut self, line: &mut Vec<u8>) -> Result<bool, String> {
-        line.clear();
-        let max = LINE_BYTES_MAX as u64 + 1;
-        let n = self.input.by_ref().take(max).read_until(b'\n', line).map_err(|e| format!("cannot read: {e}"))?;
-        if line.last() == Some(&b'\n') {
-            line.pop();
+    fn read(&mut self, send: impl Fn(Batch) -> bool) -> Result<(), InputError> {
+        let lines = &mut self.lines;
+        let mut batch = Batch::default();
+        let mut header = None;
+        let mut is_first = true;
+        while lines.advance_to_record().map_err(|what| InputError { line: lines.number, what })? {
+            let line = lines.number;
+            let invalid = |what| InputError { line, what };
+            if std::mem::take(&mut is_first) && !is_json(&lines.text) {
+                header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
+                continue;
+            }
+            let operation = match &header {
+                None => record::parse(&lines.text, time::now_us()),
+                Some(header) => match header.read(lines).map_err(invalid)? {
+                    Some(row) => record::operation(row, time::now_us()),
+                    None => continue,
+                },
+            };
+            let Some(operation) = operation.map_err(invalid)? else {
+                batch.expired += 1;
+                continue;
+            };
+            if batch.is_full(&operation, self.size) && !send(std::mem::take(&mut batch)) {
+                return Ok(());
+            }
+            batch.add(line, operation);
         }
-        if line.len() > LINE_BYTES_MAX {
-            return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes; is this a JSON Lines file?"));
+        if batch.records > 0 || batch.expired > 0 {
+            send(batch);
         }
-        Ok(n > 0)
+        Ok(())
     }
+}
+
+fn is_json(first_line: &str) -> bool {
+    first_line.trim_start().starts_with(['{', '[']) || first_line.trim() == "null"
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::lines::LINE_BYTES_MAX;
+    use super::record::Kind;
     use super::*;
 
     fn batches(input: Vec<u8>, is_zstd: bool, records_max: usize) -> Vec<Result<Batch, InputError>> {
-        let reader = Reader::new(std::io::Cursor::new(input), is_zstd, records_max).unwrap();
+        let lines = match Lines::new(Box::new(std::io::Cursor::new(input)), is_zstd) {
+            Ok(lines) => lines,
+            Err(e) => return vec![Err(InputError { line: 1, what: e.to_string() })],
+        };
+        let reader = Reader { lines, columns: Columns::default(), size: BatchSize::of_records(records_max) };
         let (tx, mut rx) = mpsc::channel(1);
         std::thread::scope(|s| {
             s.spawn(move || reader.run(&tx));
@@ -366,7 +226,7 @@ mod tests {
             ("nonsense", "column"),
             ("{\"key\":\"a\",\"value_base64\":\"!\"}", "not base64"),
             ("{\"key\":\"a\",\"value\":\"1\",\"ttl_ms\":0}", "greater than 0"),
-            ("[1]", "column"),
+            ("[1]", "JSON array"),
             ("{\"key\":\"a\",\"value\":\"1\",\"delete\":true}", "cannot have a value"),
             ("{\"key\":\"\",\"delete\":true}", "empty"),
             ("{\"key\":\"b\",\"end\":\"b\",\"delete\":true}", "after"),
@@ -396,7 +256,7 @@ mod tests {
         assert_eq!(batches(packed.clone(), false, 2)[0].as_ref().unwrap().operations, [put("a", "1")]);
         let mut cut = packed;
         cut.truncate(cut.len() - 3);
-        assert!(batches(cut, true, 2)[0].as_ref().unwrap_err().what.contains("cannot read"));
+        assert!(batches(cut, true, 2)[0].as_ref().unwrap_err().what.contains("incomplete frame"));
         assert!(batches(Vec::new(), false, 2).is_empty());
     }
 
@@ -406,20 +266,5 @@ mod tests {
         let line = |k: &str| format!("{{\"key\":\"{k}\",\"value\":\"{big}\"}}\n");
         let all = batches([line("a"), line("b")].concat().into(), false, 500);
         assert_eq!(all.iter().map(|b| b.as_ref().unwrap().records).collect::<Vec<_>>(), [1, 1]);
-    }
-
-    #[test]
-    fn expiry_becomes_a_ttl() {
-        let line = |rest: &str| format!("{{\"key\":\"a\",\"value\":\"1\",{rest}}}").into_bytes();
-        let ttl_of = |o: Operation| match o.kind {
-            Kind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
-            other => panic!("{other:?}"),
-        };
-        let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|o| o.map(ttl_of));
-        assert_eq!(ttl("\"ttl_ms\":5"), Ok(Some(Some(5))));
-        assert_eq!(ttl("\"expiry_us\":1005000"), Ok(Some(Some(5))));
-        assert_eq!(ttl("\"expiry_us\":999"), Ok(None));
-        assert_eq!(ttl("\"expiry_us\":0"), Ok(Some(None)));
-        assert!(ttl("\"expiry_us\":1,\"ttl_ms\":1").is_err());
     }
 }
