@@ -29,6 +29,7 @@ mod etcd;
 mod expiry;
 mod failing_disk;
 mod http;
+mod input;
 mod inspect;
 mod instant;
 mod leases;

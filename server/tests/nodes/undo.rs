@@ -1,8 +1,10 @@
 //! The history of keys, and undoing changes without a restore.
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::support::{Node, Scratch, check_refusal, json, mainstay, succeed};
+use crate::support::{BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, succeed};
 use mainstay_client::{Client, Write};
 
 /// Returns the columns of `mainstay history` without the times, which differ in each run.
@@ -67,4 +69,39 @@ async fn undo_writes_the_old_values_and_nothing_else() {
     assert_eq!(succeed(&[&undo[..], &["--dry-run"]].concat()), "");
     let out = mainstay(&["undo", "other", "--to", "2 days ago", "--yes", "--endpoints", &node.client]);
     check_refusal(&out, "a moment before the first write", 1, &["no data yet"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_and_export_continue_after_the_primary_dies() {
+    const KEYS: usize = 200;
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
+    cluster.start();
+    let client = cluster.client();
+    // The values must not fit into the buffers of a scan.
+    let mut good = 0;
+    for n in 0..KEYS {
+        good = client.put(format!("k{n:03}"), vec![b'x'; 64 << 10]).await.unwrap().lsn;
+    }
+    let primary = cluster.settled().await.node_id;
+    let endpoints = cluster.endpoint_list();
+    let spawn = |args: &[&str]| {
+        let mut command = Command::new(BINARY);
+        command.args(args).args(["--endpoints", &endpoints, "--timeout", "60s"]).stdout(Stdio::piped()).spawn().unwrap()
+    };
+    // The export stops in the middle, because nothing reads its output.
+    let mut export = spawn(&["export"]);
+    let mut exported = BufReader::new(export.stdout.take().unwrap());
+    exported.fill_buf().unwrap();
+    let deleted = client.write(Write::new().delete_range("k", "l")).await.unwrap().lsn;
+    let mut changes = client.watch(deleted + 1, "k000", 0).await.unwrap();
+    let undo = spawn(&["undo", "--prefix", "k", "--to", &good.to_string(), "--yes"]);
+    while changes.next().await.unwrap().unwrap().operations.is_empty() {}
+    cluster.node(primary).kill();
+
+    assert_eq!(exported.lines().count(), KEYS);
+    assert!(export.wait().unwrap().success());
+    let done = undo.wait_with_output().unwrap();
+    assert!(done.status.success() && done.stdout.starts_with(format!("put {KEYS} keys").as_bytes()), "{done:?}");
+    assert_eq!(succeed(&["scan", "--keys-only", "--endpoints", &endpoints]).lines().count(), KEYS);
 }

@@ -5,16 +5,16 @@ use clap::{ArgGroup, Args};
 use mainstay_client::{Scan, Write};
 use serde::Serialize;
 
+use super::keys::{Keys, KeysArgs};
 use super::put::{AckLevel, ConditionArgs, show};
 use crate::cli::failure::usage;
 use crate::cli::notation::Notation;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
-use crate::service::prefix_end;
 
 /// Delete a key, or all keys in a range
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("what").required(true).args(["key", "prefix", "range"]))]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["key", "prefix", "range"]))]
 #[command(after_help = "\
 Examples:
   mainstay delete greeting
@@ -24,13 +24,11 @@ Examples:
   mainstay delete --range user/100 user/200 --yes
   mainstay delete --hex 00ff01                    a binary key")]
 pub struct DeleteArgs {
-    /// The key
-    key: Option<String>,
-    /// Delete all keys that start with this
-    #[arg(long)]
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    keys: KeysArgs,
     /// Delete all keys from START up to but not including END; an empty END means the end of the keyspace
-    #[arg(long, num_args = 2, value_names = ["START", "END"])]
+    #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with_all = ["key", "prefix"])]
     range: Option<Vec<String>>,
     /// Conditions for the delete.
     #[command(flatten)]
@@ -58,46 +56,43 @@ struct Counted {
 pub(in crate::cli) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let notation = args.notation;
-    let (write, start, end) = match (&args.key, &args.prefix, args.range.as_deref()) {
-        (Some(key), None, None) => {
-            let key = notation.key(key)?;
-            let mut write = Write::new().delete(&key[..]);
-            if let Some(condition) = args.conditions.condition(&key, notation)? {
-                write = write.condition(condition);
-            }
-            let end = [&key[..], &[0]].concat();
-            (write, key, end)
-        }
-        (None, Some(prefix), None) => {
-            let start = notation.decode(prefix)?;
-            let end = prefix_end(&start);
-            (Write::new().delete_range(&start[..], &end[..]), start, end)
-        }
-        (None, None, Some([start, end])) => {
+    let (start, end, question) = match args.range.as_deref() {
+        Some([start, end]) => {
             let first = notation.decode(start)?;
             let last = notation.decode(end)?;
             if !last.is_empty() && last <= first {
                 return Err(usage(format!("--range: END {end:?} is not after START {start:?}")));
             }
-            (Write::new().delete_range(&first[..], &last[..]), first, last)
+            (first, last, Some(format!("Delete all keys from {start:?} up to {end:?}?")))
         }
-        _ => return Err(usage("give exactly one of KEY, --prefix and --range")),
+        Some(_) => return Err(usage("give --range only once")),
+        None => {
+            let keys = args.keys.keys()?;
+            keys.advice().into_iter().for_each(output::eprint);
+            let (start, end) = keys.range(notation)?;
+            let question = match keys {
+                Keys::One(_) => None,
+                Keys::Prefix("") => Some("Delete ALL keys?".to_owned()),
+                Keys::Prefix(prefix) => Some(format!("Delete all keys that start with {prefix:?}?")),
+            };
+            (start, end, question)
+        }
     };
-    if args.key.is_none() && args.conditions.is_some() {
-        return Err(usage("conditions need a single KEY, not a range"));
-    }
+    let is_range = question.is_some();
+    let write = match (is_range, args.conditions.condition(&start, notation)?) {
+        (true, Some(_)) => return Err(usage("conditions need a single KEY, not a range")),
+        (true, None) => Write::new().delete_range(&start[..], &end[..]),
+        (false, Some(condition)) => Write::new().delete(&start[..]).condition(condition),
+        (false, None) => Write::new().delete(&start[..]),
+    };
     if args.dry_run {
         let keys = count(&client, start, end).await?;
         output::print(global.output, &Counted { dry_run: true, keys }, || format!("would delete {keys} keys"))?;
         return Ok(Exit::Ok);
     }
-    let what = match (&args.prefix, args.range.as_deref()) {
-        (Some(p), _) if p.is_empty() => "Delete ALL keys?".to_owned(),
-        (Some(p), _) => format!("Delete all keys that start with {p:?}?"),
-        (_, Some([start, end])) => format!("Delete all keys from {start:?} up to {end:?}?"),
-        _ => String::new(),
-    };
-    if !what.is_empty() && !output::confirm(&what, args.yes)? {
+    if let Some(question) = question
+        && !output::confirm(&question, args.yes)?
+    {
         output::eprint("nothing was deleted");
         return Ok(Exit::Failed);
     }

@@ -4,10 +4,11 @@
 use std::io::Write;
 
 use clap::Args;
-use mainstay_client::Scan;
 use serde::Serialize;
 
 use super::get::ReadArgs;
+use super::keys::PrefixArgs;
+use super::long_scan::LongScan;
 use crate::cli::progress::Progress;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
@@ -25,8 +26,9 @@ Examples:
 
 All records are from the same moment. `mainstay import FILE` imports it.")]
 pub struct ExportArgs {
-    /// Only keys that start with this
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    prefix: PrefixArgs,
     /// Read options.
     #[command(flatten)]
     read: ReadArgs,
@@ -85,11 +87,11 @@ fn write_line(out: &mut impl Write, line: &Line<'_>) -> std::io::Result<()> {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: ExportArgs) -> anyhow::Result<Exit> {
-    let prefix = args.prefix.unwrap_or_default().into_bytes();
-    let end = prefix_end(&prefix);
+    let prefix = args.prefix.text()?.as_bytes();
+    let end = prefix_end(prefix);
     let client = connect::client(global)?;
-    let scan = Scan::range(prefix, end).read(connect::read_options(&client, args.read).await?);
-    let mut entries = client.scan(scan).await?;
+    let options = connect::read_options(&client, args.read).await?;
+    let mut entries = LongScan::open(&client, prefix, &end, options).await?;
     let mut out = output::stdout();
     let mut progress = Progress::bytes("export", 0);
     let mut records = 0u64;

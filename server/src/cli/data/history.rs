@@ -6,13 +6,13 @@ use clap::Args;
 use mainstay_client::KeyChange;
 use serde::Serialize;
 
+use super::keys::KeysArgs;
 use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
 use crate::format::json::json_line;
 use crate::format::time;
-use crate::service::prefix_end;
 
 /// Show when and how keys were changed
 #[derive(Debug, Args)]
@@ -24,14 +24,11 @@ Examples:
 
 The cluster keeps old values for a while, 10 minutes by default (storage.history_window_s).")]
 pub struct HistoryArgs {
-    /// The key
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
-    key: Option<String>,
-    /// Show all keys that start with this
-    #[arg(long)]
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    keys: KeysArgs,
     /// Leave out older changes
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: Option<u64>,
     /// Maximum number of changes; the newest ones are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -55,24 +52,9 @@ struct Line<'a> {
     value_bytes: Option<u64>,
 }
 
-/// Returns the range of keys that a command names, as its start and its exclusive end.
-pub(in crate::cli) fn range(
-    notation: Notation,
-    key: Option<&str>,
-    prefix: Option<&str>,
-) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
-    if let Some(key) = key {
-        let key = notation.key(key)?;
-        let end = [&key[..], &[0]].concat();
-        return Ok((key, end));
-    }
-    let prefix = notation.decode(prefix.unwrap_or_default())?;
-    let end = prefix_end(&prefix);
-    Ok((prefix, end))
-}
-
 pub(in crate::cli) async fn run(global: &Global, args: HistoryArgs) -> anyhow::Result<Exit> {
-    let (start, end) = range(args.notation, args.key.as_deref(), args.prefix.as_deref())?;
+    let keys = args.keys.keys()?;
+    let (start, end) = keys.range(args.notation)?;
     let since = args.since.unwrap_or(0);
     let found = connect::client(global)?.history(start, end, since, args.limit).await?;
     let mut out = output::stdout();
@@ -89,6 +71,7 @@ pub(in crate::cli) async fn run(global: &Global, args: HistoryArgs) -> anyhow::R
     }
     if found.changes.is_empty() {
         output::eprint("no changes found");
+        keys.advice().into_iter().for_each(output::eprint);
         return Ok(Exit::NotFound);
     }
     Ok(Exit::Ok)

@@ -6,6 +6,8 @@ pub(super) mod get;
 pub(super) mod history;
 pub(super) mod import;
 pub(super) mod incr;
+mod keys;
+mod long_scan;
 pub(super) mod put;
 pub(super) mod scan;
 pub(super) mod undo;

@@ -70,11 +70,6 @@ pub(in crate::cli) enum AckLevel {
 }
 
 impl ConditionArgs {
-    /// Whether a condition was given.
-    pub(in crate::cli) const fn is_some(&self) -> bool {
-        self.if_absent || self.if_version.is_some() || self.if_value.is_some()
-    }
-
     /// Returns the condition for `key`, if one was given.
     pub(in crate::cli) fn condition(&self, key: &[u8], notation: Notation) -> anyhow::Result<Option<Condition>> {
         let key = key.to_vec();

@@ -8,12 +8,12 @@ use mainstay_client::{Entry, Scan};
 use serde::Serialize;
 
 use super::get::ReadArgs;
+use super::keys::{Keys, PrefixArgs};
 use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
 use crate::format::json::json_line;
-use crate::service::prefix_end;
 
 /// List keys and values in key order
 #[derive(Debug, Args)]
@@ -26,14 +26,14 @@ Examples:
   mainstay scan user/ -o json | jq .key
   mainstay scan --hex 00ff                 keys that start with these bytes")]
 pub struct ScanArgs {
-    /// Only keys that start with this
-    #[arg(conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    prefix: PrefixArgs,
     /// First key
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["argument", "prefix"])]
     start: Option<String>,
     /// Stop before this key
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["argument", "prefix"])]
     end: Option<String>,
     /// Maximum number of entries
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -63,13 +63,9 @@ struct Line<'a> {
 pub(in crate::cli) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let bound = |text: &Option<String>| notation.decode(text.as_deref().unwrap_or_default());
-    let (start, end) = match &args.prefix {
-        Some(prefix) => {
-            let start = notation.decode(prefix)?;
-            let end = prefix_end(&start);
-            (start, end)
-        }
-        None => (bound(&args.start)?, bound(&args.end)?),
+    let (start, end) = match args.prefix.text()? {
+        "" => (bound(&args.start)?, bound(&args.end)?),
+        prefix => Keys::Prefix(prefix).range(notation)?,
     };
     let client = connect::client(global)?;
     let mut scan = Scan::range(start, end).read(connect::read_options(&client, args.read).await?);

@@ -7,10 +7,11 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use mainstay_client::{Client, Condition, Consistency, Entries, Entry, ReadOptions, Scan, Write};
+use mainstay_client::{Client, Condition, Consistency, Entry, ReadOptions, Write};
 use serde::Serialize;
 
-use super::history;
+use super::keys::{Keys, KeysArgs};
+use super::long_scan::LongScan;
 use crate::cli::failure::Hint;
 use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
@@ -36,12 +37,9 @@ Examples:
 Old values are available for a while, 10 minutes by default (storage.history_window_s).
 `mainstay history` shows the changes and their LSNs.")]
 pub struct UndoArgs {
-    /// The key
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
-    key: Option<String>,
-    /// Undo the changes of all keys that start with this
-    #[arg(long)]
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    keys: KeysArgs,
     /// The moment whose values to write: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
     to: Moment,
@@ -76,8 +74,8 @@ struct Difference {
 
 /// Finds the differences, in key order.
 struct Differences {
-    then: Entries,
-    now: Entries,
+    then: LongScan,
+    now: LongScan,
     next: (Option<Entry>, Option<Entry>),
 }
 
@@ -85,7 +83,7 @@ impl Moments {
     async fn compare(&self, client: &Client) -> anyhow::Result<Differences> {
         let scan = |at_lsn| {
             let options = ReadOptions { consistency: Consistency::Primary, at_lsn };
-            client.scan(Scan::range(&self.start[..], &self.end[..]).read(options))
+            LongScan::open(client, &self.start, &self.end, options)
         };
         let mut then = scan(self.then).await?;
         let mut now = scan(self.now).await?;
@@ -190,14 +188,15 @@ fn too_old(e: anyhow::Error) -> anyhow::Error {
     if code != Some("HISTORY_GONE") {
         return e;
     }
-    let next = "restore a copy of that moment from the repository, and import the keys from it; see docs/recovery.md";
+    let next = "take them from the repository with `mainstay restore --prefix PREFIX … | mainstay import -`";
     Hint { what: format!("the cluster no longer has the old values: {e}"), next: next.into(), exit: Exit::Failed }
         .into()
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
-    let (start, end) = history::range(notation, args.key.as_deref(), args.prefix.as_deref())?;
+    let keys = args.keys.keys()?;
+    let (start, end) = keys.range(notation)?;
     let client = connect::client(global)?;
     let then = connect::lsn(&client, args.to).await.map_err(too_old)?;
     let moments = Moments { start, end, then, now: client.lsn_at(0).await? };
@@ -216,7 +215,14 @@ pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Resu
     out.flush()?;
     let put = planned.put;
     let deleted = planned.deleted;
-    if args.dry_run || put + deleted == 0 {
+    if put + deleted == 0 {
+        explain_no_change(keys, then);
+        if global.output == Format::Json && !args.dry_run {
+            output::print(global.output, &planned, String::new)?;
+        }
+        return Ok(Exit::Ok);
+    }
+    if args.dry_run {
         output::eprint(format!(
             "the values at LSN {then} differ in {} keys: {put} to put, {deleted} to delete",
             put + deleted
@@ -233,6 +239,18 @@ pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Resu
         format!("put {} keys and deleted {}, as they were at LSN {then}; last LSN {}", done.put, done.deleted, done.lsn)
     })?;
     Ok(if done.changed_meanwhile > 0 { Exit::Warnings } else { Exit::Ok })
+}
+
+fn explain_no_change(keys: Keys<'_>, lsn: u64) {
+    let selection = match keys {
+        Keys::One(key) => format!("{key:?}"),
+        Keys::Prefix(prefix) => format!("--prefix {prefix:?}"),
+    };
+    output::eprint(format!(
+        "nothing to undo: the values at LSN {lsn} are the same as now, or have expired\n\
+         next: `mainstay history {selection}` lists the changes; choose an LSN before the change that you want to undo"
+    ));
+    keys.advice().into_iter().for_each(output::eprint);
 }
 
 async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<Outcome> {

@@ -7,6 +7,7 @@ use clap::Args;
 use mainstay_client::{Change, Operation};
 use serde::Serialize;
 
+use super::keys::PrefixArgs;
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
@@ -19,7 +20,7 @@ use crate::format::time;
 #[command(after_help = "\
 Examples:
   mainstay watch                           all changes from now on, until Ctrl-C
-  mainstay watch --prefix user/ -o json
+  mainstay watch user/ -o json
   mainstay watch --from 1000 --to 1100     past changes")]
 pub struct WatchArgs {
     /// First LSN; by default the next change
@@ -28,9 +29,9 @@ pub struct WatchArgs {
     /// Stop after this LSN
     #[arg(long, value_name = "LSN")]
     to: Option<u64>,
-    /// Only keys that start with this
-    #[arg(long)]
-    prefix: Option<String>,
+    /// The keys.
+    #[command(flatten)]
+    prefix: PrefixArgs,
 }
 
 #[derive(Serialize)]
@@ -62,7 +63,7 @@ enum Shown<'a> {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: WatchArgs) -> anyhow::Result<Exit> {
-    let prefix = args.prefix.unwrap_or_default().into_bytes();
+    let prefix = args.prefix.text()?;
     let client = connect::client(global)?;
     let mut changes = client.watch(args.from.unwrap_or(0), prefix, args.to.unwrap_or(0)).await?;
     while let Some(change) = changes.next().await? {
