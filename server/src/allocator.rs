@@ -14,7 +14,7 @@ pub(crate) fn limit_retained_memory() {
     // The arguments are not parsed yet. A command that is mistaken for a node is only slower.
     let is_node = std::env::args_os().any(|arg| arg == "server");
     // 128 KiB is glibc's initial value. Setting it explicitly prevents glibc from raising it.
-    let threshold = if is_node { 128 << 10 } else { 32 << 20 };
+    let threshold = if is_node { 128 << 10 } else { 4 << 20 };
     // A second arena costs little memory and halves the contention for the first.
     let settings = [
         ("MALLOC_ARENA_MAX", "glibc.malloc.arena_max", libc::M_ARENA_MAX, 2),
