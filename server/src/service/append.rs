@@ -143,7 +143,7 @@ fn rewrite(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Vec<u32>
     is_last.reverse();
     for ((number, rewrite), is_last) in (0..).zip(&write.rewrites).zip(is_last) {
         let Portable { lease, fields } = &rewrite.metadata;
-        if *lease != 0 && !lease_exists(newest, *lease)? {
+        if *lease != 0 && !lease_exists(newest.view(), *lease)? {
             skipped.push(number);
         } else if is_last {
             let value = Value { expiry: rewrite.expiry, metadata: fields, data: &rewrite.value };

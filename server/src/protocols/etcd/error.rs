@@ -51,6 +51,7 @@ errors! {
     InvalidSort: InvalidArgument, BadRequest, "invalid sort option";
     RequestTooLarge: InvalidArgument, Limit, "request is too large";
     ResponseTooLarge: ResourceExhausted, Limit, "response is too large; read the range in pages, with a limit";
+    TooManyReads: InvalidArgument, Limit, "txn request with writes reads too much; read large ranges separately";
     Compacted: OutOfRange, HistoryGone, "mvcc: required revision has been compacted";
     FutureRevision: OutOfRange, BadRequest, "mvcc: required revision is a future revision";
     NoSpace: ResourceExhausted, DiskFull, "mvcc: database space exceeded";

@@ -20,16 +20,22 @@ impl Kv for Etcd {
         self.counted(kind, self.read_range(&caller, request)).await
     }
 
-    async fn put(&self, _: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        Err(Status::unimplemented("this port cannot write keys"))
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let caller = caller(&request)?;
+        self.counted(metrics::Request::Write, self.put_key(&caller, request.into_inner())).await
     }
 
-    async fn delete_range(&self, _: Request<DeleteRangeRequest>) -> Result<Response<DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("this port cannot write keys"))
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let caller = caller(&request)?;
+        self.counted(metrics::Request::Write, self.delete_keys(&caller, request.into_inner())).await
     }
 
-    async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        Err(Status::unimplemented("this port cannot write keys"))
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let caller = caller(&request)?;
+        self.counted(metrics::Request::Write, self.execute(&caller, request.into_inner())).await
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {

@@ -10,8 +10,10 @@ pub mod error;
 mod guard;
 pub mod keys;
 mod kv;
+mod lease;
 mod maintenance;
 mod range;
+mod txn;
 mod unsupported;
 
 use std::ops::Deref;
@@ -24,6 +26,7 @@ use mainstay_proto::etcd::ResponseHeader;
 use mainstay_proto::etcd::auth_server::AuthServer;
 use mainstay_proto::etcd::cluster_server::ClusterServer;
 use mainstay_proto::etcd::kv_server::KvServer;
+use mainstay_proto::etcd::lease_server::LeaseServer;
 use mainstay_proto::etcd::maintenance_server::MaintenanceServer;
 use tonic::service::Routes;
 use tonic::{Response, Status};
@@ -114,6 +117,7 @@ impl Etcd {
 pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
     let limits = limits.reporting_with(error::status);
     Routes::new(limits.data(KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)))
+        .add_service(limits.data(LeaseServer::new(etcd.clone())))
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))

@@ -38,7 +38,7 @@ pub(super) struct Ranges {
     /// Maximum size of an answer, in bytes.
     pub(super) bytes_max: usize,
     pub(super) medium: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    pub(super) large: Arc<Semaphore>,
     /// Each page of a list counts all remaining keys. Counting them again would make a list quadratic.
     lists: Mutex<VecDeque<(Rest, usize)>>,
 }

@@ -91,7 +91,7 @@ impl Service {
             return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
         }
         let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
-            Ok(stored::grant(newest, batch, id, ttl)?.then_some(Lease { id, ttl }))
+            Ok(stored::grant(newest.view(), batch, id, ttl)?.then_some(Lease { id, ttl }))
         };
         let granted = self.transact(0, deadline(None), grant).await;
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
@@ -202,7 +202,7 @@ impl Service {
     ) -> Result<Decided<Revoked>, Failure> {
         let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
             let view = newest.view();
-            let revoked = if exists(newest, id)? { Revoked::Ended } else { Revoked::Unknown };
+            let revoked = if exists(view, id)? { Revoked::Ended } else { Revoked::Unknown };
             if let Some(allowed) = &allowed
                 && let Some(key) = stored::keys(view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key)))
             {

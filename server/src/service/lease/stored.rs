@@ -8,7 +8,6 @@ use std::time::Duration;
 use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError};
 use mainstay_engine::codec::Cursor;
 use mainstay_engine::limits::KEY_BYTES_MAX;
-use mainstay_engine::store::Newest;
 use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Error, Lsn};
@@ -43,8 +42,8 @@ fn ttl(envelope: &[u8]) -> Result<Duration, Error> {
 ///
 /// # Errors
 /// Reading failed.
-pub fn exists(newest: &Newest, id: u64) -> Result<bool, Error> {
-    Ok(newest.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
+pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
+    Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
 }
 
 /// Returns the LSN of a lease's grant and its time to live.
@@ -63,8 +62,8 @@ pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<
 }
 
 /// Adds a new lease. Returns false if the ID is in use.
-pub(super) fn grant(newest: &Newest, batch: &mut Batch, id: u64, ttl: Duration) -> Result<bool, Error> {
-    if exists(newest, id)? || newest.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
+pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, ttl: Duration) -> Result<bool, Error> {
+    if exists(view, id)? || view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
         return Ok(false);
     }
     let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).to_le_bytes();

@@ -2,6 +2,11 @@
 
 #![allow(dead_code, reason = "not all parts have a test yet")]
 
+mod leases;
+mod prefixes;
+mod same_txn;
+mod txn;
+
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;

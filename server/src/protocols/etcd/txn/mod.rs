@@ -1,0 +1,117 @@
+//! Executes `Txn`. `Put` and `DeleteRange` are transactions with one operation.
+//!
+//! Other writes wait while a transaction that may write is evaluated, so its reads have a limit. A transaction without
+//! writes only needs a view.
+
+mod check;
+mod evaluate;
+
+use mainstay_engine::batch::Batch;
+use mainstay_engine::tree::View;
+use mainstay_proto::etcd::request_op::Request;
+use mainstay_proto::etcd::response_op::Response;
+use mainstay_proto::etcd::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, TxnRequest, TxnResponse,
+};
+use prost::Message;
+
+use super::Etcd;
+use super::error::Error;
+use crate::access::{Action, Caller};
+use crate::net::ReplyBudget;
+use crate::service::{Abort, ReadAt, deadline};
+use evaluate::{Budget, evaluate};
+
+/// Maximum size of the keys that a transaction with writes reads, in bytes.
+const WRITER_READS_MAX: usize = 48 << 20;
+/// What a transaction without writes may cost without a thread of its own.
+const SMALL: Budget = Budget { read: Some(64 << 10), answer: ReplyBudget::SMALL };
+
+/// Returns a transaction with these operations and no comparison.
+pub(super) fn unconditional(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+impl Etcd {
+    pub(super) async fn put_key(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
+        let mut done = self.execute(caller, unconditional([Request::RequestPut(request)])).await?;
+        match done.responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponsePut(put)) => Ok(PutResponse { header: done.header, ..put }),
+            _ => unreachable!("each operation has a response of its kind"),
+        }
+    }
+
+    pub(super) async fn delete_keys(
+        &self,
+        caller: &Caller,
+        request: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let mut done = self.execute(caller, unconditional([Request::RequestDeleteRange(request)])).await?;
+        match done.responses.pop().and_then(|op| op.response) {
+            Some(Response::ResponseDeleteRange(deleted)) => Ok(DeleteRangeResponse { header: done.header, ..deleted }),
+            _ => unreachable!("each operation has a response of its kind"),
+        }
+    }
+
+    /// Checks and executes a transaction.
+    pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let uses = check::check(&txn)?;
+        let permissions = caller.permissions()?;
+        caller.check_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
+        if uses.writes.is_empty() {
+            return self.read_only(txn).await;
+        }
+        caller.check_with(&permissions, Action::Write, uses.writes.iter().filter_map(|write| write.span().keys()))?;
+        let answers = self.service().answers();
+        let deadline = deadline(None);
+        let decided = loop {
+            let mut lacks_memory = false;
+            let attempt = self.service().transact(txn.encoded_len(), deadline, |newest, batch| {
+                lacks_memory = answers.are_too_many();
+                let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
+                let view = newest.view();
+                let done = evaluate(self, view, &txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
+                // The response needs its memory while the write commits.
+                Ok((done.response, answers.count(done.bytes), done.is_incomplete.then(|| view.clone())))
+            });
+            match attempt.await {
+                Err(Error::ResponseTooLarge) if lacks_memory => answers.until_few().await,
+                other => break other?,
+            }
+        };
+        let (mut response, counted, incomplete) = decided.result;
+        drop(counted);
+        if let Some(view) = incomplete {
+            // Count the deleted keys now that no write waits. The client must not take an error for "not executed" [I1].
+            response.responses.clear();
+            response = Box::pin(self.respond_in_turn(view, txn)).await.map_err(|_| Error::TimedOut)?;
+        }
+        Ok(TxnResponse { header: self.header(decided.lsn), ..response })
+    }
+
+    async fn read_only(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let (view, _) = self.service().view(ReadAt::default()).await?;
+        let header = self.header(view.lsn());
+        let response = match self.respond(&view, &txn, SMALL) {
+            Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(view, txn)).await?,
+            other => other?,
+        };
+        Ok(TxnResponse { header, ..response })
+    }
+
+    /// Returns the response of a transaction on a view. Writes nothing.
+    fn respond(&self, view: &View, txn: &TxnRequest, budget: Budget) -> Result<TxnResponse, Error> {
+        match evaluate(self, view, txn, budget, &mut Batch::new()) {
+            Ok(done) => Ok(done.response),
+            Err(Abort::Refused(error)) => Err(error),
+            Err(Abort::Store(e)) => Err(self.service().read_failed(e).into()),
+        }
+    }
+
+    /// The same without a limit for reads, on a thread of its own.
+    async fn respond_in_turn(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
+        let budget = Budget { read: None, answer: self.ranges.bytes_max };
+        self.in_turn(&self.ranges.large, move |etcd| etcd.respond(&view, &txn, budget)).await
+    }
+}

@@ -1,0 +1,61 @@
+//! Roles and prefixes limit transactions and leases.
+
+use mainstay_client::{Metadata, Write};
+use mainstay_proto::etcd::kv_client::KvClient;
+use mainstay_proto::etcd::lease_client::LeaseClient;
+use mainstay_proto::etcd::request_op::Request;
+use mainstay_proto::etcd::{LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, TxnRequest};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig};
+
+use super::txn::{changed_at, delete, fails, ops, put, then};
+use super::{enable, prefix, url};
+use crate::support::{Cluster, Scratch};
+
+const DENIED: &str = "permission denied";
+
+fn with<T>(token: &str, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_part_of_a_transaction_and_no_lease_reaches_other_keys() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 1);
+    enable(&mut cluster.nodes[0]);
+    cluster.start();
+    let admin = cluster.client();
+    let token = async |role| {
+        admin.create_user(role, role, &[b"app/".to_vec()], false).await.unwrap();
+        admin.create_token(role).await.unwrap().token
+    };
+    let writer = token("read-write").await;
+    let reader = token("read-only").await;
+    let ca = Certificate::from_pem(std::fs::read(scratch.join("certs/ca.crt")).unwrap());
+    let endpoint = Channel::from_shared(url(&cluster.nodes[0])).unwrap();
+    let channel = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(ca)).unwrap().connect_lazy();
+    let mut kv = KvClient::new(channel.clone());
+
+    let own = then([Request::RequestPut(put("app/1", ""))]);
+    kv.txn(with(&writer, own.clone())).await.unwrap();
+    kv.txn(with(&reader, then([Request::RequestRange(prefix("app/"))]))).await.unwrap();
+    fails(kv.txn(with(&reader, own)).await, DENIED);
+    for other in [
+        Request::RequestPut(put("secret", "")),
+        Request::RequestDeleteRange(delete("app")),
+        Request::RequestRange(prefix("secret")),
+        Request::RequestTxn(TxnRequest { compare: changed_at("secret", 0), ..Default::default() }),
+    ] {
+        let nested = TxnRequest { failure: ops([other]), ..Default::default() };
+        fails(kv.txn(with(&writer, then([Request::RequestTxn(nested)]))).await, DENIED);
+    }
+
+    admin.ensure_lease(7, std::time::Duration::from_secs(600)).await.unwrap();
+    admin.write(Write::new().rewrite("secret", "", None, &Metadata { lease: 7, fields: Vec::new() })).await.unwrap();
+    let mut leases = LeaseClient::new(channel);
+    fails(leases.lease_revoke(with(&writer, LeaseRevokeRequest { id: 7 })).await, DENIED);
+    fails(leases.lease_time_to_live(with(&writer, LeaseTimeToLiveRequest { id: 7, keys: true })).await, DENIED);
+    fails(leases.lease_leases(with(&writer, LeaseLeasesRequest {})).await, DENIED);
+    assert!(admin.get("secret").await.unwrap().is_some());
+}
