@@ -23,7 +23,7 @@ pub use channels::{AddressError, Channels};
 pub use limit::connections_max;
 pub use link::Link;
 pub use listener::Listener;
-pub use reply_budget::ReplyBudget;
+pub use reply_budget::{Counted, ReplyBudget};
 pub(crate) use tls::read;
 pub use tls::{Pem, Tls, TlsFiles};
 

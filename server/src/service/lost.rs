@@ -10,7 +10,7 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_replication::driver::kept_data;
 use tokio::sync::mpsc;
 
-use super::watch::{Change, change};
+use super::watch::Change;
 use super::{Failure, Service, blocking, without_advice};
 
 /// A file with lost records, or a directory with the whole data that contains them.
@@ -85,12 +85,12 @@ impl Service {
         tokio::spawn(async move {
             loop {
                 let next = tokio::task::block_in_place(|| match records.next()? {
-                    Some(record) => Ok(Some(change(&record, b"")?)),
+                    Some(record) => Ok(Some(Change::decode(&record)?)),
                     None => Ok(None),
                 });
                 let sent = match next {
-                    Ok(Some(Some(change))) => tx.send(Ok(change)).await,
-                    Ok(Some(None)) => continue,
+                    Ok(Some(change)) if change.operations.is_empty() => continue,
+                    Ok(Some(change)) => tx.send(Ok(change)).await,
                     Ok(None) => return,
                     Err(e) => {
                         let _ = tx.send(Err(e)).await;
@@ -113,7 +113,7 @@ fn summarize(store: &Store, file: CutTailFile) -> Option<Lost> {
     let mut ts = CommitTs(0);
     let checked = file.check_each(&*store.env().fs, |record| {
         ts = record.header.ts;
-        writes += u64::from(!matches!(change(record, b""), Ok(None)));
+        writes += u64::from(!Change::decode(record).is_ok_and(|change| change.operations.is_empty()));
     });
     let damage = match checked {
         Ok((_, finding)) => finding.map(|f| without_advice(&f.what).to_owned()),

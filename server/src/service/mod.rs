@@ -22,7 +22,7 @@ pub mod standby;
 pub mod status;
 pub mod system_keys;
 mod transaction;
-mod watch;
+pub mod watch;
 mod write;
 
 use std::sync::Arc;
@@ -88,6 +88,7 @@ pub struct Service {
     streams: ReplyBudget,
     /// Allows only one table at a time to be checked after a failed read.
     checking: Arc<Semaphore>,
+    feed: Arc<watch::Feed>,
     metrics: Metrics,
 }
 
@@ -111,6 +112,7 @@ impl Service {
             // Twice as much, because a program may keep several scans open while it does something else.
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
             checking: Arc::new(Semaphore::new(1)),
+            feed: Arc::default(),
             metrics: Metrics::default(),
         }
     }

@@ -52,3 +52,4 @@ mod support;
 mod tls;
 mod undo;
 mod undone;
+mod watches;

@@ -173,15 +173,13 @@ fn key_value(e: Entry) -> v1::KeyValue {
 pub(super) fn event(c: Change) -> v1::WatchEvent {
     let operations = c.operations.into_iter().map(|o| {
         let op = match o {
-            Changed::Put(key, value, expiry) => {
+            Changed::Put(key, value) => {
                 // At least 1, because 0 means that the key does not expire.
-                let ttl_ms = expiry.map_or(0, |e| e.0.saturating_sub(c.ts.0).div_ceil(1000).max(1));
-                Op::Put(v1::Put { key: key.into(), value: value.into(), ttl_ms, ..Default::default() })
+                let ttl_ms = value.expiry.map_or(0, |e| e.0.saturating_sub(c.ts.0).div_ceil(1000).max(1));
+                Op::Put(v1::Put { key, value: value.data, ttl_ms, ..Default::default() })
             }
-            Changed::Delete(key) => Op::Delete(v1::Delete { key: key.into() }),
-            Changed::DeleteRange(start, end) => {
-                Op::DeleteRange(v1::DeleteRange { start: start.into(), end: end.into() })
-            }
+            Changed::Delete(key) => Op::Delete(v1::Delete { key }),
+            Changed::DeleteRange(range) => Op::DeleteRange(v1::DeleteRange { start: range.start, end: range.end }),
         };
         v1::Operation { op: Some(op) }
     });
@@ -291,9 +289,9 @@ impl Kv for KvApi {
         // Each change is checked again, so that a watch ends with the permission.
         let check = move || caller.check(Action::Read, [Keys::Prefix(&prefix)]).map_err(status);
         check()?;
-        let watch = async { self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), r.prefix.to_vec()) };
+        let watch = async { self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), &r.prefix) };
         let changes = self.service.counted(Call::Watch, watch).await.map_err(status)?;
-        let events = ReceiverStream::new(changes).map(move |c| {
+        let events = changes.map(move |c| {
             check()?;
             c.map(event).map_err(status)
         });

@@ -1,0 +1,180 @@
+//! The changes that a record makes to the keys of users, and the ranges that select among them.
+
+use bytes::Bytes;
+use mainstay_engine::batch::{Keyspace, Op, ops};
+use mainstay_engine::record::{Kind, Record};
+use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+
+use crate::service::prefix_end;
+
+/// The keys from `start` up to, but not including, `end`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRange {
+    /// The first key.
+    pub start: Bytes,
+    /// Empty means the end of the keyspace.
+    pub end: Bytes,
+}
+
+impl KeyRange {
+    /// Returns the range of all keys with a prefix.
+    #[must_use]
+    pub fn prefix(prefix: &[u8]) -> Self {
+        Self { start: Bytes::copy_from_slice(prefix), end: prefix_end(prefix).into() }
+    }
+
+    /// Returns the range of one key.
+    #[must_use]
+    pub fn key(key: &[u8]) -> Self {
+        let end = Bytes::from([key, &[0]].concat());
+        Self { start: end.slice(..key.len()), end }
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && is_before(key, &self.end)
+    }
+
+    pub(super) fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        let start = start.max(&self.start);
+        is_before(start, end) && is_before(start, &self.end)
+    }
+
+    pub(super) fn intersection(&self, other: &Self) -> Option<Self> {
+        let start = std::cmp::max(&self.start, &other.start);
+        let end = [&self.end, &other.end].into_iter().filter(|end| !end.is_empty()).min();
+        self.overlaps(&other.start, &other.end)
+            .then(|| Self { start: start.clone(), end: end.cloned().unwrap_or_default() })
+    }
+
+    /// Whether an operation can change a key of this range.
+    pub(super) fn is_changed_by(&self, op: &Op<'_>) -> bool {
+        match *op {
+            Op::Put { key, .. } | Op::Delete { key, .. } => self.contains(key),
+            Op::DeleteRange { start, end, .. } => self.overlaps(start, end),
+        }
+    }
+}
+
+/// Whether a key comes before the end of a range.
+pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
+    end.is_empty() || key < end
+}
+
+/// A value with all that is stored with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// The user's bytes.
+    pub data: Bytes,
+    /// See [`crate::service::metadata`].
+    pub metadata: Bytes,
+    /// When the value expires.
+    pub expiry: Option<CommitTs>,
+}
+
+impl Stored {
+    pub(super) fn decode(envelope: &Bytes) -> Result<Self, Error> {
+        let Value { expiry, metadata, data } = Value::decode(envelope)?;
+        Ok(Self { data: envelope.slice_ref(data), metadata: envelope.slice_ref(metadata), expiry })
+    }
+}
+
+/// One operation of a change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Changed {
+    /// A key was set.
+    Put(Bytes, Stored),
+    /// A key was deleted, if it existed.
+    Delete(Bytes),
+    /// All keys of a range were deleted.
+    DeleteRange(KeyRange),
+}
+
+/// The changes that one record makes. A progress message has no operations, only an LSN.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Change {
+    /// The record's LSN.
+    pub lsn: Lsn,
+    /// Its epoch.
+    pub epoch: Epoch,
+    /// Its commit timestamp.
+    pub ts: CommitTs,
+    /// Its operations, in order. They share one copy of the record.
+    pub operations: Vec<Changed>,
+    /// Whether this is the first record after a restore or a forced failover.
+    pub follows_gap: bool,
+    /// The memory that the change holds.
+    pub(super) bytes: usize,
+}
+
+impl Change {
+    pub(in crate::service) fn decode(record: &Record<'_>) -> Result<Self, Error> {
+        let body = Bytes::copy_from_slice(record.body);
+        let decode = |op: Result<Op<'_>, Error>| {
+            Ok(match op? {
+                Op::Put { key, envelope, .. } => {
+                    Changed::Put(body.slice_ref(key), Stored::decode(&body.slice_ref(envelope))?)
+                }
+                Op::Delete { key, .. } => Changed::Delete(body.slice_ref(key)),
+                Op::DeleteRange { start, end, .. } => {
+                    Changed::DeleteRange(KeyRange { start: body.slice_ref(start), end: body.slice_ref(end) })
+                }
+            })
+        };
+        let header = record.header;
+        let mut operations = user_ops(header.kind, &body).map(decode).collect::<Result<Vec<_>, Error>>()?;
+        operations.shrink_to_fit();
+        let bytes = size_of::<Self>() + body.len() + size_of_val(operations.as_slice());
+        let follows_gap = follows_gap(record);
+        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, bytes })
+    }
+
+    /// Returns the part of the change that concerns a range, or `None` if there is none.
+    pub(super) fn within(&self, range: &KeyRange) -> Option<Self> {
+        let select = |op: &Changed| match op {
+            Changed::Put(key, _) | Changed::Delete(key) => range.contains(key).then(|| op.clone()),
+            Changed::DeleteRange(deleted) => range.intersection(deleted).map(Changed::DeleteRange),
+        };
+        let operations: Vec<_> = self.operations.iter().filter_map(select).collect();
+        (self.follows_gap || !operations.is_empty()).then_some(Self { operations, ..*self })
+    }
+}
+
+/// Whether a record starts a timeline that continues another one.
+pub(super) fn follows_gap(record: &Record<'_>) -> bool {
+    record.header.kind == Kind::TimelineStart && record.header.lsn > Lsn(1)
+}
+
+/// Returns the operations of a record on the keys of users.
+pub(super) fn user_ops(kind: Kind, body: &[u8]) -> impl Iterator<Item = Result<Op<'_>, Error>> {
+    let batch = if kind == Kind::Batch { body } else { &[] };
+    ops(batch).map(|op| op.map_err(Error::from)).filter(|op| match op {
+        Ok(Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. }) => {
+            *keyspace == Keyspace::USER
+        }
+        Err(_) => true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watcher_sees_only_the_part_of_a_range_with_its_prefix() {
+        let keys = |[start, end]: [&'static str; 2]| KeyRange { start: start.into(), end: end.into() };
+        for (range, prefix, seen) in [
+            (["a", "c"], "", Some(["a", "c"])),
+            (["a", ""], "", Some(["a", ""])),
+            (["a", "c"], "b/", Some(["b/", "b0"])),
+            (["a", ""], "b/", Some(["b/", "b0"])),
+            (["b/5", "c"], "b/", Some(["b/5", "b0"])),
+            (["b/5", "b/7"], "b/", Some(["b/5", "b/7"])),
+            (["a", "b"], "b/", None),
+            (["b0", "c"], "b/", None),
+        ] {
+            let found = KeyRange::prefix(prefix.as_bytes()).intersection(&keys(range));
+            assert_eq!(found, seen.map(keys), "{range:?} {prefix}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Watches: streams of committed changes, read from the log.
+//!
+//! A watch never sends uncommitted changes \[I2\], and never skips one. If it ends early, the watcher receives an
+//! error. Every protocol uses a [`Watcher`], and one reader of the log (`feed`) serves them all.
+
+mod change;
+mod feed;
+mod index;
+mod watcher;
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use mainstay_engine::store::Store;
+use mainstay_engine::{Error, Lsn, TimelineId};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::read::undone;
+use super::{Code, Failure, Service};
+pub use change::{Change, Changed, KeyRange, Stored};
+pub(super) use feed::Feed;
+pub use watcher::{Page, Watcher};
+
+/// The ID of the watch in a stream that has only one.
+const ONLY: i64 = 0;
+
+impl Service {
+    /// Streams the changes from LSN `from` to LSN `to`. If `from` is 0, the stream starts with the next change. If `to`
+    /// is 0, it does not end. The first message is a progress message with the LSN before the start.
+    ///
+    /// If this node is the primary, the watch ends when another node takes over.
+    ///
+    /// # Errors
+    /// `LogGone` if the log no longer contains `from`, or a restore has undone the record before it. The stream
+    /// has later errors.
+    pub fn watch(
+        &self,
+        from: Lsn,
+        to: Lsn,
+        prefix: &[u8],
+    ) -> Result<impl Stream<Item = Result<Change, Failure>> + use<>, Failure> {
+        let store = self.store()?;
+        let from = if from == Lsn::ZERO { store.applied().get().next() } else { from };
+        let to = if to == Lsn::ZERO { Lsn::MAX } else { to };
+        let oldest = store.log().oldest();
+        if from < oldest {
+            return Err(Error::LogGone { asked: from, oldest }.into());
+        }
+        check_not_undone(store, from)?;
+        let watcher = self.watcher()?;
+        watcher.add(ONLY, KeyRange::prefix(prefix), from)?;
+        let (tx, rx) = mpsc::channel(1);
+        let service = self.clone();
+        let epoch = self.primary().ok().map(|(_, epoch, _)| epoch);
+        tokio::spawn(async move {
+            let ended = tokio::select! {
+                ended = service.follow(watcher, from, to, &tx) => ended,
+                () = service.until_role_ends(epoch.unwrap_or_default()), if epoch.is_some() => Err(Failure::epoch_ended()),
+                () = tx.closed() => Ok(()),
+            };
+            if let Err(f) = ended {
+                let _ = tx.send(Err(f)).await;
+            }
+        });
+        let changes = ReceiverStream::new(rx).map_ok(|Page { changes, counted, .. }| {
+            stream::iter(changes).map(move |change| {
+                // The page counts until the client has taken its last change.
+                let _counted = &counted;
+                Ok(change)
+            })
+        });
+        Ok(stream::iter([Ok(progress(from.prev()))]).chain(changes.try_flatten()))
+    }
+
+    async fn follow(
+        &self,
+        mut watcher: Watcher,
+        from: Lsn,
+        to: Lsn,
+        tx: &mpsc::Sender<Result<Page, Failure>>,
+    ) -> Result<(), Failure> {
+        let mut ticks = watcher.ticks();
+        let mut sent = from.prev();
+        let mut is_quiet = false;
+        while let Ok(place) = tx.reserve().await {
+            let page = tokio::select! {
+                ready = watcher.ready(to) => {
+                    if ready?.is_empty() {
+                        break;
+                    }
+                    let mut page = watcher.read(ONLY, to).await?;
+                    watcher.advance(ONLY, page.last);
+                    page.changes.retain(|change| !change.operations.is_empty());
+                    is_quiet &= page.changes.is_empty();
+                    page
+                }
+                // Without progress messages, a watcher of rarely written keys would later resume at an LSN that is no
+                // longer in the log.
+                _ = ticks.tick() => {
+                    let last = watcher.reached(ONLY).min(to);
+                    if !std::mem::replace(&mut is_quiet, true) || last <= sent {
+                        continue;
+                    }
+                    Page { changes: vec![progress(last)], last, counted: self.streams.count(0) }
+                }
+            };
+            if let Some(last) = page.changes.last() {
+                sent = last.lsn;
+                place.send(Ok(page));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn progress(lsn: Lsn) -> Change {
+    Change { lsn, ..Change::default() }
+}
+
+/// Fails if a restore has undone the last record before `from`. The watcher may have seen it, and would never learn that it
+/// no longer exists.
+fn check_not_undone(store: &Store, from: Lsn) -> Result<(), Failure> {
+    let log = store.log();
+    let has_gap = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0));
+    if !has_gap || from > log.last().lsn {
+        return Ok(());
+    }
+    // The first record of a timeline has no record right before it.
+    let exists = |lsn| log.position_at(lsn).map(|found| found.is_some());
+    match tokio::task::block_in_place(|| Ok::<_, Error>(exists(from)? || exists(from.prev())?)) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(undone(Code::LogGone, from.prev())),
+        Err(e) => Err(Failure::from(e)),
+    }
+}

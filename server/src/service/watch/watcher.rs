@@ -1,0 +1,213 @@
+//! The watches of one stream to a client.
+//!
+//! The protocol asks which watches have changes, reads a page of them, sends it, and then advances the watch. Until it reads,
+//! a slow client holds no changes in memory.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
+use mainstay_engine::log::Reader;
+use mainstay_engine::store::Store;
+use tokio::sync::Notify;
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::change::{Change, KeyRange, follows_gap, user_ops};
+use super::feed::{CHUNK_BYTES, Feed, read_log};
+use super::index::WatchKey;
+use crate::net::{Counted, ReplyBudget};
+use crate::service::{Class, Code, Failure, Service};
+
+/// Time between two progress messages of a watch without changes.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A set of watches, each with an ID that the caller chooses. Dropping it ends them.
+#[derive(Debug)]
+pub struct Watcher {
+    feed: Arc<Feed>,
+    store: Arc<Store>,
+    budget: ReplyBudget,
+    number: u64,
+    wake: Arc<Notify>,
+    /// For the watches that are behind. They share it, because it has a large buffer.
+    reader: Option<Reader>,
+}
+
+/// The next changes of a watch.
+#[derive(Debug)]
+pub struct Page {
+    /// The changes within the watch's range, in order. There may be none.
+    pub changes: Vec<Change>,
+    /// The watch has no further changes up to this LSN.
+    pub last: Lsn,
+    /// Counts the memory of the changes.
+    pub counted: Counted,
+}
+
+impl Page {
+    /// Size up to which a page does not wait while slow clients need much memory, in bytes.
+    pub const SMALL: usize = 16 << 10;
+}
+
+impl Service {
+    /// Returns an empty set of watches.
+    ///
+    /// # Errors
+    /// This node has no data.
+    pub fn watcher(&self) -> Result<Watcher, Failure> {
+        let store = Arc::clone(self.store()?);
+        let mut state = self.feed.state();
+        state.last_watcher += 1;
+        Ok(Watcher {
+            feed: Arc::clone(&self.feed),
+            store,
+            budget: self.streams.clone(),
+            number: state.last_watcher,
+            wake: Arc::default(),
+            reader: None,
+        })
+    }
+}
+
+impl Watcher {
+    const fn key(&self, id: i64) -> WatchKey {
+        WatchKey { watcher: self.number, id }
+    }
+
+    const fn keys(&self) -> RangeInclusive<WatchKey> {
+        self.key(i64::MIN)..=self.key(i64::MAX)
+    }
+
+    /// Starts a watch for the changes from LSN `from` on. The ID must be unused.
+    ///
+    /// # Errors
+    /// The node has too many watches.
+    pub fn add(&self, id: i64, range: KeyRange, from: Lsn) -> Result<(), Failure> {
+        self.feed.add(&self.store, self.key(id), range, from, Arc::clone(&self.wake))
+    }
+
+    /// Ends a watch.
+    pub fn remove(&self, id: i64) {
+        self.feed.remove(self.key(id));
+    }
+
+    /// Returns the LSN up to which a watch has no unread changes.
+    #[must_use]
+    pub fn reached(&self, id: i64) -> Lsn {
+        let state = self.feed.state();
+        state.unread.get(&self.key(id)).map_or(self.feed.position.get(), |unread| unread.first.prev())
+    }
+
+    /// Waits until some watches have changes up to LSN `upto`, and returns their IDs. Returns no IDs once all watches have
+    /// reached `upto`. The future can be dropped at any time.
+    ///
+    /// # Errors
+    /// The node is stopping.
+    pub async fn ready(&self, upto: Lsn) -> Result<Vec<i64>, Failure> {
+        loop {
+            {
+                let state = self.feed.state();
+                let unread = state.unread.range(self.keys()).filter(|(_, unread)| unread.first <= upto);
+                let ids: Vec<_> = unread.map(|(key, _)| key.id).collect();
+                if !ids.is_empty() || self.feed.position.get() >= upto {
+                    return Ok(ids);
+                }
+            }
+            tokio::select! {
+                biased;
+                () = self.wake.notified() => {}
+                reached = self.feed.position.reached(upto) => {
+                    reached.map_err(|_| Failure::new(Code::NotReady, Class::NotExecuted, "the node is stopping"))?;
+                }
+            }
+        }
+    }
+
+    /// Returns the next changes up to LSN `upto` of a watch that is [ready](Self::ready). They stay unread until
+    /// [`Self::advance`]. The caller must not hold another page, because this may wait for memory.
+    ///
+    /// # Errors
+    /// `LogGone` if the log no longer contains the changes, or reading it failed.
+    pub async fn read(&mut self, id: i64, upto: Lsn) -> Result<Page, Failure> {
+        // A watch may pass over much log without sending anything.
+        tokio::task::consume_budget().await;
+        loop {
+            let must_wait = self.budget.are_too_many();
+            let (changes, last) = self.read_now(id, upto, if must_wait { Page::SMALL } else { CHUNK_BYTES })?;
+            if !must_wait || changes.iter().all(|change| change.bytes <= Page::SMALL) {
+                let counted = self.budget.count(changes.iter().map(|change| change.bytes).sum());
+                return Ok(Page { changes, last, counted });
+            }
+            // Read the record again later, because it must not use memory meanwhile.
+            drop(changes);
+            self.budget.until_few().await;
+        }
+    }
+
+    fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<(Vec<Change>, Lsn), Failure> {
+        let state = self.feed.state();
+        let key = self.key(id);
+        let Some((watch, &unread)) = state.watches.get(&key).zip(state.unread.get(&key)) else {
+            return Ok((Vec::new(), Lsn::ZERO));
+        };
+        let range = watch.range.clone();
+        let upto = upto.min(unread.last);
+        let queued = state.queued(watch, unread.first).map(|queued| first_of(queued, upto, bytes_max));
+        drop(state);
+        if let Some((records, last)) = queued {
+            return Ok((records.iter().filter_map(|change| change.within(&range)).collect(), last));
+        }
+        let chunk = read_log(&self.store, &mut self.reader, unread.first, upto, bytes_max)?;
+        let mut changes = Vec::new();
+        for record in chunk.records() {
+            let record = record?;
+            let mut ops = user_ops(record.header.kind, record.body);
+            if follows_gap(&record) || !ops.all(|op| op.is_ok_and(|op| !range.is_changed_by(&op))) {
+                changes.extend(Change::decode(&record)?.within(&range));
+            }
+        }
+        Ok((changes, chunk.last))
+    }
+
+    /// Marks the changes of a watch up to an LSN as read.
+    pub fn advance(&mut self, id: i64, last: Lsn) {
+        let mut state = self.feed.state();
+        match state.unread.get_mut(&self.key(id)) {
+            Some(unread) if last < unread.last => unread.first = unread.first.max(last.next()),
+            _ => drop(state.unread.remove(&self.key(id))),
+        }
+        if self.reader.is_some() && state.unread.range(self.keys()).next().is_none() {
+            self.reader = None;
+        }
+    }
+
+    /// Returns the timer for progress messages. All watches of a node tick together, so that their messages share packets.
+    #[must_use]
+    pub fn ticks(&self) -> Interval {
+        let mut ticks = tokio::time::interval_at(self.feed.created, PROGRESS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        ticks
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        let keys: Vec<_> = self.feed.state().watches.range(self.keys()).map(|(key, _)| *key).collect();
+        keys.into_iter().for_each(|key| self.feed.remove(key));
+    }
+}
+
+/// Returns the first records up to LSN `upto` that fit into `bytes_max`, but at least one, and the LSN that they reach.
+fn first_of<'a>(queued: impl Iterator<Item = &'a Arc<Change>>, upto: Lsn, bytes_max: usize) -> (Vec<Arc<Change>>, Lsn) {
+    let mut records: Vec<Arc<Change>> = Vec::new();
+    let mut bytes = 0;
+    for change in queued.take_while(|change| change.lsn <= upto) {
+        bytes += change.bytes;
+        if let Some(last) = records.last().map(|last| last.lsn).filter(|_| bytes > bytes_max) {
+            return (records, last);
+        }
+        records.push(Arc::clone(change));
+    }
+    (records, upto)
+}
