@@ -1,6 +1,7 @@
 //! Starts nodes for the benchmarks and prints the results.
 
 pub mod compare;
+pub mod load;
 pub mod peers;
 
 use std::io::{BufRead, BufReader, Write};
@@ -11,11 +12,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-/// Builds the server in release mode and returns its path.
+/// Builds the server in release mode and returns its path, unless `BENCH_BINARY` names another one.
 ///
 /// # Errors
 /// It does not compile.
 pub fn binary() -> anyhow::Result<PathBuf> {
+    if let Some(path) = std::env::var_os("BENCH_BINARY") {
+        return Ok(path.into());
+    }
     let mut build = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     build.args(["build", "--release", "-p", "mainstay", "--bin", "mainstay"]);
     // Remove the variables that cargo set for this process. Otherwise, build scripts would run again.
@@ -60,6 +64,22 @@ impl Nodes {
     /// # Errors
     /// A node does not start.
     pub fn start(binary: &Path, n: usize, mode: &str) -> anyhow::Result<Self> {
+        Self::start_with(binary, n, mode, &[])
+    }
+
+    /// Starts a cluster of `n` nodes that serve the etcd API. Returns it with the URL of the primary.
+    ///
+    /// # Errors
+    /// A node does not start.
+    pub async fn with_etcd_port(binary: &Path, n: usize) -> anyhow::Result<(Self, String)> {
+        let addrs = (0..n).map(|_| free_addr()).collect::<anyhow::Result<Vec<_>>>()?;
+        let nodes = Self::start_with(binary, n, "quorum", &addrs)?;
+        mainstay_client::Client::connect(&nodes.endpoints)?.put("ready", "").await?;
+        let urls: Vec<_> = addrs.iter().map(|addr| format!("http://{addr}")).collect();
+        Ok((nodes, peers::Etcd::primary(&urls).await?))
+    }
+
+    fn start_with(binary: &Path, n: usize, mode: &str, etcd_addrs: &[String]) -> anyhow::Result<Self> {
         let mut nodes = Self::none()?;
         let addrs = (0..n).map(|_| Ok((free_addr()?, free_addr()?))).collect::<anyhow::Result<Vec<_>>>()?;
         let peers: Vec<String> = addrs.iter().enumerate().map(|(i, (_, p))| format!("{}={p}", i + 1)).collect();
@@ -69,6 +89,9 @@ impl Nodes {
             let peers = peers.join(",");
             if n > 1 {
                 args.extend(["--peers", &peers]);
+            }
+            if let Some(addr) = etcd_addrs.get(i) {
+                args.extend(["--etcd-listen", addr]);
             }
             let data = nodes.dir.path().join(&id);
             nodes.launch(binary, &data, client, &args)?;

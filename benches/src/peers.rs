@@ -2,21 +2,20 @@
 //!
 //! Their clients are as direct as possible, so that the benchmark compares the servers.
 
+mod etcd;
+
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use prost::Message;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::Nodes;
+pub use etcd::Etcd;
 
 /// A client of a key-value store. Clones share its connection.
 pub trait Store: Clone + Send + Sync + 'static {
@@ -48,119 +47,6 @@ fn start(nodes: &mut Nodes, program: &str, args: &[String]) -> anyhow::Result<Op
         Err(e) => return Err(e).context(format!("starting {program}")),
     }
     Ok(Some(()))
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Put {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
-}
-
-/// Also stands for the messages whose content does not matter.
-#[derive(Clone, PartialEq, Message)]
-struct Empty {}
-
-#[derive(Clone, PartialEq, Message)]
-struct Range {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Ranged {
-    #[prost(int64, tag = "4")]
-    count: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Header {
-    #[prost(uint64, tag = "2")]
-    member: u64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Status {
-    #[prost(message, tag = "1")]
-    header: Option<Header>,
-    #[prost(uint64, tag = "4")]
-    primary: u64,
-}
-
-/// A client of etcd.
-#[derive(Clone, Debug)]
-pub struct Etcd(Grpc<Channel>);
-
-impl Etcd {
-    /// Starts three nodes. Returns them with the primary's address, or `None` if etcd is not installed.
-    ///
-    /// # Errors
-    /// The nodes do not start.
-    pub async fn start() -> anyhow::Result<Option<(Nodes, String)>> {
-        let mut nodes = Nodes::none()?;
-        let ports = (0..3).map(|_| Ok((port()?, port()?))).collect::<anyhow::Result<Vec<_>>>()?;
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let all: Vec<String> = ports.iter().map(|(_, peer)| format!("n{peer}={}", url(*peer))).collect();
-        for (client, peer) in &ports {
-            let dir = nodes.dir.path().join(peer.to_string()).display().to_string();
-            let args = [
-                ("--name", format!("n{peer}")),
-                ("--data-dir", dir),
-                ("--listen-client-urls", url(*client)),
-                ("--advertise-client-urls", url(*client)),
-                ("--listen-peer-urls", url(*peer)),
-                ("--initial-advertise-peer-urls", url(*peer)),
-                ("--initial-cluster", all.join(",")),
-            ];
-            let args: Vec<String> = args.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect();
-            if start(&mut nodes, "etcd", &args)?.is_none() {
-                return Ok(None);
-            }
-        }
-        for _ in 0..600 {
-            for (client, _) in &ports {
-                let status: anyhow::Result<Status> =
-                    Self::connect(&url(*client))?.call("/etcdserverpb.Maintenance/Status", Empty {}).await;
-                if status.is_ok_and(|s| s.primary != 0 && s.header.is_some_and(|h| h.member == s.primary)) {
-                    return Ok(Some((nodes, url(*client))));
-                }
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        bail!("etcd did not elect a primary")
-    }
-
-    /// Creates a client with its own connection.
-    ///
-    /// # Errors
-    /// The address is invalid.
-    pub fn connect(url: &str) -> anyhow::Result<Self> {
-        Ok(Self(Grpc::new(Endpoint::from_shared(url.to_owned())?.tcp_nodelay(true).connect_lazy())))
-    }
-
-    async fn call<Q, R>(&self, path: &'static str, request: Q) -> anyhow::Result<R>
-    where
-        Q: Message + 'static,
-        R: Message + Default + 'static,
-    {
-        let mut grpc = self.0.clone();
-        grpc.ready().await?;
-        let codec = tonic_prost::ProstCodec::<Q, R>::default();
-        Ok(grpc.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec).await?.into_inner())
-    }
-}
-
-impl Store for Etcd {
-    async fn put(&self, key: Vec<u8>, value: Vec<u8>) -> anyhow::Result<()> {
-        self.call::<_, Empty>("/etcdserverpb.KV/Put", Put { key, value }).await.map(drop)
-    }
-
-    async fn get(&self, key: Vec<u8>) -> anyhow::Result<()> {
-        let found: Ranged = self.call("/etcdserverpb.KV/Range", Range { key }).await?;
-        ensure!(found.count == 1, "the key is missing");
-        Ok(())
-    }
 }
 
 /// A client of Redis. Tasks that share it send their commands together.
