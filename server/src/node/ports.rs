@@ -143,6 +143,8 @@ impl Servers {
                 end.clone(),
             );
             ports.push(tokio::spawn(serve_etcd(etcd::router(&api, &limits), listen(Port::Etcd, socket)?, end.clone())));
+            let window = Duration::from_secs(config.history_window_s);
+            ports.push(tokio::spawn(self.node.service.clone().retain_log(window, end.clone())));
         }
         let _entered = peers.enter();
         let peer = tokio::spawn(self.peer(listen(Port::Peers, listeners.peer)?, end.clone()));

@@ -15,6 +15,7 @@ mod maintenance;
 mod range;
 mod txn;
 mod unsupported;
+mod watch;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use mainstay_proto::etcd::cluster_server::ClusterServer;
 use mainstay_proto::etcd::kv_server::KvServer;
 use mainstay_proto::etcd::lease_server::LeaseServer;
 use mainstay_proto::etcd::maintenance_server::MaintenanceServer;
+use mainstay_proto::etcd::watch_server::WatchServer;
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
@@ -118,6 +120,7 @@ pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
     let limits = limits.reporting_with(error::status);
     Routes::new(limits.data(KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)))
         .add_service(limits.data(LeaseServer::new(etcd.clone())))
+        .add_service(limits.data(WatchServer::new(etcd.clone())))
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))

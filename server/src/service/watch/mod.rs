@@ -4,8 +4,10 @@
 //! error. Every protocol uses a [`Watcher`], and one reader of the log (`feed`) serves them all.
 
 mod change;
+mod effects;
 mod feed;
 mod index;
+mod retention;
 mod watcher;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -17,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::read::undone;
 use super::{Code, Failure, Service};
 pub use change::{Change, Changed, KeyRange, Stored};
+pub use effects::{Effect, Wanted};
 pub(super) use feed::Feed;
 pub use watcher::{Page, Watcher};
 

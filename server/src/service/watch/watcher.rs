@@ -79,6 +79,18 @@ impl Watcher {
         self.key(i64::MIN)..=self.key(i64::MAX)
     }
 
+    /// Returns the newest LSN that a read on this node can have seen.
+    #[must_use]
+    pub fn newest(&self) -> Lsn {
+        self.store.view().lsn()
+    }
+
+    /// Returns the first LSN for which this node has both the record and the data before it.
+    #[must_use]
+    pub fn oldest(&self) -> Lsn {
+        self.store.log().oldest().max(self.store.tree().history_floor().next())
+    }
+
     /// Starts a watch for the changes from LSN `from` on. The ID must be unused.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ mod leases;
 mod prefixes;
 mod same_txn;
 mod txn;
+mod watch;
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

@@ -1,0 +1,82 @@
+//! etcd's service `Watch`. Every node serves it from its own log.
+//!
+//! One task serves each stream, and sends all its responses through one queue, in order.
+
+mod events;
+mod stream;
+
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use mainstay_proto::etcd::watch_server::Watch;
+use mainstay_proto::etcd::{WatchRequest, WatchResponse};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Etcd;
+use super::error::Error;
+use super::guard::caller;
+use crate::net::{Counted, ReplyBudget};
+use crate::service::Service;
+use crate::service::watch::Page;
+use stream::WatchStream;
+
+/// Maximum number of small responses that wait for a client.
+const WAITING_MAX: usize = 32;
+/// Time without a primary after which the streams that require one end. An apiserver then reads all objects again, so an
+/// ordinary failover must take less.
+const NO_PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[tonic::async_trait]
+impl Watch for Etcd {
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        let needs_primary = request.metadata().get("hasleader").is_some_and(|value| value == "true");
+        let (queue, responses) = mpsc::channel(WAITING_MAX);
+        let outbox = Outbox { queue: queue.clone(), budget: self.service().streams().clone() };
+        let stream = WatchStream::new(self.clone(), caller(&request)?, outbox)?;
+        let service = self.service().clone();
+        let mut end = self.end.clone();
+        tokio::spawn(async move {
+            let error = tokio::select! {
+                Err(error) = stream.serve(request.into_inner()) => error,
+                () = until_without_primary(&service), if needs_primary => Error::NoLeader.into(),
+                _ = end.wait_for(|end| *end) => Status::unavailable("etcdserver: server stopped"),
+                () = queue.closed() => return,
+            };
+            drop(service);
+            let _ = queue.send(Err(error)).await;
+        });
+        Ok(Response::new(ReceiverStream::new(responses).map_ok(|(response, _counted)| response).boxed()))
+    }
+}
+
+/// Waits until this node has known no primary for [`NO_PRIMARY_TIMEOUT`].
+async fn until_without_primary(service: &Service) {
+    let mut role = service.driver().role();
+    while role.wait_for(|role| role.primary.is_none()).await.is_ok() {
+        if tokio::time::timeout(NO_PRIMARY_TIMEOUT, role.wait_for(|role| role.primary.is_some())).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The responses of a stream that its client has not taken yet.
+struct Outbox {
+    queue: mpsc::Sender<Result<(WatchResponse, Counted), Status>>,
+    budget: ReplyBudget,
+}
+
+impl Outbox {
+    /// Queues a response that holds `bytes` of memory. If the client has gone, the task ends at its next wait.
+    async fn send(&self, response: WatchResponse, bytes: usize) {
+        let _ = self.queue.send(Ok((response, self.budget.count(bytes)))).await;
+        if bytes > Page::SMALL || self.budget.are_too_many() {
+            // Build the next response only after the client has taken this one.
+            drop(self.queue.reserve_many(WAITING_MAX).await);
+        }
+    }
+}

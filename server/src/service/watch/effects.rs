@@ -1,0 +1,144 @@
+//! Turns the operations of a record into their effects on single keys, for protocols that know no range deletes.
+//!
+//! A record affects each key at most once, and deletes only keys that existed. A value that has expired counts as existing
+//! until a record deletes it, because watchers learn of the expiry only from that record.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use bytes::Bytes;
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::tree::{Scan, View};
+use mainstay_engine::{Error, Lsn};
+
+use super::change::{Change, Changed, KeyRange, Stored, is_before};
+use crate::service::{Failure, Service};
+
+/// The effects that a watch asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    /// Keys that were set.
+    pub puts: bool,
+    /// Keys that were deleted.
+    pub deletes: bool,
+    /// The value before each change.
+    pub previous: bool,
+}
+
+/// What a record did to one key.
+#[derive(Clone, Debug)]
+pub struct Effect {
+    /// The record's LSN.
+    pub lsn: Lsn,
+    /// The key.
+    pub key: Bytes,
+    /// The new value, or `None` if the key was deleted.
+    pub value: Option<Stored>,
+    /// The value before and its LSN, if there was one and it is wanted.
+    pub previous: Option<(Lsn, Stored)>,
+}
+
+impl Service {
+    /// Returns the effects of a change. The iterator reads deleted keys and previous values as it advances, so it may block.
+    /// It fails with `HistoryGone` if they are no longer stored.
+    pub fn effects(&self, change: Change, wanted: Wanted) -> impl Iterator<Item = Result<Effect, Failure>> {
+        let operations = last_for_each_key(change.operations).into_iter();
+        let mut effects = Effects { service: self, lsn: change.lsn, wanted, operations, before: None, deleted: None };
+        std::iter::from_fn(move || effects.next().transpose())
+    }
+}
+
+struct Effects<'a> {
+    service: &'a Service,
+    lsn: Lsn,
+    wanted: Wanted,
+    operations: std::vec::IntoIter<Changed>,
+    /// The data before the record, once it is needed.
+    before: Option<View>,
+    /// The remaining keys of the current range delete.
+    deleted: Option<Box<Scan>>,
+}
+
+impl Effects<'_> {
+    fn next(&mut self) -> Result<Option<Effect>, Failure> {
+        let Self { service, lsn, wanted, .. } = *self;
+        let previous = |lsn, envelope: &[u8]| -> Result<_, Error> {
+            Ok(if wanted.previous { Some((lsn, Stored::decode(&Bytes::copy_from_slice(envelope))?)) } else { None })
+        };
+        loop {
+            if let Some(deleted) = &mut self.deleted
+                && let Some(found) = deleted.next_entry().map_err(|e| service.read_failed(e))?
+            {
+                let key = Bytes::copy_from_slice(found.key);
+                return Ok(Some(Effect { lsn, key, value: None, previous: previous(found.lsn, found.envelope)? }));
+            }
+            let (key, value) = match self.operations.next() {
+                Some(Changed::Put(key, value)) if wanted.puts => (key, Some(value)),
+                Some(Changed::Delete(key)) if wanted.deletes => (key, None),
+                Some(Changed::DeleteRange(range)) if wanted.deletes => {
+                    self.deleted = Some(Box::new(self.before()?.scan(Keyspace::USER, &range.start, &range.end, false)));
+                    continue;
+                }
+                Some(_) => continue,
+                None => return Ok(None),
+            };
+            if value.is_some() && !wanted.previous {
+                return Ok(Some(Effect { lsn, key, value, previous: None }));
+            }
+            let found = self.before()?.get_with(Keyspace::USER, &key, previous).map_err(|e| service.read_failed(e))?;
+            if value.is_some() || found.is_some() {
+                return Ok(Some(Effect { lsn, key, value, previous: found.transpose()?.flatten() }));
+            }
+        }
+    }
+
+    fn before(&mut self) -> Result<&View, Failure> {
+        let view = match self.before.take() {
+            Some(view) => view,
+            None => self.service.store()?.view_at(self.lsn.prev())?.with_expired(),
+        };
+        Ok(self.before.insert(view))
+    }
+}
+
+/// Removes the operations, and the parts of range deletes, that a later operation overrides.
+fn last_for_each_key(operations: Vec<Changed>) -> Vec<Changed> {
+    if operations.len() < 2 {
+        return operations;
+    }
+    let mut untouched = Untouched(BTreeMap::from([(Bytes::new(), Bytes::new())]));
+    let mut last = Vec::new();
+    for operation in operations.into_iter().rev() {
+        match &operation {
+            Changed::Put(key, _) | Changed::Delete(key) => {
+                last.extend(untouched.take_last(&KeyRange::key(key)).map(|_| operation));
+            }
+            Changed::DeleteRange(range) => {
+                last.extend(std::iter::from_fn(|| untouched.take_last(range)).map(Changed::DeleteRange));
+            }
+        }
+    }
+    last.reverse();
+    last
+}
+
+/// The starts and ends of the disjoint ranges that no later operation changes.
+struct Untouched(BTreeMap<Bytes, Bytes>);
+
+impl Untouched {
+    /// Removes and returns the last untouched part of a range.
+    fn take_last(&mut self, range: &KeyRange) -> Option<KeyRange> {
+        let below = if range.end.is_empty() { Unbounded } else { Excluded(&*range.end) };
+        let (start, end) = self.0.range::<[u8], _>((Unbounded, below)).next_back()?;
+        let whole = KeyRange { start: start.clone(), end: end.clone() };
+        let taken = whole.intersection(range)?;
+        self.0.remove(&whole.start);
+        if whole.start < taken.start {
+            self.0.insert(whole.start, taken.start.clone());
+        }
+        if !taken.end.is_empty() && is_before(&taken.end, &whole.end) {
+            self.0.insert(taken.end.clone(), whole.end);
+        }
+        Some(taken)
+    }
+}
