@@ -21,6 +21,12 @@ class Refused extends Error {}
 // The node does not know whether the request was executed.
 class Unknown extends Refused {}
 
+// Escapes control characters, so that a text from the object store cannot reverse the text around it.
+function visible(_key, value) {
+  if (typeof value !== "string") return value;
+  return value.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (c) => `\\u{${c.charCodeAt(0).toString(16)}}`);
+}
+
 async function request(path, method = "GET") {
   const headers = method === "GET" ? {} : { "mainstay-console": "1" };
   const token = sessionStorage.getItem("token");
@@ -32,9 +38,9 @@ async function request(path, method = "GET") {
     throw new Refused("this cluster needs a token");
   }
   const text = await response.text();
-  if (response.ok) return JSON.parse(text);
+  if (response.ok) return JSON.parse(text, visible);
   let message = text;
-  try { message = JSON.parse(text).error; } catch { /* The text itself is the message. */ }
+  try { message = JSON.parse(text, visible).error; } catch { /* The text itself is the message. */ }
   throw new (response.status === 504 ? Unknown : Refused)(message.trim());
 }
 
@@ -108,7 +114,7 @@ function nodeRow(member) {
   const disk = element("td", "–", "number");
   if (member.disk_size_bytes && member.disk_free_bytes !== null) {
     const used = 1 - member.disk_free_bytes / member.disk_size_bytes;
-    disk.textContent = `${Math.round(used * 100)} %`;
+    disk.textContent = `${Math.ceil(used * 100)} %`;
     if (used >= 0.9) disk.classList.add("bad-text");
     disk.append(element("span", `${size(member.disk_free_bytes)} free`, "quiet"));
   }

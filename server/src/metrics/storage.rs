@@ -30,12 +30,17 @@ impl StorageFacts {
     /// Reads the statistics. May wait for the disk.
     #[must_use]
     pub fn read(store: &Store) -> Self {
-        let disk = statvfs(store.dir()).ok();
-        Self {
-            stats: store.stats(),
-            log_bytes: store.log().disk_usage().0,
-            disk_bytes: disk.map(|d| d.f_blocks.saturating_mul(d.f_frsize)),
+        let mut stats = store.stats();
+        // Some network file systems have no size.
+        let disk = statvfs(store.dir()).ok().filter(|d| d.f_blocks > 0);
+        if let Some(d) = &disk {
+            // Other programs may have written since the store looked.
+            stats.space.free_bytes = d.f_bavail.saturating_mul(d.f_frsize);
         }
+        // As in the percentage of `df`, blocks that are reserved for root are neither used nor free.
+        let disk_bytes =
+            disk.map(|d| d.f_blocks.saturating_sub(d.f_bfree).saturating_add(d.f_bavail).saturating_mul(d.f_frsize));
+        Self { stats, log_bytes: store.log().disk_usage().0, disk_bytes }
     }
 
     /// Whether the node rejects writes for lack of disk space or file handles.
@@ -63,7 +68,11 @@ impl StorageFacts {
         m.gauge("disk_free_bytes", "Free space on the disk of the data directory", {
             (s.space.free_bytes != u64::MAX).then_some(s.space.free_bytes as f64)
         });
-        m.gauge("disk_size_bytes", "Size of the disk of the data directory", self.disk_bytes.map(|n| n as f64));
+        m.gauge(
+            "disk_size_bytes",
+            "Used and free space on the disk of the data directory",
+            self.disk_bytes.map(|n| n as f64),
+        );
         let help = "1 if this node rejects writes, because its disk is full or too many files are open";
         m.gauge("writes_refused", help, if self.refuses_writes() { 1.0 } else { 0.0 });
         m.gauge("log_bytes", "Size of the write-ahead log on disk", self.log_bytes as f64);
