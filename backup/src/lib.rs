@@ -11,6 +11,7 @@ mod blocking;
 pub mod catalog;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;
+pub mod destination;
 pub mod error;
 pub mod follow;
 pub mod history;

@@ -1,20 +1,18 @@
 //! Executes a [`RestorePlan`]: downloads the base backup, replays the log and starts a new timeline \[I11\].
 //!
-//! All work happens in `<dir>.restoring`, which is renamed to `<dir>` after everything was verified. So `<dir>` never
-//! contains a partial restore. The next restore into `<dir>` reuses the tables that an interrupted one has verified.
+//! [`crate::destination`] makes sure that no node opens a partial restore.
 //! This module follows the plan and never chooses another base, object or target.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::collections::BTreeSet;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::fault::{Bug, planted};
-use mainstay_engine::fs::{Fs, LockGuard, write_atomic};
+use mainstay_engine::fs::write_atomic;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
@@ -23,6 +21,7 @@ use tokio::sync::mpsc;
 use crate::base::{MANIFEST_BYTES_MAX, table_path};
 use crate::blocking::blocking;
 use crate::catalog::Piece;
+use crate::destination::{Destination, with_suffix};
 use crate::error::{Error, Result};
 use crate::follow::STANDBY;
 use crate::log_transfer::fetch_object;
@@ -38,8 +37,6 @@ use crate::wal_object::WalObject;
 const PARALLEL_TABLES: usize = 4;
 /// Number of log objects to download ahead of the replay. An object has at most 32 MiB, usually 4 MiB.
 const PREFETCH: usize = 4;
-/// File that identifies a directory as the working directory of a restore.
-const MARKER: &str = "restoring";
 /// Ending of a table that is being downloaded.
 const PART: &str = ".part";
 
@@ -115,7 +112,7 @@ pub struct Restored {
 
 /// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
 ///
-/// After an error, `dir` is unchanged. `<dir>.restoring` may remain, and the next attempt continues with its tables.
+/// After an error, no node can open `dir`. The next attempt continues with the tables that were verified.
 ///
 /// # Errors
 /// `Directory` if a directory is in the way; `Damaged` or `Unverified` if the repository does not match
@@ -139,7 +136,9 @@ pub async fn execute(
     let fs = Arc::clone(&env.fs);
     let target = dir.to_owned();
     // Hold the lock until the end: two restores must not write into the same working directory.
-    let (work, reused, _lock) = blocking(move || prepare(&*fs, &target, &tables)).await?;
+    let destination = blocking(move || Destination::prepare(&*fs, &target, &tables)).await?;
+    let work = destination.work.clone();
+    let reused = destination.reused.clone();
     let restore = Restore { repository, access: &access, env: &env, plan, work: &work, reused: &reused, options };
     let point = options.instant.then(|| format!("instant-{:016x}", env.rng.next_u64()));
     let store_env = match &point {
@@ -156,7 +155,7 @@ pub async fn execute(
     if let Some(point) = point {
         keep_tables(repository, &point, plan).await;
     }
-    let (last, first) = restore.finish(store, identity, dir).await?;
+    let (last, first) = restore.finish(store, identity, destination).await?;
     if let Ok(pin) = pin {
         pin.release().await;
     }
@@ -185,94 +184,6 @@ async fn keep_tables(repository: &Repository, restore_point: &str, plan: &Restor
     if let Err(e) = repository.create_restore_point(restore_point, plan.base.id).await {
         tracing::warn!(error = %e, "nothing keeps the tables of this node from being deleted until it has fetched them");
     }
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = OsString::from(path);
-    name.push(suffix);
-    PathBuf::from(name)
-}
-
-/// Locks and prepares the working directory for the restore into `dir`. Returns it with the tables that an interrupted
-/// restore has left there.
-fn prepare(fs: &dyn Fs, dir: &Path, wanted: &[TableRef]) -> Result<(PathBuf, BTreeSet<TableId>, Box<dyn LockGuard>)> {
-    let refuse = |path: &Path, what: &str| Error::Directory { path: path.display().to_string(), what: what.to_owned() };
-    if dir.file_name().is_none() {
-        return Err(refuse(dir, "does not name a directory that can be created"));
-    }
-    match fs.list(dir) {
-        Ok(names) if names.is_empty() => {}
-        Ok(_) => return Err(refuse(dir, "is not empty; choose another directory")),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-        Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
-            return Err(refuse(dir, "is not a directory; choose another one"));
-        }
-        Err(e) => return Err(Error::io("list", dir)(e)),
-    }
-    let work = with_suffix(dir, ".restoring");
-    if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
-        fs.create_dir_all(parent).map_err(Error::io("create", parent))?;
-    }
-    let lock_path = with_suffix(&work, ".lock");
-    let lock = fs.lock(&lock_path).map_err(|e| match e.kind() {
-        std::io::ErrorKind::WouldBlock => {
-            refuse(&work, "is in use by another restore; wait for it or choose another directory")
-        }
-        _ => Error::io("lock", &lock_path)(e),
-    })?;
-    let tables = work.join("tables");
-    if fs.exists(&work).map_err(Error::io("look up", &work))? {
-        let names = fs.list(&work).map_err(Error::io("list", &work))?;
-        // An attempt that was killed at once has only the temporary file of the marker.
-        if !names.iter().any(|n| n == MARKER) && names.iter().any(|n| *n != format!("{MARKER}.tmp")) {
-            return Err(refuse(&work, "is in the way and was not created by a restore; move it away"));
-        }
-        // The next attempt replays the log again, from the base backup on.
-        for name in names.iter().filter(|n| *n != MARKER && *n != "tables") {
-            remove(fs, &work.join(name))?;
-        }
-    }
-    fs.create_dir_all(&work).map_err(Error::io("create", &work))?;
-    write_atomic(fs, &work, MARKER, b"")?;
-    fs.create_dir_all(&tables).map_err(Error::io("create", &tables))?;
-    let reused = reuse(fs, &work, wanted)?;
-    Ok((work, reused, lock))
-}
-
-fn remove(fs: &dyn Fs, path: &Path) -> Result<()> {
-    fs.remove_dir_all(path).or_else(|_| fs.remove_file(path)).map_err(Error::io("remove", path))
-}
-
-/// Returns the wanted tables that are in the working directory, and removes all other files. A table has its final name
-/// only if it was verified and synced.
-fn reuse(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> Result<BTreeSet<TableId>> {
-    let dir = work.join("tables");
-    let wanted: BTreeMap<_, _> = wanted.iter().map(|t| (table_path(work, t.id.0), t.id)).collect();
-    let mut reused = BTreeSet::new();
-    for name in fs.list(&dir).map_err(Error::io("list", &dir))? {
-        let path = dir.join(name);
-        match wanted.get(&path) {
-            Some(id) => _ = reused.insert(*id),
-            None => remove(fs, &path)?,
-        }
-    }
-    Ok(reused)
-}
-
-/// Renames the working directory to `dir`.
-fn move_into_place(fs: &dyn Fs, work: &Path, dir: &Path) -> Result<()> {
-    fs.sync_dir(work).map_err(Error::not_synced(work))?;
-    fs.rename(work, dir).map_err(Error::io("rename to", dir))?;
-    let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs.sync_dir(parent).map_err(|e| {
-        // Undo the rename: a crash may undo it later, when the directory is already in use.
-        let _ = fs.rename(dir, work);
-        Error::not_synced(parent)(e)
-    })?;
-    // The restore is complete. Empty files that remain are harmless.
-    let _ = fs.remove_file(&dir.join(MARKER));
-    let _ = fs.remove_file(&with_suffix(work, ".lock"));
-    Ok(())
 }
 
 /// A restore whose working directory exists.
@@ -329,15 +240,19 @@ impl Restore<'_> {
         Ok(manifest.to_vec())
     }
 
-    /// Starts the new timeline, unless this is a standby, and gives the directory its name. Returns the positions of the last
+    /// Starts the new timeline, unless this is a standby, and completes the directory. Returns the positions of the last
     /// restored record and of the first one after it.
-    async fn finish(&self, store: Builder, identity: Identity, dir: &Path) -> Result<(Position, Position)> {
+    async fn finish(
+        &self,
+        store: Builder,
+        identity: Identity,
+        destination: Destination,
+    ) -> Result<(Position, Position)> {
         let is_standby = self.options.standby;
         let parent = self.plan.landing_timeline;
         let epoch = self.plan.next_epoch;
         let fs = Arc::clone(&self.env.fs);
         let work = self.work.to_owned();
-        let to = dir.to_owned();
         blocking(move || {
             let ends = if is_standby {
                 let last = store.position();
@@ -347,7 +262,7 @@ impl Restore<'_> {
             } else {
                 store.finish(identity, parent, epoch)?
             };
-            move_into_place(&*fs, &work, &to)?;
+            destination.complete(&*fs)?;
             Ok(ends)
         })
         .await

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::clock::SimClock;
+use mainstay_engine::fs::create_dir_synced;
 use mainstay_engine::fs::sim::{FaultKind, SimFs};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::Store;
@@ -142,9 +143,19 @@ async fn restores_to_200_random_moments_equal_the_model() {
     }
 }
 
-/// Ends the process, or cuts the power, at every access to the disk. The next restore always succeeds.
 #[test]
 fn a_restore_that_was_killed_at_any_step_continues() {
+    kill_at_every_step(false);
+}
+
+#[test]
+fn a_restore_into_a_mount_point_that_was_killed_at_any_step_continues() {
+    kill_at_every_step(true);
+}
+
+/// Ends the process, or cuts the power, at every access to the disk. The next restore always succeeds.
+fn kill_at_every_step(is_mount_point: bool) {
+    let dir = Path::new(DIR);
     let (store, history) = run_once(async {
         let store = FaultStore::new(1);
         let history = History::new().epoch(1, 40);
@@ -157,7 +168,10 @@ fn a_restore_that_was_killed_at_any_step_continues() {
     for step in 1.. {
         let fs = SimFs::new(step);
         let attempt = |seed| run_once(restore(&store, &plan, &memory(&fs, seed)));
-        fs.fail_at_io(step, FaultKind::CrashBefore);
+        if is_mount_point {
+            create_dir_synced(&*memory(&fs, 1).fs, &dir.join("lost+found")).unwrap();
+        }
+        fs.fail_at_io(fs.io_count() + step, FaultKind::CrashBefore);
         let first = attempt(1);
         if first.is_ok() && !fs.power_is_off() {
             assert!(step > 50 && reused > 0, "{step} steps, {reused} continued");
@@ -169,7 +183,8 @@ fn a_restore_that_was_killed_at_any_step_continues() {
             fs.crash()
         }
         let env = memory(&fs, 2);
-        if !env.fs.exists(Path::new(DIR)).unwrap() {
+        let proof_of_the_end = if is_mount_point { dir.join("IDENTITY") } else { dir.to_owned() };
+        if !env.fs.exists(&proof_of_the_end).unwrap() {
             let restored = attempt(2).unwrap_or_else(|e| panic!("after step {step}: {e}"));
             reused += usize::from(restored.bytes < plan.fetch_bytes());
         }

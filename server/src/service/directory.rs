@@ -7,19 +7,17 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use mainstay_backup::destination::{NODE_LOCK, NOT_DATA, is_unfinished};
 use mainstay_engine::fs::LockGuard;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
 
 /// Lock file of the node. It also protects the vote file, which is written before the store takes its own lock.
-const LOCK: &str = "NODE.LOCK";
+const LOCK: &str = NODE_LOCK;
 /// The vote file: the first file that a node writes, and one that it never removes.
 const PROMISE: &str = "PROMISE";
 /// The audit log of the node.
 pub(crate) const AUDIT_FILE: &str = "audit.jsonl";
-/// Files that an empty data directory may contain: remains of a failed first start, and a directory that some file
-/// systems create.
-const IGNORED: [&str; 5] = [LOCK, "LOCK", "PROMISE.tmp", "lost+found", AUDIT_FILE];
 
 /// Files that a node writes before it has data.
 const WITHOUT_DATA: [&str; 5] = [LOCK, PROMISE, "LOCK", "DISKTEST", "events.jsonl"];
@@ -41,8 +39,14 @@ pub(crate) fn has_node(env: &Env, dir: &Path) -> anyhow::Result<bool> {
     if Identity::read(env, dir)?.is_some() || names.iter().any(|n| n == PROMISE) {
         return Ok(true);
     }
+    if is_unfinished(&*env.fs, dir) {
+        bail!(
+            "{} contains an unfinished restore; wait for it, or run the same command again to continue it",
+            dir.display()
+        );
+    }
     // Creating a store deletes the remains of earlier attempts. It must not delete the user's files.
-    match names.iter().find(|n| !IGNORED.contains(&n.as_str())) {
+    match names.iter().find(|n| !NOT_DATA.contains(&n.as_str())) {
         None => Ok(false),
         Some(found) => bail!(
             "{} is not a Mainstay data directory: it contains {found:?}; choose an empty or new directory with --data",
@@ -68,8 +72,8 @@ pub(crate) fn claim(env: &Env, dir: &Path) -> anyhow::Result<Box<dyn LockGuard>>
 /// finds any other file.
 pub(crate) fn clear(env: &Env, dir: &Path) {
     let Ok(names) = env.fs.list(dir) else { return };
-    if names.iter().all(|name| WITHOUT_DATA.contains(&name.as_str())) {
-        for name in names {
+    if names.iter().map(String::as_str).all(|name| WITHOUT_DATA.contains(&name) || NOT_DATA.contains(&name)) {
+        for name in WITHOUT_DATA {
             // If that fails, the operator has to choose another directory.
             let _ = env.fs.remove_file(&dir.join(name));
         }

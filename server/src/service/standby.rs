@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use mainstay_backup::destination::is_unfinished;
 use mainstay_backup::follow::{ArchiveTail, STANDBY};
 use mainstay_backup::{Repository, RestoreOptions, Target, execute, plan};
 use mainstay_engine::fs::{read_file, write_atomic};
@@ -87,7 +88,7 @@ impl Standby {
             return Ok(None);
         }
         let repository = repository.context("a standby needs a repository")?.clone();
-        if !directory::has_node(env, &config.data)? {
+        if is_unfinished(&*env.fs, &config.data) || !directory::has_node(env, &config.data)? {
             let plan = plan(&repository, Target::Latest, config.timeline).await?;
             let options = RestoreOptions {
                 instant: true,
@@ -292,7 +293,7 @@ impl Standby {
     }
 
     /// Returns the state for `status`.
-    pub(super) fn status(&self) -> v1::StandbyStatus {
+    pub(crate) fn status(&self) -> v1::StandbyStatus {
         let progress = self.progress().clone();
         let now = self.inner.env.clock.monotonic();
         let lag = progress.current_at.map(|at| u64::try_from(now.saturating_sub(at).as_millis()).unwrap_or(u64::MAX));

@@ -53,3 +53,4 @@ mod tls;
 mod undo;
 mod undone;
 mod watches;
+mod volumes;

@@ -41,13 +41,13 @@ Examples:
   mainstay restore --repository s3://bucket/prod --data ./scratch --to-time -1h --prefix user/ | mainstay import -
   mainstay server --data ./restored          then start the node
 
-The directory must be empty or not exist. It is created only after all its data is verified. If a restore was
+The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
 interrupted, run the same command again: it continues with the files that it has verified.")]
 pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
     repository: RepositoryArgs,
-    /// Directory to create
+    /// Directory to create, or an empty one, such as a mount point
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// Restore to the end of the archive
@@ -66,7 +66,7 @@ pub struct RestoreArgs {
     /// Restore to the moment before the last change of this key in the archive
     #[arg(long, value_name = "KEY")]
     before: Option<String>,
-    /// Print the keys with this prefix as JSON lines for `mainstay import`, and remove the directory again
+    /// Print the keys with this prefix as JSON lines for `mainstay import`, and remove the restored data again
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["new_cluster", "instant"])]
     prefix: Option<String>,
     /// Timeline, as shown by `backup list`; default: the newest one
@@ -198,13 +198,18 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         instant: args.instant,
         ..RestoreOptions::default()
     };
+    let existed = args.data.is_dir();
     let restored = execute(&repository, &plan, &args.data, &options).await?;
     if let Some(prefix) = args.prefix {
         let data = args.data;
         let records = tokio::task::spawn_blocking(move || {
             let env = Env::real();
             let printed = print_keys(&env, &data, &prefix);
-            env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
+            if existed {
+                mainstay_backup::destination::clear(&*env.fs, &data)?;
+            } else {
+                env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
+            }
             printed
         });
         output::eprint(format!("printed {} keys, as of LSN {}", records.await??, restored.lsn));
