@@ -51,6 +51,9 @@ pub(super) async fn primary(State(node): State<Node>) -> (StatusCode, String) {
 /// Whether this node is a replica that can serve reads. With `?max_lag=5s`, its data must provably be at most that old.
 pub(super) async fn replica(State(node): State<Node>, uri: Uri) -> Result<(StatusCode, String), Failure> {
     let max_lag = Query::new(&uri, &["max_lag"])?.duration("max_lag")?;
+    if let Some(standby) = node.archive.standby() {
+        return Ok(of_standby(standby.status().lag_ms.map(Duration::from_millis), max_lag));
+    }
     let driver = node.service.driver();
     let role = driver.role().borrow().clone();
     let age = driver.data_age();
@@ -64,4 +67,13 @@ pub(super) async fn replica(State(node): State<Node>, uri: Uri) -> Result<(Statu
         (other, _) => format!("its role is {}", other.as_str()),
     };
     Ok((StatusCode::SERVICE_UNAVAILABLE, format!("this node cannot serve reads as a replica: {problem}\n")))
+}
+
+/// A standby knows only the archive, so its lag does not include writes that the cluster has not archived.
+fn of_standby(lag: Option<Duration>, max_lag: Option<Duration>) -> (StatusCode, String) {
+    let Some(lag) = lag else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "this standby has not caught up with the archive yet\n".to_owned());
+    };
+    let code = if max_lag.is_some_and(|max| lag > max) { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    (code, format!("standby, at most {} ms behind the archive\n", lag.as_millis()))
 }

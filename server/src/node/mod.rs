@@ -21,7 +21,7 @@ use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Workers};
 use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, Ended, RoleName, Settings};
-use mainstay_replication::rule::NodeId;
+use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -40,6 +40,9 @@ use ports::{Listeners, Servers, bind_and_claim};
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that the only voter waits to become the primary before it reports that it has started. It may be waiting for
+/// an operator, and systemd must not kill it then.
+const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a node until SIGTERM or SIGINT.
 ///
@@ -303,10 +306,10 @@ async fn run_driver(
     let mut role = driver.role();
     let mut printed = false;
     let mut checked = false;
+    // A script may use a single node as soon as it is ready. Any other node may never lead.
+    let mut expects_to_lead = archive.standby().is_none() && is_only_voter(ready_line.config, driver);
     loop {
-        let config = ready_line.config;
-        let single = config.peers.is_empty() && config.join.is_empty() && archive.standby().is_none();
-        if !printed && (!single || role.borrow_and_update().role == RoleName::Primary) {
+        if !printed && (!expects_to_lead || role.borrow_and_update().role == RoleName::Primary) {
             ready_line.print(driver);
             systemd::ready();
             let version = env!("CARGO_PKG_VERSION");
@@ -335,9 +338,19 @@ async fn run_driver(
                     workers = Some((store.start_workers()?, retention));
                 }
             }
+            () = tokio::time::sleep(LEAD_TIMEOUT), if !printed && workers.is_some() => expects_to_lead = false,
             changed = role.changed(), if !printed || !checked => { changed.context("replication ended unexpectedly")?; }
         }
     }
+}
+
+/// Whether neither the flags nor the stored members name another node that votes.
+fn is_only_voter(config: &Config, driver: &Driver) -> bool {
+    let cluster = driver.cluster();
+    let mut members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
+    config.peers.is_empty()
+        && config.join.is_empty()
+        && members.all(|m| m.node == driver.me() || m.kind == MemberKind::Learner)
 }
 
 /// Hands over to another node if this one is the primary, so that clients need not wait for an election.

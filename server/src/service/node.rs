@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mainstay_proto::v1;
 
@@ -12,6 +14,9 @@ use super::{Cluster, Service};
 use crate::events;
 use crate::metrics::StorageFacts;
 use crate::net::Tls;
+
+/// A replica has caught up when its data is provably at most this old.
+const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
 
 /// A running node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -24,6 +29,9 @@ pub struct Node {
     pub repair: Repair,
     /// Limits how `status` reads from the disk.
     pub disk_query: DiskQuery,
+    /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
+    /// writes does not take all replicas out of service.
+    pub has_caught_up: Arc<AtomicBool>,
     /// Operations on the cluster.
     pub cluster: Cluster,
     /// The node's configuration, without secrets.
@@ -68,7 +76,11 @@ impl Node {
     /// Returns the checks that decide whether this node can do its part in the cluster.
     pub async fn checks(&self) -> [Check; 3] {
         let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
-        checks(&self.report().await, refuses_writes)
+        let status = self.report().await;
+        if is_caught_up(&status, self.service.driver().data_age()) {
+            self.has_caught_up.store(true, Ordering::Relaxed);
+        }
+        checks(&status, self.has_caught_up.load(Ordering::Relaxed), refuses_writes)
     }
 
     /// Whether this node can do its part in the cluster.
@@ -77,11 +89,29 @@ impl Node {
     }
 }
 
-fn checks(s: &v1::StatusResponse, refuses_writes: bool) -> [Check; 3] {
+/// Whether the node has the data and the vote that the cluster needs if another node stops now.
+fn is_caught_up(s: &v1::StatusResponse, data_age: Option<Duration>) -> bool {
+    if let Some(standby) = &s.standby {
+        return standby.lag_ms.is_some();
+    }
+    let is_recent = data_age.is_some_and(|age| age <= CAUGHT_UP_AGE);
+    let counts = |m: &v1::Member| match m.part.as_str() {
+        "witness" => true,
+        "learner" => is_recent,
+        "voter" => is_recent && (m.in_sync || s.mode != "sync"),
+        _ => false,
+    };
+    let mut own = s.members.iter().filter(|m| m.node_id == s.node_id).peekable();
+    s.role == "primary" || own.peek().is_some() && own.all(counts)
+}
+
+fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> [Check; 3] {
     let problem = |is_bad: bool, what| is_bad.then_some(what);
+    let behind = problem(!has_caught_up, "this node has not caught up since its start");
+    let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role == "candidate");
     [
-        ("data", problem(s.role == "joining", "this node has no data yet")),
-        ("primary", problem(s.primary_id == 0 || s.role == "candidate", "no primary is known, so writes wait")),
+        ("data", problem(s.role == "joining", "this node has no data yet").or(behind)),
+        ("primary", problem(lacks_primary, "no primary is known, so writes wait")),
         ("disk", problem(refuses_writes, "the disk is full, so this node rejects writes")),
     ]
 }
@@ -93,10 +123,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_replica_has_caught_up_when_its_data_is_recent_and_its_vote_counts() {
+        let caught_up = |part: &str, mode: &str, age: Option<u64>| {
+            let members = vec![v1::Member { part: part.into(), in_sync: false, ..v1::Member::default() }];
+            let s = StatusResponse { mode: mode.into(), members, ..StatusResponse::default() };
+            is_caught_up(&s, age.map(Duration::from_secs))
+        };
+        assert!(caught_up("voter", "quorum", Some(0)));
+        assert!(caught_up("learner", "sync", Some(0)));
+        assert!(caught_up("witness", "sync", None));
+        assert!(!caught_up("voter", "quorum", None));
+        assert!(!caught_up("voter", "quorum", Some(60)));
+        assert!(!caught_up("voter", "sync", Some(0)));
+        assert!(!caught_up("joining", "quorum", Some(0)));
+    }
+
+    #[test]
     fn a_node_is_ready_when_it_has_data_and_knows_a_primary() {
         let failing = |role: &str, primary_id, full| {
             let s = StatusResponse { role: role.into(), primary_id, ..StatusResponse::default() };
-            checks(&s, full).into_iter().filter(|(_, p)| p.is_some()).map(|(name, _)| name).collect::<Vec<_>>()
+            checks(&s, true, full).into_iter().filter(|(_, p)| p.is_some()).map(|(name, _)| name).collect::<Vec<_>>()
         };
         assert_eq!(failing("primary", 1, false), [""; 0]);
         assert_eq!(failing("witness", 1, false), [""; 0]);

@@ -37,6 +37,7 @@ mod lost_writes;
 mod one_cluster;
 mod outcome;
 mod pipeline;
+mod readiness;
 mod releases;
 mod repair;
 mod repository;
