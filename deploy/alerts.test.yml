@@ -63,18 +63,56 @@ tests:
             exp_annotations:
               summary: The cluster has no primary
               description: No node of Mainstay is the primary, so all writes and most reads wait.
-              runbook_url: docs/runbooks/no-primary.md
+              runbook: mainstay runbook no-primary
 
   - name: A cluster without a primary, beside a healthy one
     interval: 1m
     input_series:
       - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 0x10 }
+      - { series: 'mainstay_role{job="db", instance="a", role="standby"}', values: 0x10 }
       - { series: 'mainstay_role{job="other", instance="b", role="primary"}', values: 1x10 }
     promql_expr_test:
       - expr: 'ALERTS{alertstate="firing"}'
         eval_time: 5m
         exp_samples:
           - { labels: 'ALERTS{alertname="MainstayNoPrimary", alertstate="firing", job="db", severity="critical"}', value: 1 }
+
+  - name: All nodes die, beside another cluster, a standby in the same job and one in its own
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x10 stale }
+      - { series: 'mainstay_role{job="other", instance="b", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_role{job="db", instance="c", role="primary"}', values: 0x60 }
+      - { series: 'mainstay_role{job="db", instance="c", role="standby"}', values: 1x60 }
+      - { series: 'mainstay_standby_lag_seconds{job="db", instance="c"}', values: 1x60 }
+      - { series: 'mainstay_role{job="far", instance="d", role="primary"}', values: 0x60 }
+      - { series: 'mainstay_role{job="far", instance="d", role="standby"}', values: 1x60 }
+      - { series: 'mainstay_standby_lag_seconds{job="far", instance="d"}', values: 1x60 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 10m }
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="MainstayNoPrimary", job="db"}', value: 1 }
+
+  - name: Standbys fall behind, die, never catch up, or are promoted
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="far", instance="slow", role="standby"}', values: 1x30 }
+      - { series: 'mainstay_standby_lag_seconds{job="far", instance="slow"}', values: 1+30x30 }
+      - { series: 'mainstay_role{job="far", instance="dead", role="standby"}', values: 1x10 stale }
+      - { series: 'mainstay_standby_lag_seconds{job="far", instance="dead"}', values: 1x10 stale }
+      - { series: 'mainstay_role{job="far", instance="new", role="standby"}', values: 1x30 }
+      - { series: 'mainstay_role{job="far", instance="promoted", role="standby"}', values: 1x10 0x20 }
+      - { series: 'mainstay_role{job="far", instance="promoted", role="primary"}', values: 0x10 1x20 }
+      - { series: 'mainstay_standby_lag_seconds{job="far", instance="promoted"}', values: 1x10 stale }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="MainstayStandbyBehind", instance="slow"}', value: 1 }
+          - { labels: '{alertname="MainstayStandbyBehind", instance="dead"}', value: 1 }
+          - { labels: '{alertname="MainstayStandbyBehind", instance="new"}', value: 1 }
 
   - name: A lost region returns after its standby was promoted, beside a healthy cluster
     interval: 1m
@@ -95,7 +133,7 @@ tests:
             exp_annotations:
               summary: Two clusters continue the same data
               description: A second cluster continues the data of db. Clients may write to both.
-              runbook_url: docs/runbooks/two-clusters.md
+              runbook: mainstay runbook two-clusters
 
   - name: A clock is not synchronized
     interval: 1m
@@ -112,7 +150,7 @@ tests:
             exp_annotations:
               summary: The clocks of the nodes differ
               description: The clocks of two nodes of db differ by 1m 30s.
-              runbook_url: docs/runbooks/clocks-differ.md
+              runbook: mainstay runbook clocks-differ
 
   - name: A node is lost for good
     interval: 1m
@@ -155,7 +193,7 @@ tests:
             exp_annotations:
               summary: The archive is behind
               description: The loss of all nodes would cost the last 10m 0s of writes.
-              runbook_url: docs/runbooks/archive-behind.md
+              runbook: mainstay runbook archive-behind
     promql_expr_test:
       - <<: *firing
         eval_time: 28m
@@ -189,7 +227,7 @@ tests:
               summary: The objective recovery.rpo is violated, or nearly
               description: >-
                 The archive is behind by 75% of what recovery.rpo allows. The loss of all nodes would cost these writes.
-              runbook_url: docs/runbooks/archive-behind.md
+              runbook: mainstay runbook archive-behind
       - alertname: MainstayRtoAtRisk
         eval_time: 50m
         exp_alerts:
@@ -197,7 +235,7 @@ tests:
             exp_annotations:
               summary: The objective recovery.rto is violated, or nearly
               description: Restoring everything would take 120% of the time that recovery.rto allows.
-              runbook_url: docs/runbooks/restore-too-slow.md
+              runbook: mainstay runbook restore-too-slow
     promql_expr_test:
       - <<: *firing
         eval_time: 50m
@@ -269,7 +307,7 @@ tests:
             exp_annotations:
               summary: Requests fail
               description: 9.091% of the requests fail because of the cluster.
-              runbook_url: docs/runbooks/requests-failing.md
+              runbook: mainstay runbook requests-failing
     promql_expr_test:
       - <<: *firing
         eval_time: 20m

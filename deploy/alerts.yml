@@ -3,20 +3,25 @@
 # critical: act now; clients are affected, or one more failure loses service or data.
 # warning:  act within a day.
 #
-# Each cluster needs a scrape job of its own. The links to runbooks are paths in the source of Mainstay; to make them work
-# in your pages, put the address of a copy before them: sed 's|docs/runbooks|https://wiki.example.com/mainstay|'.
+# Each cluster needs a scrape job of its own. The annotation `runbook` is the command that prints what to do.
 
 groups:
   - name: mainstay
     rules:
       - alert: MainstayNoPrimary
-        expr: max by (job) (mainstay_role{role="primary"}) == 0 or absent(mainstay_role)
+        # Dead nodes have no metrics, so the first part remembers for a day which jobs had a primary. The second one finds
+        # nodes that answer and wait for a primary, unlike a standby. The third one finds that nothing is collected at all.
+        expr: >-
+          (max by (job) (max_over_time(mainstay_role{role="primary"}[1d])) == 1
+          or max by (job) (mainstay_role{role="standby"} == 0)
+          or absent_over_time(mainstay_role[1d]))
+          unless on (job) (mainstay_role{role="primary"} == 1)
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: The cluster has no primary
           description: No node of {{ or $labels.job "Mainstay" }} is the primary, so all writes and most reads wait.
-          runbook_url: docs/runbooks/no-primary.md
+          runbook: mainstay runbook no-primary
 
       - alert: MainstayTwoClusters
         expr: max by (job) (mainstay_other_cluster) == 1
@@ -25,7 +30,7 @@ groups:
         annotations:
           summary: Two clusters continue the same data
           description: A second cluster continues the data of {{ or $labels.job "Mainstay" }}. Clients may write to both.
-          runbook_url: docs/runbooks/two-clusters.md
+          runbook: mainstay runbook two-clusters
 
       - alert: MainstaySurvivesNoFailure
         # A cluster of one or two nodes never survives a failure, and in mode async none is without loss.
@@ -37,7 +42,7 @@ groups:
         annotations:
           summary: The next failure of a node stops the cluster
           description: Primary {{ $labels.instance }} has had too few up-to-date nodes for 15 minutes to survive a failure.
-          runbook_url: docs/runbooks/survives-no-failure.md
+          runbook: mainstay runbook survives-no-failure
 
       - alert: MainstayNodeLost
         expr: mainstay_replica_connected == 0
@@ -46,7 +51,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} is not connected
           description: Node {{ $labels.node }} has not been connected to primary {{ $labels.instance }} for 2 minutes.
-          runbook_url: docs/runbooks/node-lost.md
+          runbook: mainstay runbook node-lost
 
       - alert: MainstayReplicaLagging
         expr: mainstay_replica_lag_seconds > 30 and mainstay_replica_connected == 1
@@ -55,7 +60,19 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} cannot keep up
           description: Node {{ $labels.node }} is {{ $value | humanizeDuration }} behind primary {{ $labels.instance }}.
-          runbook_url: docs/runbooks/replica-lagging.md
+          runbook: mainstay runbook replica-lagging
+
+      - alert: MainstayStandbyBehind
+        # Also a standby that is dead or has never caught up, and therefore reports no lag. Not one that was promoted.
+        expr: >-
+          max by (job, instance) (last_over_time(mainstay_role{role="standby"}[1d])) == 1
+          unless on (job, instance) mainstay_standby_lag_seconds <= 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A standby does not follow the archive
+          description: Standby {{ $labels.instance }} is more than a minute behind the archive, or does not answer.
+          runbook: mainstay runbook standby-behind
 
       - alert: MainstayDegraded
         expr: mainstay_degraded == 1
@@ -64,7 +81,7 @@ groups:
         annotations:
           summary: Writes have fewer copies than intended
           description: Primary {{ $labels.instance }} goes on without a node that does not keep up.
-          runbook_url: docs/runbooks/degraded.md
+          runbook: mainstay runbook degraded
 
       - alert: MainstayNodeInTrouble
         # Damaged files and full disks have alerts of their own.
@@ -76,7 +93,7 @@ groups:
         annotations:
           summary: A node cannot do its part
           description: Node {{ $labels.instance }} has reported a problem for 5 minutes; `mainstay status` names it.
-          runbook_url: docs/runbooks/node-in-trouble.md
+          runbook: mainstay runbook node-in-trouble
 
       - alert: MainstayArchiveBehind
         # With the objective `recovery.rpo`, MainstayRpoAtRisk replaces this alert.
@@ -86,7 +103,7 @@ groups:
         annotations:
           summary: The archive is behind
           description: The loss of all nodes would cost the last {{ $value | humanizeDuration }} of writes.
-          runbook_url: docs/runbooks/archive-behind.md
+          runbook: mainstay runbook archive-behind
 
       - alert: MainstayRpoAtRisk
         # Only clusters with the objective `recovery.rpo` have its metric.
@@ -98,7 +115,7 @@ groups:
           description: >-
             The archive is behind by {{ $value | humanizePercentage }} of what recovery.rpo allows. The loss of all nodes
             would cost these writes.
-          runbook_url: docs/runbooks/archive-behind.md
+          runbook: mainstay runbook archive-behind
 
       - alert: MainstayArchiveGapAhead
         expr: mainstay_archive_pending_log_bytes > 0.5 * mainstay_archive_pending_log_max_bytes
@@ -109,7 +126,7 @@ groups:
           description: >-
             {{ $value | humanize1024 }}B of the log are not archived. Primary {{ $labels.instance }} deletes them at twice
             this size, and then no restore can reach the time in between.
-          runbook_url: docs/runbooks/archive-behind.md
+          runbook: mainstay runbook archive-behind
 
       - alert: MainstayNothingToRestore
         # Clusters without a repository have no archive metrics, so they cause no alert.
@@ -119,7 +136,7 @@ groups:
         annotations:
           summary: There is no usable backup
           description: The repository of {{ $labels.instance }} has disappeared or has no base backup.
-          runbook_url: docs/runbooks/nothing-to-restore.md
+          runbook: mainstay runbook nothing-to-restore
 
       - alert: MainstayBackupTooOld
         # Twice the time between two base backups. If you change `backup.schedule` (every 24h), change this limit, too.
@@ -129,7 +146,7 @@ groups:
         annotations:
           summary: The newest base backup is too old
           description: A restore would have to replay {{ $value | humanizeDuration }} of writes, which takes long.
-          runbook_url: docs/runbooks/backup-too-old.md
+          runbook: mainstay runbook backup-too-old
 
       - alert: MainstayRtoAtRisk
         # Only clusters with the objective `recovery.rto` have its metric. If the log is too long, the primary takes a base
@@ -140,7 +157,7 @@ groups:
         annotations:
           summary: The objective recovery.rto is violated, or nearly
           description: Restoring everything would take {{ $value | humanizePercentage }} of the time that recovery.rto allows.
-          runbook_url: docs/runbooks/restore-too-slow.md
+          runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayTestRestoreFailed
         expr: mainstay_test_restore_ok == 0
@@ -148,7 +165,7 @@ groups:
         annotations:
           summary: The last test restore failed
           description: Primary {{ $labels.instance }} could not restore the newest backup; `mainstay status` says why.
-          runbook_url: docs/runbooks/test-restore.md
+          runbook: mainstay runbook test-restore
 
       - alert: MainstayTestRestoreTooOld
         # Twice the time between two tests. If you change `archive.test_restore_interval_s` (one day), change this limit, too.
@@ -158,7 +175,7 @@ groups:
         annotations:
           summary: Backups are not tested
           description: The last test restore was {{ $value | humanizeDuration }} ago.
-          runbook_url: docs/runbooks/test-restore.md
+          runbook: mainstay runbook test-restore
 
       - alert: MainstayDiskFilling
         # Nearly full, or full within a day at the rate of the last six hours.
@@ -171,7 +188,7 @@ groups:
         annotations:
           summary: The disk is filling up
           description: Only {{ $value | humanizePercentage }} of the disk of node {{ $labels.instance }} are free.
-          runbook_url: docs/runbooks/disk-filling.md
+          runbook: mainstay runbook disk-filling
 
       - alert: MainstayWritesRefused
         expr: mainstay_writes_refused == 1
@@ -180,7 +197,7 @@ groups:
         annotations:
           summary: A node rejects writes
           description: Node {{ $labels.instance }} rejects writes, because its disk is full or too many files are open.
-          runbook_url: docs/runbooks/disk-filling.md
+          runbook: mainstay runbook disk-filling
 
       - alert: MainstayDataDamaged
         # A node in a cluster repairs itself, which takes a moment.
@@ -190,7 +207,7 @@ groups:
         annotations:
           summary: A node has damaged files
           description: Node {{ $labels.instance }} has {{ $value }} damaged files and has not repaired them for 30 minutes.
-          runbook_url: docs/runbooks/data-damaged.md
+          runbook: mainstay runbook data-damaged
 
       - alert: MainstayClocksDiffer
         expr: max by (job) (mainstay_clock_difference_seconds) > 1
@@ -199,7 +216,7 @@ groups:
         annotations:
           summary: The clocks of the nodes differ
           description: The clocks of two nodes of {{ or $labels.job "Mainstay" }} differ by {{ $value | humanizeDuration }}.
-          runbook_url: docs/runbooks/clocks-differ.md
+          runbook: mainstay runbook clocks-differ
 
       - alert: MainstayCertificateExpiring
         expr: mainstay_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -209,7 +226,7 @@ groups:
           description: >-
             The certificate of node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Then nobody can
             connect to it.
-          runbook_url: docs/runbooks/certificate-expiring.md
+          runbook: mainstay runbook certificate-expiring
 
       - alert: MainstayWritesSlow
         expr: >-
@@ -220,7 +237,7 @@ groups:
         annotations:
           summary: Writes are slow
           description: One write in a hundred takes longer than {{ $value | humanizeDuration }}.
-          runbook_url: docs/runbooks/writes-slow.md
+          runbook: mainstay runbook writes-slow
 
       - alert: MainstayRequestsFailing
         # Only failures that the cluster is responsible for, not those of a wrong request or an unmet condition.
@@ -233,4 +250,4 @@ groups:
         annotations:
           summary: Requests fail
           description: "{{ $value | humanizePercentage }} of the requests fail because of the cluster."
-          runbook_url: docs/runbooks/requests-failing.md
+          runbook: mainstay runbook requests-failing

@@ -1,7 +1,7 @@
-# Three nodes, Prometheus and Grafana on one machine, for tests:
+# Three nodes, Prometheus, Alertmanager and Grafana on one machine, for tests:
 #   docker compose -f deploy/compose.yaml up --build
 #   docker compose -f deploy/compose.yaml exec node1 mainstay status
-# Dashboards: http://localhost:3000    Alerts: http://localhost:9090/alerts
+# Dashboards: http://localhost:3000    Alerts: http://localhost:9093
 #
 # The network between the containers is not encrypted. In production, run one node per machine, with TLS.
 
@@ -41,6 +41,11 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./alerts.yml:/etc/prometheus/alerts.yml:ro
+
+  alertmanager:
+    image: prom/alertmanager
+    ports: ["127.0.0.1:9093:9093"]
+    volumes: ["./alertmanager.yml:/etc/alertmanager/alertmanager.yml:ro"]
 
   grafana:
     image: grafana/grafana

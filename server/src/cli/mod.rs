@@ -32,7 +32,7 @@ use access::{cert, user};
 use backup::restore;
 use data::{delete, export, get, history, import, incr, put, scan, undo, watch};
 pub use failure::Usage;
-use observe::{debug, doctor, events, incident, status, top};
+use observe::{debug, doctor, events, incident, runbook, status, top};
 pub use output::Format;
 use server::{config, generate};
 
@@ -121,6 +121,8 @@ pub enum Command {
     Top(top::TopArgs),
     /// Show what has happened in the cluster
     Events(events::EventsArgs),
+    /// Print what to do about an alert
+    Runbook(runbook::RunbookArgs),
     /// Write a report about an incident
     #[command(subcommand)]
     Incident(incident::IncidentCommand),
@@ -228,6 +230,7 @@ async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<
         Command::Status(args) => status::run(global, args).await,
         Command::Top(args) => top::run(global, args).await,
         Command::Events(args) => events::run(global, args).await,
+        Command::Runbook(args) => runbook::run(&args),
         Command::Incident(command) => incident::run(global, command).await,
         Command::Scrub(args) => repair::scrub(global, args).await,
         Command::Repair(args) => repair::repair(global, args).await,

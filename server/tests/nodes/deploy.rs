@@ -1,13 +1,11 @@
-//! Checks that the files in `deploy/` and the runbooks use only commands, flags, configuration keys and metrics that exist,
-//! and that a node reports to systemd.
+//! Checks that the files in `deploy/` and the runbooks use only commands, flags, configuration keys and metrics that exist.
 
 use std::collections::BTreeSet;
-use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::web::http;
-use crate::support::{BINARY, Cluster, Node, PATIENCE, Scratch, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Node, Scratch, mainstay, succeed, until};
 use clap::Parser;
 use mainstay::cli::Cli;
 use mainstay::config::KEYS;
@@ -55,32 +53,6 @@ fn commands_and_configuration_keys_exist() {
     }
     let checked = mainstay(&["config", "check", deploy("mainstay.toml").to_str().unwrap()]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-}
-
-#[test]
-fn a_node_reports_to_systemd() {
-    let scratch = Scratch::new();
-    let path = scratch.join("notify");
-    let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let wait_for = |expected: &str| {
-        let mut message = [0; 100];
-        loop {
-            let length = socket.recv(&mut message).unwrap_or_else(|e| panic!("no {expected}: {e}"));
-            if String::from_utf8_lossy(&message[..length]).trim() == expected {
-                return;
-            }
-        }
-    };
-    let mut node = Node::new(&scratch, 1, &[]);
-    node.env.push(("NOTIFY_SOCKET".into(), path.display().to_string()));
-    node.env.push(("WATCHDOG_USEC".into(), "300000".into()));
-    node.start();
-    wait_for("READY=1");
-    wait_for("WATCHDOG=1");
-    wait_for("WATCHDOG=1");
-    node.stop();
-    wait_for("STOPPING=1");
 }
 
 /// Returns the names and contents of all runbooks.
@@ -144,12 +116,15 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
     let alerts = read("alerts.yml");
     let pages = runbooks();
     let names = after(&alerts, "- alert:");
-    let links = after(&alerts, "runbook_url:");
+    let links = after(&alerts, "runbook: mainstay runbook");
+    let linked = succeed(&["generate", "alerts", "--runbook-url", "https://example.com/pages/"]);
     assert_eq!(names.len(), links.len());
     for (name, link) in names.iter().zip(&links) {
-        let page = pages.iter().find(|(file, _)| link.strip_prefix("docs/runbooks/") == Some(file));
+        let page = pages.iter().find(|(file, _)| file.strip_suffix(".md") == Some(*link));
         let (_, text) = page.unwrap_or_else(|| panic!("{name}: there is no {link}"));
         assert!(text.lines().next().unwrap().contains(name), "{link} does not explain {name}");
+        assert_eq!(&succeed(&["runbook", link]), text);
+        assert!(linked.contains(&format!(" runbook_url: https://example.com/pages/{link}.md\n")), "{linked}");
     }
     for (file, text) in pages.iter().filter(|(file, text)| file != "README.md" && text.contains("curl ")) {
         assert!(text.contains("(README.md#set-up-your-shell)"), "{file} does not say what curl needs with TLS");

@@ -4,5 +4,6 @@ pub(super) mod debug;
 pub(super) mod doctor;
 pub(super) mod events;
 pub(super) mod incident;
+pub(super) mod runbook;
 pub(super) mod status;
 pub(super) mod top;

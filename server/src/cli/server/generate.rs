@@ -1,5 +1,6 @@
 //! `mainstay generate`: files that belong to this version. Shell completions and man pages are made from the same
-//! definitions as `--help`; alerts and dashboards are those of `deploy/`.
+//! definitions as `--help`; alerts and dashboards are those of `deploy/`. The links in `embedded/` make them a part of
+//! the package.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -8,18 +9,19 @@ use anyhow::Context;
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use mainstay_engine::Env;
+use url::Url;
 
 use crate::cli::{Cli, output};
 use crate::codes::Exit;
 
 /// The alert rules for Prometheus.
-const ALERTS: &str = include_str!("../../../../deploy/alerts.yml");
+const ALERTS: &str = include_str!("../../../embedded/alerts.yml");
 
 /// The dashboards for Grafana, with the names of their files.
 const DASHBOARDS: [(&str, &str); 3] = [
-    ("overview.json", include_str!("../../../../deploy/dashboards/overview.json")),
-    ("durability.json", include_str!("../../../../deploy/dashboards/durability.json")),
-    ("storage.json", include_str!("../../../../deploy/dashboards/storage.json")),
+    ("overview.json", include_str!("../../../embedded/dashboards/overview.json")),
+    ("durability.json", include_str!("../../../embedded/dashboards/durability.json")),
+    ("storage.json", include_str!("../../../embedded/dashboards/storage.json")),
 ];
 
 /// Generate completions, man pages, alerts and dashboards
@@ -39,9 +41,14 @@ pub enum GenerateCommand {
     #[command(after_help = "\
 Examples:
   mainstay generate alerts > /etc/prometheus/mainstay.yml
+  mainstay generate alerts --runbook-url https://git.example.com/mainstay/runbooks
 
 Add the file to `rule_files` in prometheus.yml. Each alert names its runbook.")]
-    Alerts,
+    Alerts {
+        /// Also link each alert to URL/NAME.md, your copy of its runbook
+        #[arg(long, value_name = "URL")]
+        runbook_url: Option<Url>,
+    },
     /// Write the dashboards for Grafana
     Dashboards(DashboardsArgs),
 }
@@ -84,6 +91,16 @@ pub struct DashboardsArgs {
     dir: PathBuf,
 }
 
+fn alerts(runbook_url: Option<&Url>) -> String {
+    let with_link = |line: &str| match runbook_url.zip(line.split_once("runbook: mainstay runbook ")) {
+        Some((url, (indent, name))) => {
+            format!("{line}\n{indent}runbook_url: {}/{name}.md\n", url.as_str().trim_end_matches('/'))
+        }
+        None => format!("{line}\n"),
+    };
+    ALERTS.lines().map(with_link).collect()
+}
+
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
     Env::real().fs.create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
 }
@@ -107,7 +124,7 @@ fn print(text: &[u8]) -> anyhow::Result<()> {
 
 pub(in crate::cli) fn run(command: GenerateCommand) -> anyhow::Result<Exit> {
     match command {
-        GenerateCommand::Alerts => print(ALERTS.as_bytes())?,
+        GenerateCommand::Alerts { runbook_url } => print(alerts(runbook_url.as_ref()).as_bytes())?,
         GenerateCommand::Dashboards(args) => write_dashboards(&args.dir)?,
         GenerateCommand::Completions(args) => {
             // The generator panics if its output fails, so that a closed pipe must not reach it.

@@ -1,0 +1,20 @@
+# Sorts the alerts by urgency. To be notified, add email_configs, webhook_configs or the like to the two receivers.
+route:
+  group_by: [job, alertname]
+  receiver: ticket
+  repeat_interval: 24h
+  routes:
+    - matchers: [severity="critical"]
+      receiver: page
+      group_wait: 10s
+      repeat_interval: 1h
+
+receivers:
+  - name: page
+  - name: ticket
+
+inhibit_rules:
+  # Without a primary, these are only symptoms.
+  - source_matchers: [alertname="MainstayNoPrimary"]
+    target_matchers: ['alertname=~"MainstayRequestsFailing|MainstayWritesSlow"']
+    equal: [job]
