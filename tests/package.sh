@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Packs the crates, and checks that each has the files that it includes and names no file of the checkout to users.
+# Run it after a build: instead of compiling everything again, it reads which files the compiler has used.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+out=$(mktemp -d)
+trap 'rm -rf "$out"' EXIT
+cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$out"
+for crate in "$out"/package/*.crate; do tar -xf "$crate" -C "$out"; done
+
+for dir in engine replication backup proto client server; do
+  name=mainstay-$dir
+  [ $dir != server ] || name=mainstay
+  library=$(ls -t target/debug/deps/lib"${name//-/_}"-*.rlib | sed -n 1p)
+  list=${library/deps\/lib/deps/}
+  files=$(sed -n "s|^$dir/\(.*\):$|\1|p" "${list%.rlib}.d")
+  [ -n "$files" ]
+  for file in $files; do
+    [ -f "$out/$name"-[0-9]*/"$file" ] || { echo "the package $name lacks $file"; exit 1; }
+  done
+done
+
+if grep -rnE '^[^/]*"[^"]* (docs|deploy)/' server/src client/src backup/src replication/src || grep -n docs/ deploy/alerts.yml; then
+  echo "users have no checkout; name a command instead"
+  exit 1
+fi
