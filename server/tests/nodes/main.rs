@@ -28,6 +28,7 @@ mod end_to_end;
 mod etcd;
 mod expiry;
 mod failing_disk;
+mod first_steps;
 mod http;
 mod input;
 mod inspect;

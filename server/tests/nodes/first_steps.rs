@@ -1,0 +1,66 @@
+//! Pastes the commands of the README and of the page "Get started" into a shell, without a pause.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::support::{BINARY, Scratch, free_port};
+
+fn read(page: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
+}
+
+/// Returns the commands in the code blocks of a page. One that the page shows with an error must fail.
+fn commands(page: &str) -> String {
+    let mut script = String::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        let mut lines = block.lines().peekable();
+        let prompt = if lines.next() == Some("console") { "$ " } else { "" };
+        while let Some(line) = lines.next() {
+            if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
+                script += command;
+                script += match lines.peek() {
+                    Some(next) if next.starts_with("error: ") => " && exit 1\n",
+                    // A slow machine may cause a warning.
+                    _ if command == "mainstay status" => " || [ $? = 3 ]\n",
+                    _ => "\n",
+                };
+            }
+        }
+    }
+    script
+}
+
+/// Runs the commands with free ports, and returns what they print.
+fn paste(page: &str) -> String {
+    let mut script = format!(
+        "trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
+        export MAINSTAY__LISTEN__CLIENT=127.0.0.1:7400 MAINSTAY__LISTEN__PEER=127.0.0.1:7401
+        export MAINSTAY__LISTEN__HTTP=127.0.0.1:0 MAINSTAY_ENDPOINTS=127.0.0.1:7400
+        {}",
+        commands(page)
+    );
+    for port in [7400, 7401, 7410, 7411, 7420, 7421] {
+        script = script.replace(&format!(":{port}"), &format!(":{}", free_port()));
+    }
+    let scratch = Scratch::new();
+    let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut shell = Command::new("timeout");
+    shell.args(["120", "bash", "-exc", &script]).env("PATH", path).current_dir(scratch.path());
+    let out = shell.stdin(Stdio::null()).output().unwrap();
+    let printed = String::from_utf8(out.stdout).unwrap();
+    assert!(out.status.success(), "{printed}\n{}", String::from_utf8_lossy(&out.stderr));
+    printed
+}
+
+#[test]
+fn the_readme_undoes_a_delete() {
+    let readme = read("README.md");
+    let printed = paste(readme.split("\n## ").find(|section| section.starts_with("Try it")).unwrap());
+    assert!(printed.contains("put 3 keys") && printed.contains("Grace"), "{printed}");
+}
+
+#[test]
+fn get_started_survives_the_death_of_the_primary() {
+    let printed = paste(&read("docs/get-started.md"));
+    assert!(printed.contains("user/3\tEdsger") && printed.contains("still here"), "{printed}");
+}
