@@ -10,6 +10,7 @@
 mod access;
 mod archive;
 mod bad_input;
+mod balancers;
 mod checksums;
 mod cli;
 mod client_contract;

@@ -1,0 +1,128 @@
+//! Runs the configurations in `deploy/balancers` with the real programs, in front of a cluster with TLS.
+//!
+//! A test is skipped if its program is not installed, unless `MAINSTAY_REQUIRE_BALANCERS` names it.
+
+use std::path::Path;
+use std::process::{Child, Command};
+
+use crate::support::{Cluster, Scratch, free_port, succeed, until};
+
+struct Balancer {
+    process: Child,
+    cluster: Cluster,
+    token: String,
+    grpc: u16,
+    writes: u16,
+    reads: u16,
+    scratch: Scratch,
+}
+
+impl Balancer {
+    /// Starts three nodes, and `program` with `args` and its configuration. Only addresses and paths are changed in it.
+    async fn start(program: &str, args: &[&str], file: &str) -> Option<Self> {
+        if Command::new(program).arg("-h").output().is_err() {
+            let required = std::env::var("MAINSTAY_REQUIRE_BALANCERS").unwrap_or_default();
+            assert!(!required.contains(program), "{program} is not installed");
+            println!("skipped, because {program} is not installed");
+            return None;
+        }
+        let scratch = Scratch::new();
+        let [client, http, grpc, writes, reads] = [(); 5].map(|()| free_port());
+        let mut cluster = Cluster::with_tls(&scratch, 3);
+        for node in &mut cluster.nodes {
+            node.client = format!("127.0.0.{}:{client}", node.id);
+            node.args.extend(["--http-listen".to_owned(), format!("127.0.0.{}:{http}", node.id)]);
+        }
+        cluster.start();
+        let certs = scratch.join("certs").display().to_string();
+        succeed(&["cert", "create-node", "balancer", "--dir", &certs]);
+        let admin = ["--endpoints", &cluster.endpoint_list(), "--tls-cert", &format!("{certs}/admin.crt")];
+        succeed(&[&["user", "create", "app", "--role", "read-write"], &admin[..]].concat());
+        let token = succeed(&[&["user", "token", "app"], &admin[..]].concat()).trim().to_owned();
+        cluster.whole().await;
+
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/balancers").join(file);
+        let mut text =
+            std::fs::read_to_string(source).unwrap().replace("10.0.0.", "127.0.0.").replace("0.0.0.0", "127.0.0.1");
+        for (old, new) in [(7400, client), (7402, http), (8400, grpc), (8402, writes), (8403, reads)] {
+            text = text.replace(&format!(":{old}"), &format!(":{new}")).replace(&format!(" {old}"), &format!(" {new}"));
+        }
+        let path = scratch.join(file);
+        std::fs::write(&path, text.replace("/etc/mainstay", &certs)).unwrap();
+        let log = std::fs::File::create(scratch.join("balancer.log")).unwrap();
+        let process =
+            Command::new(program).args(args).arg(path).current_dir(scratch.path()).stderr(log).spawn().unwrap();
+        Some(Self { process, cluster, token, grpc, writes, reads, scratch })
+    }
+
+    /// Returns the body and the status of an answer.
+    fn curl(&self, port: u16, path: &str, args: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-s", "--noproxy", "*", "-m", "10", "-w", " %{http_code}", "--oauth2-bearer", &self.token])
+            .args(args);
+        curl.args(["--connect-to", &format!("::127.0.0.1:{port}"), "--cacert"]).arg(self.scratch.join("certs/ca.crt"));
+        String::from_utf8(curl.arg(format!("https://node.mainstay.internal{path}")).output().unwrap().stdout).unwrap()
+    }
+
+    /// Waits until six answers in a row contain `expected`. These are two turns for each node.
+    async fn until_always(&self, port: u16, path: &str, args: &[&str], expected: &str) {
+        let wrong = async || (0..6).map(|_| self.curl(port, path, args)).find(|answer| !answer.contains(expected));
+        until(&format!("{expected:?} from {path}"), wrong, Option::is_none).await;
+    }
+
+    /// Writes and reads through the balancer: at first, after a switchover, and after the death of the primary.
+    async fn check(&mut self, has_health_checks: bool) {
+        let client = self.cluster.client();
+        for step in ["first", "restarted", "killed"] {
+            let primary = self.cluster.whole().await.node_id;
+            let node = self.cluster.node(primary);
+            if step == "restarted" {
+                node.stop();
+                node.start();
+            } else if step == "killed" {
+                node.kill();
+            }
+            self.until_always(self.writes, "/v1/kv/step", &["-X", "PUT", "-d", step], " 20").await;
+            self.until_always(self.reads, "/v1/kv/step?max_lag=5s", &[], &format!("{step} 200")).await;
+            self.until_always(self.reads, "/replica?max_lag=5s", &[], "replica\n 200").await;
+            if has_health_checks {
+                self.until_always(self.writes, "/primary", &[], "primary\n 200").await;
+                let grpc = format!("127.0.0.1:{}", self.grpc);
+                until("the primary", || client.status(&grpc), |s| s.as_ref().is_ok_and(|s| s.role == "primary"))
+                    .await
+                    .unwrap();
+            }
+        }
+    }
+}
+
+impl Drop for Balancer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn haproxy_follows_the_primary() {
+    if let Some(mut haproxy) = Balancer::start("haproxy", &["-n", "100", "-f"], "haproxy.cfg").await {
+        haproxy.check(true).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn envoy_follows_the_primary() {
+    if let Some(mut envoy) =
+        Balancer::start("envoy", &["--disable-hot-restart", "--concurrency", "1", "-c"], "envoy.yaml").await
+    {
+        envoy.check(true).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nginx_finds_a_node_that_answers() {
+    let args = ["-p", ".", "-g", "daemon off; master_process off; pid nginx.pid;", "-c"];
+    if let Some(mut nginx) = Balancer::start("nginx", &args, "nginx.conf").await {
+        nginx.check(false).await;
+    }
+}
