@@ -8,9 +8,9 @@ COPY . .
 RUN cargo install --locked --path server --root /out
 
 FROM debian:bookworm-slim
-# The certificates are needed for buckets.
+# The certificates are needed for buckets, and curl for the Helm chart and the runbooks.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates \
+    && apt-get install -y --no-install-recommends ca-certificates curl \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --system --create-home --home-dir /var/lib/mainstay mainstay \
     && install -d -o mainstay /var/lib/mainstay/data /var/lib/mainstay/bucket

@@ -2,5 +2,5 @@ apiVersion: v2
 name: mainstay
 description: Three nodes of Mainstay, a replicated key-value store
 type: application
-version: 0.1.0
+version: 0.2.0
 kubeVersion: ">=1.28.0-0"

@@ -1,4 +1,5 @@
 {{- $name := .Release.Name }}
+{{- $certificate := ternary "/tls/$(POD).crt" "/tls/node.crt" .Values.certificatePerPod }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,6 +12,17 @@ spec:
   ports:
     - { name: client, port: 7400 }
     - { name: peer, port: 7401 }
+    - { name: http, port: 7402 }
+---
+# All nodes that have caught up.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-read
+spec:
+  selector: { app.kubernetes.io/instance: {{ $name }} }
+  ports:
+    - { name: client, port: 7400 }
     - { name: http, port: 7402 }
 ---
 apiVersion: policy/v1
@@ -31,11 +43,17 @@ spec:
   # Pod NAME-1 is node 1.
   ordinals: { start: 1 }
   podManagementPolicy: Parallel
+  minReadySeconds: 5
   selector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
   template:
     metadata:
       labels: { app.kubernetes.io/instance: {{ $name }} }
+      annotations: { kubectl.kubernetes.io/default-container: mainstay }
     spec:
+      {{- if .Values.primaryService }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
+      automountServiceAccountToken: false
       # A primary hands over to another node before it stops.
       terminationGracePeriodSeconds: 60
       securityContext: { runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000 }
@@ -64,11 +82,11 @@ spec:
             - { name: MAINSTAY__LISTEN__HTTP, value: "0.0.0.0:7402" }
             - { name: MAINSTAY__LISTEN__ADVERTISE, value: $(POD).{{ $name }}.{{ .Release.Namespace }}.svc }
             {{- if .Values.tlsSecret }}
-            - { name: MAINSTAY__TLS__CERT, value: /tls/node.crt }
+            - { name: MAINSTAY__TLS__CERT, value: {{ $certificate }} }
+            # For commands that run in the pod.
+            - { name: MAINSTAY_TLS_CERT, value: {{ $certificate }} }
             {{- end }}
-            {{- range $key, $value := .Values.settings }}
-            - { name: {{ print "mainstay." $key | replace "." "__" | upper }}, value: {{ $value | quote }} }
-            {{- end }}
+            {{- include "mainstay.variables" (list "mainstay" (default dict .Values.settings)) | indent 12 }}
           {{- with .Values.credentialsSecret }}
           envFrom: [{ secretRef: { name: {{ . }} } }]
           {{- end }}
@@ -81,10 +99,31 @@ spec:
             {{- if .Values.tlsSecret }}
             - { name: tls, mountPath: /tls, readOnly: true }
             {{- end }}
-      {{- with .Values.tlsSecret }}
+        {{- if .Values.primaryService }}
+        - name: label-primary
+          image: {{ .Values.image }}
+          command: [bash, -c, {{ .Files.Get "label-primary.sh" | toJson }}]
+          env:
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: PODS, value: {{ $name }}-1 {{ $name }}-2 {{ $name }}-3 }
+            - { name: PODS_URL, value: "https://kubernetes.default.svc/api/v1/namespaces/{{ .Release.Namespace }}/pods" }
+            - { name: CHECK_URL, value: "http{{ if .Values.tlsSecret }}s{{ end }}://127.0.0.1:7402/primary" }
+          resources: { requests: { cpu: 20m, memory: 16Mi } }
+          workingDir: /account
+          volumeMounts:
+            - { name: account, mountPath: /account, readOnly: true }
+        {{- end }}
       volumes:
+        {{- with .Values.tlsSecret }}
         - { name: tls, secret: { secretName: {{ . }}, defaultMode: 0440 } }
-      {{- end }}
+        {{- end }}
+        {{- if .Values.primaryService }}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
