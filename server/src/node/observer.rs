@@ -130,7 +130,7 @@ impl Observer {
 
     fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
         let is_settled = s.primary_id != 0 && s.role != "candidate";
-        match self.no_primary.update(!is_settled, now, MISSING_AFTER) {
+        match self.no_primary.update(!is_settled && s.role != "standby", now, MISSING_AFTER) {
             Some(true) => out.push((Kind::PrimaryLost, "no primary is known, so writes wait".to_owned())),
             _ if !is_settled => {}
             _ if (&s.role, s.primary_id, s.epoch) == (&self.before.role, self.before.primary_id, self.before.epoch) => {
@@ -316,6 +316,15 @@ mod tests {
         assert_eq!(kinds(&o.compare(follows(0, 1), None, at(5))), [Kind::PrimaryLost]);
         let events = o.compare(follows(1, 1), None, at(6));
         assert_eq!(events, [(Kind::RoleChanged, "this node is a replica of node 1 now (epoch 1)".to_owned())]);
+    }
+
+    #[test]
+    fn a_standby_misses_no_primary() {
+        let mut o = Observer::default();
+        let standby = StatusResponse { role: "standby".into(), ..StatusResponse::default() };
+        for seconds in [0, 60] {
+            assert_eq!(kinds(&o.compare(standby.clone(), None, Duration::from_secs(seconds))), []);
+        }
     }
 
     #[test]

@@ -55,5 +55,5 @@ mod support;
 mod tls;
 mod undo;
 mod undone;
-mod watches;
 mod volumes;
+mod watches;
