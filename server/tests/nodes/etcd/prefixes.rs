@@ -34,7 +34,10 @@ async fn no_part_of_a_transaction_and_no_lease_reaches_other_keys() {
     let reader = token("read-only").await;
     let ca = Certificate::from_pem(std::fs::read(scratch.join("certs/ca.crt")).unwrap());
     let endpoint = Channel::from_shared(url(&cluster.nodes[0])).unwrap();
-    let channel = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(ca)).unwrap().connect_lazy();
+    let channel = endpoint
+        .tls_config(ClientTlsConfig::new().ca_certificate(ca).domain_name("node.mainstay.internal"))
+        .unwrap()
+        .connect_lazy();
     let mut kv = KvClient::new(channel.clone());
 
     let own = then([Request::RequestPut(put("app/1", ""))]);
