@@ -54,8 +54,9 @@ where
     let provider = SdkTracerProvider::builder().with_resource(resource.build()).with_batch_exporter(exporter).build();
     let tracer = provider.tracer("mainstay");
     let _ = PROVIDER.set(provider);
-    // The spans come from `api::trace`. `api` also logs why a request failed, which the collector gets with the span.
-    let requests = Targets::new().with_target("mainstay::api", LevelFilter::DEBUG);
+    // The protocols log why a request failed, which the collector gets with the span.
+    let modules = ["mainstay::net::trace", "mainstay::protocols"];
+    let requests = Targets::new().with_targets(modules.map(|module| (module, LevelFilter::DEBUG)));
     let layer = tracing_opentelemetry::layer().with_tracer(tracer).with_location(false).with_threads(false);
     Ok(Some(layer.with_filter(requests)))
 }
