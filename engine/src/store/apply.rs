@@ -134,7 +134,8 @@ impl Store {
         loop {
             match self.apply_committed() {
                 // Now the flush is refused, and the next attempt does not wait for it. Or it was granted after all.
-                Err(e) if e.is_shortage() => {}
+                // A shortage that keeps the log from being read ends the loop here.
+                Err(e) if e.is_shortage() => while self.apply_step()? == Progress::Worked {},
                 other => return other,
             }
         }
