@@ -292,6 +292,12 @@ impl Catalog {
         let documented = self.archives.values().filter_map(|a| a.epochs.keys().next_back().copied());
         documented.chain(self.bases.iter().map(|b| b.at.epoch)).max().unwrap_or_default()
     }
+
+    /// Returns the highest LSN at which an epoch began or a base backup was taken, on any timeline.
+    pub(crate) fn highest_lsn(&self) -> Lsn {
+        let starts = self.archives.values().flat_map(|a| a.epochs.values()).map(|e| e.start_lsn);
+        starts.chain(self.bases.iter().map(|b| b.at.lsn)).max().unwrap_or_default()
+    }
 }
 
 async fn read_bases(

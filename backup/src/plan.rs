@@ -100,6 +100,9 @@ pub struct RestorePlan {
     /// Epoch of the new timeline's first record. It is higher than any epoch in the repository.
     #[serde(with = "number")]
     pub next_epoch: Epoch,
+    /// The new timeline begins far above this LSN, so that it shares no LSN with another one in the repository.
+    #[serde(with = "number", default)]
+    pub used_lsn: Lsn,
     /// The newest timeline, if it is not the restored one. The user may have meant that one.
     #[serde(with = "text_option")]
     pub newer_timeline: Option<TimelineId>,
@@ -309,6 +312,7 @@ impl Planner {
             records: pieces.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
             pieces,
             next_epoch: self.catalog.highest_epoch().next(),
+            used_lsn: self.catalog.highest_lsn(),
             newer_timeline: newest.filter(|n| *n != timeline),
             problems,
         })

@@ -251,6 +251,7 @@ impl Restore<'_> {
         let is_standby = self.options.standby;
         let parent = self.plan.landing_timeline;
         let epoch = self.plan.next_epoch;
+        let used = self.plan.used_lsn;
         let fs = Arc::clone(&self.env.fs);
         let work = self.work.to_owned();
         blocking(move || {
@@ -260,7 +261,7 @@ impl Restore<'_> {
                 store.finish_seed(identity)?;
                 (last, last)
             } else {
-                store.finish(identity, parent, epoch)?
+                store.finish(identity, parent, epoch, used)?
             };
             destination.complete(&*fs)?;
             Ok(ends)

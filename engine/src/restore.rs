@@ -127,7 +127,8 @@ impl Builder {
     }
 
     /// Completes a restore: starts a new timeline, flushes and syncs everything, and writes the identity. Returns the
-    /// restored position and the first position of the new timeline.
+    /// restored position and the first position of the new timeline. Its LSNs are far above `used`, the highest LSN that
+    /// other timelines are known to have reached.
     ///
     /// # Errors
     /// `DiskFull`, `Io`; `Stopped` after a failed sync, which ends the process.
@@ -136,11 +137,14 @@ impl Builder {
         identity: Identity,
         parent: crate::TimelineId,
         epoch: Epoch,
+        used: Lsn,
     ) -> Result<(Position, Position)> {
         let log = self.create_log()?;
         let landed = log.last();
         let start = TimelineStart { cluster: identity.cluster, timeline: identity.timeline, parent, fork: landed.lsn };
-        let first = Lsn(landed.lsn.0.saturating_add(TIMELINE_LSN_JUMP));
+        // Whole jumps, so that records can be counted across them. At least half a jump is left for unknown records.
+        let jumps = 1 + used.0.saturating_sub(landed.lsn.0).saturating_add(TIMELINE_LSN_JUMP / 2) / TIMELINE_LSN_JUMP;
+        let first = Lsn(landed.lsn.0.saturating_add(jumps.saturating_mul(TIMELINE_LSN_JUMP)));
         let first = log.append_timeline(epoch, self.env.clock.wall(), &start, first)?;
         // No table may be ahead of the log.
         log.sync_to(first.lsn)?;

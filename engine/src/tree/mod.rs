@@ -381,6 +381,12 @@ impl Tree {
         lock(&self.applier).epochs.iter().map(|e| (e.epoch, e.lsn)).collect()
     }
 
+    /// Returns the LSN and the time of the first record after `lsn` that starts an epoch.
+    #[must_use]
+    pub fn epoch_start_after(&self, lsn: Lsn) -> Option<(Lsn, CommitTs)> {
+        lock(&self.applier).epochs.iter().find(|e| e.lsn > lsn).map(|e| (e.lsn, e.ts))
+    }
+
     /// Returns the record that started the current timeline; `None` if the tree has none.
     #[must_use]
     pub fn timeline(&self) -> Option<TimelineStart> {

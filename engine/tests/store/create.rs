@@ -103,7 +103,7 @@ fn a_failed_sync_of_a_new_store_is_final() {
         ("create", |env| create(env, Path::new(DIR)).map(drop)),
         ("restore", |env| {
             let builder = Builder::create(env.clone(), Path::new(DIR), &Options::tiny(), None)?;
-            builder.finish(IDENTITY, TimelineId(3), Epoch(4)).map(drop)
+            builder.finish(IDENTITY, TimelineId(3), Epoch(4), mainstay_engine::Lsn::ZERO).map(drop)
         }),
         ("seed", |env| Builder::create(env.clone(), Path::new(DIR), &Options::tiny(), None)?.finish_seed(IDENTITY)),
     ];

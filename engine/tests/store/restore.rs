@@ -71,7 +71,7 @@ fn a_replay_writes_no_log_and_its_result_equals_the_source() {
     let builder = replay(&env, &chunks).unwrap();
     assert_eq!(builder.position(), last);
     assert!(!fs.exists(&Path::new(DIR).join("log")).unwrap(), "the replay wrote a log");
-    let (landed, first) = builder.finish(IDENTITY, TimelineId(3), Epoch(4)).unwrap();
+    let (landed, first) = builder.finish(IDENTITY, TimelineId(3), Epoch(4), Lsn::ZERO).unwrap();
     assert_eq!(landed, last);
     let store = Store::open_embedded(env, Path::new(DIR), &Options::tiny()).unwrap();
     assert!(content(&store) == expected, "seed {SEED}");
@@ -92,7 +92,7 @@ fn an_interrupted_replay_leaves_no_store() {
         for nth in (1..).step_by(5) {
             let (fs, env) = disk(nth);
             fs.fail_nth(class, nth, FaultKind::Eio);
-            let built = replay(&env, &chunks).and_then(|b| b.finish(IDENTITY, TimelineId(3), Epoch(4)));
+            let built = replay(&env, &chunks).and_then(|b| b.finish(IDENTITY, TimelineId(3), Epoch(4), Lsn::ZERO));
             if fs.class_count(class) < nth {
                 built.unwrap();
                 break;

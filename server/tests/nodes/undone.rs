@@ -73,3 +73,35 @@ async fn undone_lsns_are_gone_and_earlier_ones_stay_valid() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_restore_to_the_same_moment_uses_no_lsn_again() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket, "--archive-interval-ms", "50"]);
+    node.start();
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    let kept = put(&node, "kept").to_string();
+    let mut seen = put(&node, "undone");
+    // This client lives through all restores.
+    let client = Client::connect([&node.client]).unwrap();
+    client.get("key").await.unwrap();
+    let restore = |node: &mut Node, name: &str, target: &[&str]| {
+        node.stop();
+        node.data = scratch.join(name);
+        succeed(&[&["restore", "--repository", &bucket, "--data", node.data.to_str().unwrap()], target].concat());
+        node.start();
+    };
+    for name in ["first", "second"] {
+        restore(&mut node, name, &["--to-lsn", &kept]);
+        assert_eq!(client.get("key").await.unwrap().unwrap().value, b"kept");
+        let written = put(&node, name);
+        assert!(written > seen + 1000, "{name}: {written} after {seen}");
+        assert_eq!(watched(&client, seen + 1).await, Err("LOG_GONE".to_owned()), "{name}");
+        seen = written;
+    }
+    // The archive knows where the longer jump ends.
+    restore(&mut node, "latest", &["--to-latest"]);
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, b"second");
+    succeed(&["backup", "verify", "--repository", &bucket]);
+}
