@@ -210,6 +210,7 @@ impl Driver {
         let mut reader = store.log().reader(from)?;
         let mut sent = from.prev();
         let mut told = Lsn::ZERO;
+        let mut older_ack = None;
         loop {
             if self.role.borrow().epoch != epoch {
                 return Ok(());
@@ -232,7 +233,10 @@ impl Driver {
             let sent_at_us = self.env.clock.wall().0;
             // The commit LSN is current if no other node could lead when the acknowledgement arrived.
             let is_current = |arrived| commit >= self.role.borrow().epoch_start && self.is_fresh(arrived);
-            let current_at = newest_ack.filter(|(arrived, _)| is_current(*arrived)).map(|(_, time)| time);
+            // Without a lease, only the next heartbeat proves that. Under load, there is a newer acknowledgement by then.
+            let proved = [newest_ack, older_ack].into_iter().flatten().find(|(arrived, _)| is_current(*arrived));
+            older_ack = older_ack.filter(|_| proved.is_none()).or(newest_ack);
+            let current_at = proved.map(|(_, time)| time);
             // Once more: the log and the commit LSN may be those of a newer primary by now [I2].
             if self.role.borrow().epoch != epoch {
                 return Ok(());

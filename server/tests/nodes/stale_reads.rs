@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::load::Load;
 use crate::support::{Cluster, Scratch, check_refusal, mainstay, succeed, until};
 use mainstay_client::{Client, Consistency, ReadOptions};
 
@@ -57,4 +58,27 @@ async fn a_node_serves_bounded_reads_only_while_it_can_prove_the_bound() {
     assert_eq!(succeed(&[&["get", "k", "--max-lag", "1h"], &at[..]].concat()), "10");
     let out = mainstay(&[&["get", "k", "--max-lag", "500ms"], &at[..]].concat());
     check_refusal(&out, "a read that allows too little lag", 1, &["but the read allows 500 ms", "next: "]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_read_leases_a_primary_answers_no_read_alone() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 2, "quorum", &[]);
+    for node in &mut cluster.nodes {
+        node.env.push(("MAINSTAY__REPLICATION__READ_LEASES".into(), "false".into()));
+    }
+    cluster.start();
+    let load = Load::start(&cluster.endpoints());
+    load.more(200).await;
+    for node in &cluster.nodes {
+        let client = Client::connect([&node.client]).unwrap();
+        let _ = until("a bounded read under load", || client.get_with("k", recent()), Result::is_ok).await;
+    }
+    load.end().await;
+    let lead = cluster.settled().await.node_id;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(Duration::from_secs(1)).connect().unwrap();
+    let _ = until("a read", || client.get("k"), Result::is_ok).await;
+    // A lease of this node would last for another 200 ms.
+    cluster.node(3 - lead).kill();
+    client.get("k").await.unwrap_err();
 }
