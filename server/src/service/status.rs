@@ -106,7 +106,7 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
         repository,
         archived_lsn: service.archived().get().0,
-        lag_ms: unarchived.map_or(0, |ts| now_us.saturating_sub(ts.0) / 1000),
+        lag_ms: unarchived.zip(driver.store()).map_or(0, |(ts, store)| store.time().0.saturating_sub(ts.0) / 1000),
         last_error: s.last_error.unwrap_or_default(),
         no_base: leads && matches!(archive.bases(), Bases::None),
         base_ts_us: archive.bases().ts().0,
