@@ -245,6 +245,12 @@ impl Client {
         self.inner.route.forget_cluster();
     }
 
+    /// Lets the next read from the primary wait until all writes that have reached the primary are decided. Call this if a
+    /// write of another process had an unknown outcome. After its own writes, the client does it by itself.
+    pub fn settle_next_read(&self) {
+        drop(self.outcomes().begin());
+    }
+
     /// Returns the client's counters and what it knows about the nodes.
     #[must_use]
     pub fn stats(&self) -> Stats {

@@ -13,7 +13,7 @@ use crate::config::ConfigError;
 use crate::format::json::json_line;
 
 /// Advice for an unknown outcome whose error code has no advice of its own.
-const CHECK_FIRST: &str = "check whether the write happened before you run the command again";
+const CHECK_FIRST: &str = "check whether the write happened before you run the command again; `mainstay get --settled` waits until that is decided";
 
 /// The command line is invalid; nothing was tried.
 #[derive(Debug, thiserror::Error)]

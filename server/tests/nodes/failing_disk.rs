@@ -318,9 +318,9 @@ async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
     let builder = Client::builder().endpoints([node.client.clone()]).timeout(Duration::from_millis(200));
     let client = builder.no_retries().connect().unwrap();
     client.get("k").await.unwrap();
-    for key in ["asked", "known"] {
+    for key in ["grpc", "command"] {
         assert!(disk.freeze(true));
-        let mut read = if key == "asked" {
+        let mut read = if key == "grpc" {
             let unknown = client.put(key, "v").await.unwrap_err();
             assert_eq!(unknown.class(), ErrorClass::Indeterminate, "{unknown}");
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
@@ -329,12 +329,11 @@ async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
             let request = GetRequest { keys, settled: true, ..Default::default() };
             tokio::spawn(async move { kv.get(request).await.unwrap().into_inner().found.len() })
         } else {
-            // The client is gone, so the node knows that nobody has learned the outcome.
             let put = mainstay(&["put", key, "v", "--timeout", "200ms", "--endpoints", &node.client]);
             assert_eq!(put.status.code(), Some(7), "{put:?}");
             let endpoint = node.client.clone();
             tokio::task::spawn_blocking(move || {
-                usize::from(mainstay(&["get", key, "--endpoints", &endpoint]).status.code() == Some(0))
+                usize::from(mainstay(&["get", key, "--settled", "--endpoints", &endpoint]).status.code() == Some(0))
             })
         };
         assert!(

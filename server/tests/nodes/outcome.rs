@@ -82,3 +82,27 @@ async fn a_repeated_write_is_applied_once_even_after_a_failover() {
     check_other(&new).await;
     assert_eq!(client.get("k").await.unwrap().unwrap().value, b"second");
 }
+
+/// Both nodes with data must have a write, but the witness keeps the primary in its role without the other one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_settled_read_waits_for_a_write_with_an_unknown_outcome() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "semi-sync:1", &[]);
+    cluster.node(3).args.extend(["--part", "witness"].map(str::to_owned));
+    cluster.start();
+    let lead = cluster.settled().await.node_id;
+    let primary = cluster.node(lead).client.clone();
+    let run = |args: &[&str]| mainstay(&[args, &["--endpoints", &primary, "--timeout", "1s"]].concat());
+    cluster.node(3 - lead).kill();
+    let client = cluster.client();
+    let write =
+        async || (run(&["put", "k", "v"]), client.status(&primary).await.is_ok_and(|s| s.appended_lsn > s.commit_lsn));
+    let (unknown, _) = until("an undecided write", write, |(out, waits)| *waits && out.status.code() == Some(7)).await;
+    check_refusal(&unknown, "put", 7, &["get --settled"]);
+    until("a read that does not wait", async || run(&["get", "k"]).status.code(), |code| *code == Some(5)).await;
+    assert_eq!(run(&["get", "k", "--settled"]).status.code(), Some(8));
+    cluster.node(3 - lead).start();
+    let decided =
+        until("the outcome", async || run(&["get", "k", "--settled"]), |out| out.status.code() != Some(8)).await;
+    assert_eq!(decided.stdout, b"v", "{decided:?}");
+}

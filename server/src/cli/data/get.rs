@@ -30,6 +30,9 @@ Examples:
 pub struct GetArgs {
     /// The key
     key: String,
+    /// Wait until earlier writes with an unknown outcome (exit code 7) are decided
+    #[arg(long, conflicts_with_all = ["at", "stale", "max_lag"])]
+    settled: bool,
     /// Read options.
     #[command(flatten)]
     read: ReadArgs,
@@ -64,6 +67,9 @@ struct Found<'a> {
 pub(in crate::cli) async fn run(global: &Global, args: GetArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let client = connect::client(global)?;
+    if args.settled {
+        client.settle_next_read();
+    }
     let key = notation.key(&args.key)?;
     let found = client.get_with(key, connect::read_options(&client, args.read).await?).await?;
     let Some(entry) = found else {
