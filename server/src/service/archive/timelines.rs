@@ -181,11 +181,6 @@ impl Archive {
             match relate(repository, store, is_applied).await {
                 // It was replaced while it was compared.
                 _ if store.identity().timeline != own => continue,
-                // It copies the data of its primary, which compares the timelines itself.
-                Ok(Relation::Replaced(_)) if role.role == RoleName::Replica && role.primary.is_some() => {
-                    driver.set_claim(Claim::Undisputed);
-                    lock(&self.inner.other_cluster).clear();
-                }
                 Ok(relation) => {
                     let is_idle = matches!(relation, Relation::Replaced(_)) && comparison.was_newest;
                     match relation {
@@ -194,9 +189,13 @@ impl Archive {
                         Relation::NotReady if leads => pause = LOOK_INTERVAL,
                         _ => {}
                     }
+                    // A replica may only be about to copy the newer timeline, so its primary raises the alert. It must not
+                    // lead either way: the primary that it remembers may be gone.
+                    let follows = role.role == RoleName::Replica && role.primary.is_some();
+                    let is_silent = follows && matches!(relation, Relation::Replaced(_));
                     let (claim, may_archive, why) = comparison.judge(relation, driver.now());
                     driver.set_claim(claim);
-                    *lock(&self.inner.other_cluster) = why;
+                    *lock(&self.inner.other_cluster) = if is_silent { String::new() } else { why };
                     if self.inner.may_archive.borrow().is_none() {
                         *lock(&self.inner.ended) = None;
                     }
