@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::attempt::{Attempt, answer};
 use crate::breaker::Outcome;
 use crate::client::Client;
-use crate::cluster::Term;
+use crate::cluster::{Term, WRONG_CLUSTER};
 use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::{CALL_TIME_MIN, Kind, Pass, Place, Queue};
 use crate::route::{Primary, SILENCE};
@@ -107,10 +107,14 @@ impl Attempts<'_> {
 
     /// Notes that an attempt failed. Returns the error if there must be no other attempt.
     fn fail(&mut self, error: Error, took: Duration) -> Result<()> {
+        if error.code() == WRONG_CLUSTER && self.client.route().cluster().term(0) > self.term {
+            // The client has only learned of a newer timeline. A client without retries must follow it, too.
+            self.count -= 1;
+        }
         // The budget prevents retries from overloading a primary.
         self.needs_budget = match error.code() {
             // The attempt reached no primary. Every call must survive a failover.
-            "NOT_PRIMARY" | "UNREACHABLE" => false,
+            "NOT_PRIMARY" | "UNREACHABLE" | WRONG_CLUSTER => false,
             // A connection may break under hundreds of calls. Each of them may try once more.
             "BROKEN" => self.here > 1,
             _ => true,

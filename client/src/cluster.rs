@@ -21,10 +21,21 @@ pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 /// higher epochs, if its nodes return after the cluster was restored elsewhere.
 pub(crate) type Term = u128;
 
+/// Returns the term of another epoch on the same timeline.
+pub(crate) fn with_epoch(term: Term, epoch: u64) -> Term {
+    term >> 64 << 64 | Term::from(epoch)
+}
+
+/// Returns the cluster that an answer names.
+pub(crate) fn cluster_of(answer: &MetadataMap) -> Option<String> {
+    answer.get(HEADER).and_then(Known::parse).map(|node| node.id)
+}
+
 #[derive(Debug)]
 struct Known {
     header: MetadataValue<Ascii>,
     id: String,
+    timeline: String,
     start: u64,
 }
 
@@ -32,8 +43,9 @@ impl Known {
     fn parse(header: &MetadataValue<Ascii>) -> Option<Self> {
         let mut parts = header.to_str().ok()?.split('/');
         let id = parts.next()?.to_owned();
-        let start = parts.nth(1)?.parse().ok()?;
-        Some(Self { header: header.clone(), id, start })
+        let timeline = parts.next()?.to_owned();
+        let start = parts.next()?.parse().ok()?;
+        Some(Self { header: header.clone(), id, timeline, start })
     }
 }
 
@@ -70,7 +82,8 @@ impl Cluster {
         let Some(node) = answer.get(HEADER).and_then(Known::parse) else { return Ok(()) };
         let mut known = self.known();
         let text = match &*known {
-            Some(ours) if ours.header == node.header => return Ok(()),
+            // The start may differ while a timeline is new.
+            Some(ours) if (&ours.id, &ours.timeline) == (&node.id, &node.timeline) => return Ok(()),
             Some(ours) if ours.id != node.id => {
                 let ours = &ours.id;
                 format!("{addr} belongs to cluster {}, but this client uses cluster {ours}", node.id)
@@ -97,6 +110,12 @@ impl Cluster {
         Term::from(self.start()) << 64 | Term::from(epoch)
     }
 
+    /// Returns the first term of the current timeline, if that is the one which an answer names.
+    pub(crate) fn term_of(&self, answer: &MetadataMap) -> Option<Term> {
+        let node = answer.get(HEADER).and_then(Known::parse)?;
+        self.known().as_ref().filter(|ours| ours.timeline == node.timeline).map(|ours| Term::from(ours.start) << 64)
+    }
+
     pub(crate) fn forget(&self) {
         let mut known = self.known();
         self.start.store(0, Ordering::Release);
@@ -119,7 +138,7 @@ mod tests {
         let cluster = Cluster::default();
         let accepts = |value| cluster.check("node", &header(value)).is_ok();
         assert!(cluster.check("old node", &MetadataMap::new()).is_ok());
-        assert!(accepts("a/1/10") && accepts("a/1/10"));
+        assert!(accepts("a/1/10") && accepts("a/1/9") && accepts("a/1/11"));
         assert!(!accepts("b/1/10") && !accepts("b/2/99"), "another cluster");
         let before = cluster.term(7);
         assert!(accepts("a/2/20"), "a newer timeline");

@@ -60,6 +60,7 @@ mod call;
 mod client;
 mod clock;
 mod cluster;
+mod compare;
 mod diagnose;
 mod error;
 mod history;

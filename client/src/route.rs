@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, Term, WRONG_CLUSTER};
+use crate::cluster::{Cluster, Term, WRONG_CLUSTER, with_epoch};
 use crate::error::{Error, ErrorClass, Result};
 use crate::pipeline::Pipeline;
 use crate::retry::random_part;
@@ -54,6 +54,13 @@ struct Node {
     asking: Option<Task>,
     /// Set if the last connection was rejected.
     rejected: Option<Error>,
+}
+
+impl Node {
+    /// Whether the node had other data than that of this client when it was last asked.
+    fn is_foreign(&self) -> bool {
+        self.rejected.as_ref().is_some_and(|e| e.code() == WRONG_CLUSTER)
+    }
 }
 
 /// The known primary and the connections of a client. Shared by all of its calls.
@@ -157,12 +164,13 @@ impl Route {
         self.primary(term + 1).await;
     }
 
-    /// Stores the primary of an epoch if it is newer than the known one. `itself` is true if the node itself reported
+    /// Stores the primary of a term if it is newer than the known one. `itself` is true if the node itself reported
     /// that it is the primary. Such a report also adds the address if only the epoch is known.
-    fn learn(&self, endpoint: &str, epoch: u64, itself: bool) {
+    fn learn(&self, endpoint: &str, term: Term, itself: bool) {
         let addr = plain(endpoint);
-        let term = self.cluster().term(epoch);
-        if self.pipeline(&addr).is_err() {
+        // A witness has no data, so it names the primary of its cluster to any client.
+        let is_foreign = self.nodes().get(&addr).is_some_and(Node::is_foreign);
+        if is_foreign || self.pipeline(&addr).is_err() {
             return;
         }
         if !itself && term > self.primary.borrow().term {
@@ -216,11 +224,16 @@ impl Route {
     /// Updates the known primary after a failed call. The next call asks for the primary again, unless this one was
     /// only busy.
     pub(crate) fn failed(&self, primary: &Primary, error: &Error) {
+        if error.code() == WRONG_CLUSTER {
+            // Forget the term as well. It may be one that the primaries of this client's cluster never reach.
+            self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
+            return;
+        }
         if !matches!(error.code(), "OVERLOADED" | "DISK_FULL") {
             self.forget(primary);
         }
-        if let Some((addr, epoch)) = error.hint().filter(|_| error.code() != WRONG_CLUSTER) {
-            self.learn(addr, epoch, false);
+        if let Some((addr, epoch)) = error.hint() {
+            self.learn(addr, with_epoch(primary.term, epoch), false);
         }
     }
 
@@ -270,9 +283,9 @@ impl Route {
         while is_first || self.is_awaited(&addr) {
             is_first = false;
             let Ok(pipeline) = self.pipeline(&addr) else { return };
-            // The lower half of the term is the epoch.
-            let after_epoch = news.borrow_and_update().term as u64;
-            let timeline = self.cluster().start();
+            let timeline = self.cluster().term(0);
+            // The lower half of the term is the epoch. That of an older timeline does not count.
+            let after_epoch = news.borrow_and_update().term.max(timeline) as u64;
             let mut kv = KvClient::new(pipeline.channel.clone());
             let question = kv.find_primary(FindPrimaryRequest { after_epoch });
             let answer = tokio::time::timeout(ASK_TIMEOUT, question).await;
@@ -284,7 +297,7 @@ impl Route {
                 }
                 Err(_) => None,
             };
-            if matches!(answer, Ok(Err(_))) && self.cluster().start() > timeline {
+            if matches!(answer, Ok(Err(_))) && self.cluster().term(0) > timeline {
                 // The node has a newer timeline. Ask again, now that the client knows it.
                 continue;
             }
@@ -292,16 +305,19 @@ impl Route {
             self.set_answers(&addr, matches!(answer, Ok(Ok(_))), rejected);
             if let Ok(Ok(answer)) = answer {
                 answered = Instant::now();
+                // Another node may just have named a newer timeline, to which this epoch does not belong.
+                let timeline = self.cluster().term_of(answer.metadata()).unwrap_or(timeline);
                 let answer = answer.into_inner();
+                let term = with_epoch(timeline, answer.epoch);
                 if !is_ours {
                     // Ask again. The node may get the data of our cluster.
                 } else if answer.is_primary {
-                    self.learn(&addr, answer.epoch, true);
+                    self.learn(&addr, term, true);
                     // A call that still waits needs a newer primary. This node will not know it first, so ask it less
                     // often.
                     let _ = tokio::time::timeout(PAUSE.1, news.changed()).await;
                 } else if !answer.primary_addr.is_empty() {
-                    self.learn(&answer.primary_addr, answer.epoch, false);
+                    self.learn(&answer.primary_addr, term, false);
                 }
             } else {
                 self.reconnect(&addr);

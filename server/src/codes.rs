@@ -102,6 +102,9 @@ codes! {
     /// The node cannot serve the request yet.
     NotReady: "NOT_READY", UNAVAILABLE, 503, Unavailable,
         "`mainstay status` shows which node is primary, or which nodes are missing";
+    /// The request is for another cluster or timeline than that of this node.
+    WrongCluster: "WRONG_CLUSTER", FAILED_PRECONDITION, 409, Failed,
+        "name only the nodes of one cluster; `mainstay status` shows them";
     /// The data of this node may be older than the read allows.
     TooStale: "TOO_STALE", UNAVAILABLE, 503, Failed,
         "allow older data, or read from the primary (without --stale and --max-lag)";
@@ -119,7 +122,7 @@ codes! {
     Limit: "LIMIT", INVALID_ARGUMENT, 400, Failed, "";
     /// The outcome is unknown.
     Indeterminate: "INDETERMINATE", UNKNOWN, 504, Unknown,
-        "it may have been done: read the key back, or look at `mainstay cluster members`, before you try again";
+        "it may have been done: read the key back (`mainstay get --settled`), or look at `mainstay cluster members`, before you try again";
     /// The disk is full.
     DiskFull: "DISK_FULL", RESOURCE_EXHAUSTED, 507, Failed,
         "free some space on the disk of the data directory; the node then continues by itself";

@@ -166,7 +166,8 @@ fn upgrade(answers: &[Answer], lead: Option<&StatusResponse>) -> Option<String> 
     versions.sort_unstable();
     versions.dedup();
     let newest = nodes().map(|s| s.newest_format).max()?;
-    let until = if lead?.format < newest { "until all nodes run the new one" } else { "at any time" };
+    // The releases that do not report a format have the first one.
+    let until = if lead?.format.max(1) < newest { "until all nodes run the new one" } else { "at any time" };
     (versions.len() > 1).then(|| {
         format!("The nodes run different versions: {}. The older one can return {until}.", versions.join(" and "))
     })
@@ -302,6 +303,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     let mut answered = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let named = answered.find(|s| !s.other_cluster.is_empty() && s.trouble.is_empty());
     out.extend(named.map(|s| s.other_cluster.clone()));
+    out.extend(two_clusters(answers));
     let Some(lead) = lead else {
         out.push(NO_PRIMARY.to_owned());
         return out;
@@ -332,6 +334,19 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     out.extend(lead.archive.as_ref().and_then(archive_backlog));
     out.extend(lead.archive.iter().flat_map(objectives_at_risk).flatten());
     out
+}
+
+/// Names two nodes that belong to different clusters, or that lead different timelines.
+fn two_clusters(answers: &[Answer]) -> Option<String> {
+    let up = answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)));
+    let mut with_data = up.filter(|(_, s)| !s.cluster_id.is_empty());
+    let (first, a) = primary(answers).or_else(|| with_data.next().map(|(addr, s)| (addr.as_str(), s)))?;
+    let differs = |b: &StatusResponse| b.cluster_id != a.cluster_id || b.role == "primary" && b.timeline != a.timeline;
+    let (second, b) = with_data.find(|(_, b)| differs(b))?;
+    Some(format!(
+        "the endpoints belong to two clusters: {first} to {} with timeline {}, and {second} to {} with timeline {}",
+        a.cluster_id, a.timeline, b.cluster_id, b.timeline
+    ))
 }
 
 /// Says that a node depends on a repository after an instant restore, and for how long.

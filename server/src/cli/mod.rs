@@ -12,6 +12,7 @@ mod failure;
 mod inspect;
 mod notation;
 mod observe;
+mod one_cluster;
 mod output;
 mod progress;
 mod repair;
@@ -202,7 +203,7 @@ fn wants_json() -> bool {
 }
 
 async fn run(cli: Cli) -> anyhow::Result<Exit> {
-    let global = cli.global;
+    let global = one_cluster::choose(cli.global, &cli.command).await?;
     match cli.command {
         // These two handle Ctrl-C themselves, to stop cleanly.
         Command::Server(args) => server::run(&global, *args).await,

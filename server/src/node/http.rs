@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use crate::access::Access;
 use crate::console;
 use crate::net::{Connection, Link, Listener};
+use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::guard;
 use crate::protocols::http::{self, same_site};
 use crate::service::Node;
@@ -56,8 +57,9 @@ pub(super) async fn serve(node: Node, access: Access, listener: Listener, mut en
         let _ = end.wait_for(|e| *e).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
+    let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let checked = router(node).layer(from_fn_with_state(access, guard::check));
-    let app = checked.into_make_service_with_connect_info::<Connection>();
+    let app = checked.layer(header).into_make_service_with_connect_info::<Connection>();
     tokio::select! {
         served = axum::serve(listener, app).with_graceful_shutdown(shutdown) => {
             if let Err(e) = served {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use axum::middleware::from_fn_with_state;
 use mainstay_engine::Env;
 use mainstay_engine::fs::LockGuard;
 use mainstay_proto::v1::admin_server::AdminServer;
@@ -21,6 +22,7 @@ use crate::access::{Access, Accounts};
 use crate::config::Config;
 use crate::net::{Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
 use crate::peers::PeerApi;
+use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::etcd::{self, Etcd};
 use crate::protocols::guard;
 use crate::protocols::native::admin::AdminApi;
@@ -184,10 +186,11 @@ impl Servers {
         serve(base().add_service(peer), listener, end)
     }
 
-    /// Lets only permitted callers use these services.
+    /// Lets only permitted callers use these services, and only if they mean this cluster.
     fn checked(&self, routes: Routes) -> Routes {
-        let guard = axum::middleware::from_fn_with_state(self.access.clone(), guard::check);
-        routes.into_axum_router().layer(guard).into()
+        let guard = from_fn_with_state(self.access.clone(), guard::check);
+        let header = from_fn_with_state(ClusterHeader::new(self.node.service.clone()), cluster_header::check);
+        routes.into_axum_router().layer(guard).layer(header).into()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The protocols that clients can use. Each one only converts requests into calls of [`crate::service`], and results into
 //! responses. Decisions belong in `service`.
 
+pub mod cluster_header;
 pub mod etcd;
 pub mod guard;
 pub mod http;

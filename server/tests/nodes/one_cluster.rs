@@ -6,7 +6,7 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::support::{Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web};
+use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web};
 
 fn put(node: &Node, key: &str) {
     succeed(&["put", key, "1", "--endpoints", &node.client]);
@@ -161,6 +161,11 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     main.start();
     let status = attention(&main, &["two clusters", "mainstay cluster promote"]).await;
     assert_eq!(status["nodes"][0]["role"], "primary", "{status}");
+    let both = format!("{},{}", main.client, standby.client);
+    let read = async || mainstay(&["get", "trial", "--endpoints", &both]);
+    let is_compared =
+        |out: &Output| String::from_utf8_lossy(&out.stderr).contains(&format!("ignoring {}", main.client));
+    assert_eq!(until("a comparison of both nodes", read, is_compared).await.stdout, b"1");
     assert!(get(&main, "production").status.success());
     assert!(web::get(&main, "/metrics").1.contains("mainstay_other_cluster 1"));
     let events = async || succeed(&["events", "--endpoints", &main.client]);
@@ -207,4 +212,33 @@ async fn an_exercise_and_a_copy_write_nothing_to_the_repository() {
     regions.main.start();
     archived(&regions.main, "last").await;
     attention(&regions.main, &[]).await;
+}
+
+/// The replicas remember a primary. That must not let them elect one of their own when it refuses to lead.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_of_a_lost_region_leads_when_all_of_them_return() {
+    let scratch = Scratch::new();
+    let args = ["--repository", &scratch.bucket(), "--archive-interval-ms", "50"];
+    let mut old = Cluster::new(&scratch, 3, "quorum", &args);
+    old.start();
+    let all = old.endpoint_list();
+    succeed(&["backup", "create", "--endpoints", &all]);
+    archived(&old.nodes[0], "k").await;
+    old.settled().await;
+    old.nodes.iter_mut().for_each(Node::kill);
+    let mut standby = Node::new(&scratch, 4, &[&args[..], &["--standby"]].concat());
+    standby.start();
+    let stale = async || mainstay(&["get", "k", "--stale", "--endpoints", &standby.client]).stdout;
+    until("a copy on the standby", stale, |value| value == b"1").await;
+    promote(&standby, "--accept-loss");
+    archived(&standby, "new").await;
+
+    old.nodes.iter_mut().for_each(Node::start);
+    let says = ["node 1: another cluster", "node 2: another cluster", "node 3: another cluster", "no primary"];
+    attention(&old.nodes[0], &says).await;
+    assert_eq!(mainstay(&["put", "k", "2", "--endpoints", &all, "--timeout", "2s"]).status.code(), Some(8));
+    standby.kill();
+    succeed(&["cluster", "promote", "--accept-loss", "--yes", "--endpoints", &all]);
+    archived(&old.nodes[0], "decided").await;
+    attention(&old.nodes[0], &[]).await;
 }
