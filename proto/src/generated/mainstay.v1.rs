@@ -3950,6 +3950,9 @@ pub struct Identity {
     /// the disks of all members of its cluster
     #[prost(uint64, repeated, tag = "5")]
     pub disks: ::prost::alloc::vec::Vec<u64>,
+    /// whether it is the primary, and enough nodes have followed it within the last half second
+    #[prost(bool, tag = "6")]
+    pub leads: bool,
 }
 /// The epoch and the LSN of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

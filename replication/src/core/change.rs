@@ -122,6 +122,21 @@ impl Core {
         }
     }
 
+    /// Asks the members of a cluster to take this node in. Only their primary can do that.
+    pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool) {
+        let kind = if self.start.kind == MemberKind::Voter { MemberKind::Joining } else { self.start.kind };
+        for (addr, disk) in members {
+            self.send(addr, Some(disk), Message::Join { kind });
+        }
+        if !has_primary && self.search.lasts(self.facts.now) >= 2 * TIMEOUT {
+            self.refuse(
+                "this node is empty, and cannot vote before a primary has taken it in, but there is none; start the nodes \
+                 that have data. If too many disks are gone forever, name their nodes in `mainstay cluster promote \
+                 --accept-loss --destroyed`",
+            );
+        }
+    }
+
     /// A node without a configuration asks to be taken in: a new node, or a known one with a new disk (R14).
     pub(super) fn on_join(&mut self, from: Peer, addr: String, client_addr: String, kind: MemberKind) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return };

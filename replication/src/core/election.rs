@@ -76,6 +76,11 @@ impl Search {
         self.wait_until = now + 2 * LEASE;
     }
 
+    /// For how long this node has had no primary.
+    pub(super) fn lasts(&self, now: Duration) -> Duration {
+        self.since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+
     /// The answers of the last probes, by disk.
     fn fresh(&self, now: Duration) -> BTreeMap<DiskId, &Report> {
         let is_fresh = |at: Duration| now.saturating_sub(at) < 2 * LEASE;
@@ -506,12 +511,9 @@ impl Core {
         let replies = || self.search.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
         if let Some(configuration) = known {
-            let kind = if self.start.kind == MemberKind::Voter { MemberKind::Joining } else { self.start.kind };
-            let members: Vec<_> = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
-            for (addr, disk) in members {
-                self.send(addr, Some(disk), Message::Join { kind });
-            }
-            return;
+            let members = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
+            let has_primary = replies().any(|(_, r)| r.primary_alive);
+            return self.ask_to_join(members, has_primary);
         }
         if self.start.join {
             return;

@@ -54,6 +54,15 @@ pub struct Promise {
     pub catch_up_to: Lsn,
 }
 
+impl Promise {
+    /// Returns the part that this node has in its cluster, or will have when it has caught up.
+    #[must_use]
+    pub fn part(&self) -> Option<MemberKind> {
+        let kind = self.configuration.as_ref()?.rule.member(self.disk)?.kind;
+        Some(if kind == MemberKind::Joining { MemberKind::Voter } else { kind })
+    }
+}
+
 /// What the core needs to know of its surroundings, as of one event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Facts {

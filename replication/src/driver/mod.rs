@@ -5,6 +5,7 @@
 
 mod checkpoint;
 mod clocks;
+mod damaged;
 mod disk;
 mod follow;
 mod freshness;
@@ -33,6 +34,7 @@ use mainstay_engine::{ClusterId, Env, Error, Lsn, Options, Position, Result, Tim
 use tokio::sync::watch;
 
 pub use clocks::{ClockDifference, Sender};
+pub use damaged::{give_up_disk, readable_promise};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::NotDone;
@@ -127,7 +129,7 @@ impl Driver {
     ///
     /// # Errors
     /// A damaged promise, a copied data directory, or the operating system's.
-    pub fn new(env: Env, settings: Settings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
+    pub fn new(env: Env, mut settings: Settings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
         mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
         let mut file = PromiseFile::read(&env, &settings.dir)?.unwrap_or_default();
         if let Some(copy) = StagedCopy::find(&env, &settings.dir)? {
@@ -150,6 +152,8 @@ impl Driver {
         }
         file.starts += 1;
         file.write(&env, &settings.dir)?;
+        // The part that a node asks for counts only when it joins.
+        settings.start.kind = file.promise.part().unwrap_or(settings.start.kind);
         let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
         let starts = file.starts;
         let inner = Inner { core, file, durable: Lsn::ZERO, waits_since: None };

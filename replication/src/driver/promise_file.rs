@@ -65,6 +65,12 @@ impl PromiseFile {
         decode(&bytes).map(Some).map_err(damaged)
     }
 
+    /// Reads the file, or its last but one version if it is damaged. No vote may rely on the result.
+    pub(super) fn read_any(env: &Env, dir: &Path) -> Option<Self> {
+        let read = |name| read_file(&*env.fs, &dir.join(name), 2 * CONFIGURATION_BYTES_MAX as u64).ok();
+        [NAME, NEXT].into_iter().find_map(|name| decode(&read(name)?).ok())
+    }
+
     /// Replaces the file.
     ///
     /// # Errors

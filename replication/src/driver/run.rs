@@ -156,6 +156,10 @@ impl Driver {
 
     /// Gives an empty node its data. Failures of the primary are left to the next attempt.
     async fn fetch_first_data(self: &Arc<Self>, addr: &str) -> Result<()> {
+        if self.failed_copies.load(Ordering::Relaxed) == 0 {
+            // The reason why this node could not join is over, and the copy may take long.
+            self.set_trouble(None);
+        }
         match self.fetch(addr).await {
             Ok(copy) => {
                 self.open_store(move |this| {

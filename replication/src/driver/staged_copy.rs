@@ -19,7 +19,7 @@ const OLD: &str = "old";
 /// Written last: the copy is complete. Contains the catch-up LSN, and whether the old data must be kept.
 const COMPLETE: &str = "COMPLETE";
 /// Begins the name of a directory of old data that is kept. The time in microseconds follows.
-const REPLACED: &str = "replaced-";
+pub(super) const REPLACED: &str = "replaced-";
 /// What makes up a store.
 const PARTS: [&str; 5] = ["IDENTITY", "EVIDENCE", "log", "tables", "manifest"];
 

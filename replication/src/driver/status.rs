@@ -169,6 +169,19 @@ impl Driver {
         });
     }
 
+    /// Reports trouble that the server has found, in place of `old`, which it found before. Trouble that the driver has found
+    /// takes precedence.
+    pub fn replace_trouble(&self, old: Option<&str>, new: Option<&str>) {
+        self.role.send_if_modified(|view| {
+            let current = view.trouble.as_deref();
+            let changes = current != new && (current.is_none() || current == old);
+            if changes {
+                view.trouble = new.map(str::to_owned);
+            }
+            changes
+        });
+    }
+
     pub(super) fn set_trouble(&self, trouble: Option<String>) {
         self.role.send_if_modified(|view| {
             if view.trouble == trouble {

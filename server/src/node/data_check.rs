@@ -1,11 +1,13 @@
 //! Checks with the other nodes that a starting node has the right data directory.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
 use mainstay_replication::driver::{Driver, Ended};
 
+use super::addresses::Addresses;
 use crate::config::Config;
 use crate::peers::{GrpcTransport, Identified};
 use crate::service::archive::Archive;
@@ -33,6 +35,19 @@ pub(super) fn check_owner(config: &Config, driver: &Driver) -> anyhow::Result<()
             owner.node
         ),
     }
+}
+
+/// Warns if the configured part differs from the one that this node has. That is no error, because an operator may have
+/// promoted a learner, or leave out the flag at a restart.
+pub(super) fn check_part(config: &Config, driver: &Driver) {
+    let Some(part) = driver.promise().part().filter(|part| *part != config.kind) else { return };
+    tracing::warn!(
+        "this node stays a {}, because --part counts only when a node joins. To make it a {1}, run `mainstay cluster remove \
+         {2}`, and start it with an empty data directory, --join and --part {1}",
+        part.as_str(),
+        config.kind.as_str(),
+        config.node_id
+    );
 }
 
 /// Fails if the configured mode differs from the cluster's mode. The setting has no effect on an existing cluster, so
@@ -72,6 +87,11 @@ pub(super) struct DataCheck<'a> {
 }
 
 impl DataCheck<'_> {
+    /// Returns the check of the addresses, which shares the connections. `bound` is the address of the port for peers.
+    pub(super) fn addresses(&self, bound: SocketAddr) -> Addresses<'_> {
+        Addresses { config: self.config, transport: &self.transport, own: &self.own_addr, bound }
+    }
+
     /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
     /// node must restart to join a restored cluster.
     pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<Ended> {

@@ -3,7 +3,9 @@
 //! Requests of clients and messages of other nodes are handled by separate runtimes, so that neither can starve the
 //! other.
 
+mod addresses;
 mod data_check;
+mod heal;
 mod http;
 mod new_cluster;
 mod observer;
@@ -32,7 +34,7 @@ use crate::peers::GrpcTransport;
 use crate::service::archive::{Archive, LogRetention};
 use crate::service::standby::Standby;
 use crate::service::{Service, directory};
-use data_check::{DataCheck, Others, check_mode, check_owner};
+use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
 use ports::{Listeners, Servers, bind_and_claim};
 
@@ -48,13 +50,18 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The reason why the node cannot start or cannot continue, as a sentence for the operator.
-pub async fn run(config: Config) -> anyhow::Result<()> {
+pub async fn run(mut config: Config) -> anyhow::Result<()> {
     let (stop_tx, stop) = watch::channel(false);
     tokio::spawn(async move {
         wait_for_signal().await;
         let _ = stop_tx.send(true);
     });
-    match run_once(&config, stop).await? {
+    heal::rejoin(&mut config)?;
+    let ended = match run_once(&config, stop.clone()).await {
+        Ok(ended) => ended,
+        Err(error) => heal::after(error, &config, stop).await?,
+    };
+    match ended {
         Ended::Stopped => Ok(()),
         Ended::Replaced => {
             tracing::info!("the data was replaced or promoted; restarting with it");
@@ -130,10 +137,11 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
         return set_data_aside(config, &driver).await;
     }
     check_owner(config, &driver)?;
+    check_part(config, &driver);
+    let addresses = data_check.addresses(listeners.peer_addr);
     let new_cluster = NewCluster::prepare(config, &driver, archive.repository(), identity.is_some());
     let archived = archive.archived().clone();
-    let archiving = archive.is_configured();
-    let service = Service::new(Arc::clone(&driver), archived, archiving, config.memory_limit);
+    let service = Service::new(Arc::clone(&driver), archived, archive.is_configured(), config.memory_limit);
 
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
@@ -151,6 +159,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let outcome = tokio::select! {
         outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
         ended = data_check.repeat(&archive) => ended,
+        ended = addresses.explain(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
         () = until_promoted(archive.standby()) => Ok(Ended::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
@@ -257,11 +266,15 @@ async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<Ende
          the node joins the restored cluster",
         config.data.display()
     );
+    Ok(report_set_aside(text).await)
+}
+
+async fn report_set_aside(text: String) -> Ended {
     events::emit(events::Kind::DataSetAside, text);
     // The process restarts, so store the event now.
     let (_, end) = watch::channel(true);
     events::store(end).await;
-    Ok(Ended::Replaced)
+    Ended::Replaced
 }
 
 /// The line on standard output that tells scripts and tests that the node is ready.
@@ -319,6 +332,7 @@ async fn run_driver(
         if !checked && role.borrow().primary.is_some() {
             // Only a primary knows the current mode: it may have changed while this node was stopped.
             check_mode(ready_line.config, driver)?;
+            heal::rejoined(ready_line.config);
             checked = true;
         }
         tokio::select! {

@@ -11,7 +11,7 @@ mod transport;
 mod wire;
 
 pub use serve::PeerApi;
-pub use transport::{GrpcTransport, Identified};
+pub use transport::{GrpcTransport, Identified, Unidentified};
 
 /// A random number. If another node has the same one, it is this process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Env::real().rng.next_u64());

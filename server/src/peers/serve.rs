@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::core::LEASE;
+use mainstay_replication::driver::{Driver, RoleName};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,12 +38,14 @@ impl Peer for PeerApi {
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::Identity>, Status> {
         let identity = self.0.store().map(|s| s.identity());
         let configuration = self.0.cluster().configuration.clone();
+        let is_primary = self.0.role().borrow().role == RoleName::Primary;
         Ok(Response::new(v1::Identity {
             node_id: self.0.me().0,
             cluster_id: identity.map_or_else(Default::default, |i| wire::cluster_bytes(i.cluster).into()),
             process: *super::PROCESS,
             timeline: identity.map_or(0, |i| i.timeline.0),
             disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
+            leads: is_primary && self.0.data_age().is_some_and(|age| age < 2 * LEASE),
         }))
     }
 

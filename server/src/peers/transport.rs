@@ -42,6 +42,22 @@ pub struct Identified {
     pub timeline: TimelineId,
     /// The disks of all members of its cluster. Empty while the node belongs to none.
     pub disks: Vec<DiskId>,
+    /// Whether it is the primary, and enough nodes have followed it a moment ago.
+    pub leads: bool,
+}
+
+/// Why the identity of a node is not known. The text continues a sentence that begins with the address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unidentified {
+    /// Nothing answers there.
+    #[error("does not answer")]
+    Silent,
+    /// A server answers that does not know the peer protocol.
+    #[error("is not the port for peers of a node (--peer-listen, 7401 by default)")]
+    OtherPort,
+    /// TLS failed for this reason.
+    #[error("accepts no secure connection: {0}")]
+    Insecure(String),
 }
 
 /// Connections to the other nodes.
@@ -78,16 +94,30 @@ impl GrpcTransport {
 
     /// Asks the node at `addr` for its identity. Returns `None` if there is no answer within `timeout`.
     pub async fn identify(&self, addr: &str, timeout: Duration) -> Option<Identified> {
-        let mut client = self.client(addr).ok()?.max_decoding_message_size(IDENTITY_BYTES_MAX);
-        let answer =
-            tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await.ok()?.ok()?.into_inner();
-        let cluster = wire::cluster(&answer.cluster_id).ok()?;
-        Some(Identified {
+        self.try_identify(addr, timeout).await.ok()
+    }
+
+    /// Asks the node at `addr` for its identity.
+    ///
+    /// # Errors
+    /// Why there is no answer within `timeout`.
+    pub async fn try_identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
+        let client = self.client(addr).map_err(|_| Unidentified::Silent)?;
+        let mut client = client.max_decoding_message_size(IDENTITY_BYTES_MAX);
+        let answer = tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await;
+        let why = |status: tonic::Status| match status.code() {
+            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => Unidentified::OtherPort,
+            _ => tls_failure(&status).map_or(Unidentified::Silent, Unidentified::Insecure),
+        };
+        let answer = answer.map_err(|_| Unidentified::Silent)?.map_err(why)?.into_inner();
+        let cluster = wire::cluster(&answer.cluster_id).map_err(|_| Unidentified::OtherPort)?;
+        Ok(Identified {
             node: NodeId(answer.node_id),
             cluster,
             is_self: answer.process == *super::PROCESS,
             timeline: TimelineId(answer.timeline),
             disks: answer.disks.into_iter().map(DiskId).collect(),
+            leads: answer.leads,
         })
     }
 

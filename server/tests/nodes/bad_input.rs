@@ -537,7 +537,7 @@ fn a_damaged_promise_is_refused() {
     let promise = node.data.join("PROMISE");
     overwrite(&promise, 9, &[0xff]);
     let before = contents(&node.data);
-    refused(&node, "server", &["corruption in", promise.to_str().unwrap(), "vote is damaged"]);
+    refused(&node, "server", &["corruption in", promise.to_str().unwrap(), "vote is damaged", "mainstay restore"]);
     assert_unchanged(&before, &node.data, "a refusal");
 }
 

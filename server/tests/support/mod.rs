@@ -114,6 +114,12 @@ impl Node {
         self.child = Some(child);
     }
 
+    /// Starts the process without waiting for it.
+    pub fn spawn(&mut self) {
+        let log = std::fs::File::options().create(true).append(true).open(&self.log).unwrap();
+        self.child = Some(self.command().stdout(Stdio::null()).stderr(log).spawn().unwrap());
+    }
+
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }

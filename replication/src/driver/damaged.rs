@@ -1,0 +1,42 @@
+//! The directory of a node that cannot start, because one of its files is damaged.
+//!
+//! Such a node no longer knows what it has acknowledged or voted for. So it gives up its disk id together with its data, and
+//! the cluster treats it like a node whose disk was replaced (R2, R14).
+
+use std::path::Path;
+
+use mainstay_engine::fs::create_dir_synced;
+use mainstay_engine::{Env, Error, Lsn, Result};
+
+use super::promise_file::PromiseFile;
+use super::staged_copy::{INCOMING, REPLACED, StagedCopy, clean};
+use crate::core::Promise;
+
+/// Maximum number of directories with old data. A disk that damages every copy must not fill up with them.
+const KEPT_MAX: usize = 3;
+
+/// Returns the newest promise that can still be read. It may be out of date, so use it only to find the cluster.
+#[must_use]
+pub fn readable_promise(env: &Env, dir: &Path) -> Option<Promise> {
+    PromiseFile::read_any(env, dir).map(|file| file.promise)
+}
+
+/// Moves the data to a directory `replaced-*`, and forgets all votes. No driver may use the directory meanwhile.
+///
+/// # Errors
+/// Too much old data is kept already, or the operating system's.
+pub fn give_up_disk(env: &Env, dir: &Path) -> Result<()> {
+    let names = env.fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
+    if names.iter().filter(|name| name.starts_with(REPLACED)).count() >= KEPT_MAX {
+        let what =
+            format!("its data was replaced {KEPT_MAX} times; check the disk, and delete the directories {REPLACED}*");
+        return Err(Error::Directory { path: dir.to_owned(), what });
+    }
+    clean(env, dir)?;
+    create_dir_synced(&*env.fs, &dir.join(INCOMING))?;
+    let nothing = StagedCopy::new(Lsn::ZERO, true, env.clock.wall());
+    nothing.declare_complete(env, dir)?;
+    nothing.install(env, dir)?;
+    // Only now: data without a promise looks like a restored directory.
+    PromiseFile::default().write(env, dir)
+}

@@ -1,0 +1,90 @@
+//! Explains why a node finds no cluster at the addresses in `--peers` and `--join`.
+//!
+//! No finding ends the node: the others may still be starting, and some networks do not let a node reach its own address.
+
+use std::net::SocketAddr;
+
+use futures::future::join_all;
+use mainstay_replication::core::TIMEOUT;
+use mainstay_replication::driver::Driver;
+
+use crate::config::Config;
+use crate::peers::{GrpcTransport, Identified, Unidentified};
+
+/// The addresses that a node was started with.
+pub(super) struct Addresses<'a> {
+    pub(super) config: &'a Config,
+    pub(super) transport: &'a GrpcTransport,
+    /// The address that this node gives to the others.
+    pub(super) own: &'a str,
+    /// The address that its port for peers is bound to.
+    pub(super) bound: SocketAddr,
+}
+
+impl Addresses<'_> {
+    /// Reports wrong addresses as the trouble of this node until it is a member. Never returns.
+    pub(super) async fn explain<T>(&self, driver: &Driver) -> T {
+        let has_addresses = !self.config.peers.is_empty() || !self.config.join.is_empty();
+        if has_addresses {
+            let mut reported = None;
+            tokio::time::sleep(TIMEOUT).await;
+            while driver.cluster().configuration.is_none() {
+                let found = match self.check_own().await {
+                    None => self.check_others().await,
+                    found => found,
+                };
+                driver.replace_trouble(reported.as_deref(), found.as_deref());
+                reported = found;
+                tokio::time::sleep(TIMEOUT).await;
+            }
+            driver.replace_trouble(reported.as_deref(), None);
+            if let Some(why) = self.check_own().await {
+                tracing::warn!("{why}");
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn ask(&self, addr: &str) -> Result<Identified, Unidentified> {
+        self.transport.try_identify(addr, 2 * TIMEOUT).await
+    }
+
+    async fn check_own(&self) -> Option<String> {
+        let Self { own, bound, .. } = self;
+        let id = self.config.node_id;
+        let what = match self.ask(own).await {
+            Ok(s) if s.is_self => return None,
+            Ok(s) if s.node.0 == id => {
+                return Some(format!("the node at {own} has the number {id}, too; give each node its own --node-id"));
+            }
+            Ok(s) => format!("belongs to node {}", s.node),
+            Err(why) => why.to_string(),
+        };
+        let flag = if self.config.peers.contains_key(&id) { "--peers" } else { "--advertise" };
+        Some(format!("this node listens on {bound}, but its own address {own} {what}; correct {flag} or --peer-listen"))
+    }
+
+    async fn check_others(&self) -> Option<String> {
+        let peers = self.config.peers.iter().filter(|(id, _)| **id != self.config.node_id);
+        let named = peers.map(|(id, addr)| (Some(*id), addr)).chain(self.config.join.iter().map(|addr| (None, addr)));
+        let mut problems = Vec::new();
+        for (id, addr, answer) in
+            join_all(named.map(|(id, addr)| async move { (id, addr, self.ask(addr).await) })).await
+        {
+            let what = match (answer, id) {
+                // One member is enough to join.
+                (Ok(s), _) if !s.disks.is_empty() => return None,
+                (Ok(s), _) if s.is_self => "is this node itself".to_owned(),
+                (Ok(s), Some(id)) if s.node.0 != id => {
+                    format!("should be node {id}, but runs with --node-id {}", s.node)
+                }
+                (Ok(_), Some(_)) => continue,
+                (Ok(_), None) => "belongs to no cluster yet".to_owned(),
+                (Err(why), _) => why.to_string(),
+            };
+            let flag = if id.is_some() { "--peers" } else { "--join" };
+            problems.push(format!("{addr} in {flag} {what}"));
+        }
+        (!problems.is_empty()).then(|| format!("this node waits for its cluster: {}", problems.join("; ")))
+    }
+}
