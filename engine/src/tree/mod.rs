@@ -16,7 +16,7 @@ use arc_swap::Guard;
 use crate::batch::{Batch, Keyspace};
 use crate::env::Env;
 use crate::error::{Error, Result};
-use crate::limits::Options;
+use crate::limits::{Options, TIMELINE_LSN_JUMP};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
 use crate::record::{Record, RecordError, TimelineStart};
@@ -391,6 +391,15 @@ impl Tree {
     #[must_use]
     pub fn timeline(&self) -> Option<TimelineStart> {
         lock(&self.applier).timeline
+    }
+
+    /// Returns the first LSN of a timeline that continues another one after `fork`, and whose start is applied.
+    #[must_use]
+    pub fn first_lsn_after(&self, fork: Lsn) -> Lsn {
+        // It begins one or more jumps after the fork, and its first epoch follows at once.
+        let near = self.epoch_start_after(fork).map_or_else(|| self.applied().lsn, |(lsn, _)| lsn);
+        let jumps = (near.0.saturating_sub(fork.0) / TIMELINE_LSN_JUMP).max(1);
+        Lsn(fork.0.saturating_add(jumps * TIMELINE_LSN_JUMP))
     }
 
     /// Returns a view of the newest data.

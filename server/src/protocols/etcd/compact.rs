@@ -5,7 +5,6 @@
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::codec::{Cursor, Malformed};
-use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_proto::etcd::CompactionResponse;
@@ -32,8 +31,7 @@ impl Etcd {
     pub(super) fn oldest_revision(&self) -> Result<Lsn, Error> {
         let tree = self.service().store()?.tree();
         // A restore has undone writes that clients may have seen. As after a compaction, they must read everything again.
-        let restored =
-            tree.timeline().filter(|t| t.parent.0 != 0).map_or(0, |t| t.fork.0.saturating_add(TIMELINE_LSN_JUMP));
+        let restored = tree.timeline().filter(|t| t.parent.0 != 0).map_or(0, |t| tree.first_lsn_after(t.fork).0);
         Ok(self.compact_revision()?.unwrap_or(Lsn::ZERO).max(tree.history_floor()).max(Lsn(restored)))
     }
 

@@ -22,7 +22,6 @@ use mainstay_backup::{
     ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions, BaseInfo, BaseSource, Key, LogSource, RemoteTables,
     Repository, WriterId, archived_lsn, create_base,
 };
-use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
@@ -557,15 +556,11 @@ fn origin(store: &Store) -> Option<mainstay_backup::timeline::Origin> {
     use mainstay_backup::timeline::{Cause, Origin};
     let t = store.tree().timeline()?;
     let first = t.parent == TimelineId(0);
-    // A timeline begins one or more jumps after its fork, and its first epoch follows at once.
-    let applied = store.tree().applied().lsn;
-    let near = store.tree().epoch_start_after(t.fork).map_or(applied, |(lsn, _)| lsn);
-    let jumps = (near.0.saturating_sub(t.fork.0) / TIMELINE_LSN_JUMP).max(1);
     Some(Origin {
         parent: t.parent,
         fork_lsn: t.fork,
         fork_chain: store.log().position_at(t.fork).ok().flatten().map(|p| p.chain),
-        start_lsn: if first { Lsn(1) } else { Lsn(t.fork.0.saturating_add(jumps * TIMELINE_LSN_JUMP)) },
+        start_lsn: if first { Lsn(1) } else { store.tree().first_lsn_after(t.fork) },
         cause: if first { Cause::Created } else { Cause::Restore },
     })
 }
