@@ -45,7 +45,7 @@ mod tests {
             node: NodeId(1),
             addr: "a:1".into(),
             client_addr: "a:2".into(),
-            seeds: Vec::new(),
+            contacts: Vec::new(),
             kind: MemberKind::Voter,
             join: false,
             mode: None,

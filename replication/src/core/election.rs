@@ -496,7 +496,7 @@ impl Core {
 
     /// Probes the addresses that this node was started with.
     fn probe_known_nodes(&mut self) {
-        for (_, addr) in self.start.seeds.clone() {
+        for (_, addr) in self.start.contacts.clone() {
             if addr != self.start.addr {
                 self.send(addr, None, Message::Probe);
             }
@@ -518,7 +518,7 @@ impl Core {
         if self.start.join {
             return;
         }
-        let mut founders = self.start.seeds.clone();
+        let mut founders = self.start.contacts.clone();
         if founders.is_empty() {
             founders.push((self.me.node, self.start.addr.clone()));
         }

@@ -199,7 +199,7 @@ pub struct Start {
     /// Address at which it answers clients.
     pub client_addr: String,
     /// Nodes to ask for the cluster, this one included if it may create a cluster.
-    pub seeds: Vec<(NodeId, String)>,
+    pub contacts: Vec<(NodeId, String)>,
     /// What this node wants to be in the cluster.
     pub kind: MemberKind,
     /// Whether to join an existing cluster only, never to create one.

@@ -71,7 +71,7 @@ fn node(peers: &[u64]) -> Node {
         node: NodeId(1),
         addr: "host-1".into(),
         client_addr: String::new(),
-        seeds: peers.iter().map(|n| (NodeId(*n), format!("host-{n}"))).collect(),
+        contacts: peers.iter().map(|n| (NodeId(*n), format!("host-{n}"))).collect(),
         kind: MemberKind::Voter,
         join: false,
         mode: None,

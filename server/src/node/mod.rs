@@ -248,7 +248,7 @@ fn start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) ->
         node: NodeId(config.node_id),
         addr: config.peers.get(&config.node_id).cloned().unwrap_or_else(|| host(listeners.peer_addr)),
         client_addr: host(listeners.client_addr),
-        seeds: config.peers.iter().map(|(id, addr)| (NodeId(*id), addr.clone())).chain(join).collect(),
+        contacts: config.peers.iter().map(|(id, addr)| (NodeId(*id), addr.clone())).chain(join).collect(),
         kind: config.kind,
         // A standby must never create a cluster.
         join: is_standby || !config.join.is_empty(),

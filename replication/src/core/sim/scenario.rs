@@ -226,7 +226,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             client_addr: String::new(),
             node: NodeId(n),
             addr: addr(n),
-            seeds: founders.clone(),
+            contacts: founders.clone(),
             kind: if n > data && n <= data + witnesses { MemberKind::Witness } else { MemberKind::Voter },
             join: n > data + witnesses,
             mode: Some(mode),
@@ -394,8 +394,8 @@ pub(super) fn lose_log(w: &mut World, i: usize) {
 pub(super) fn move_to_new_address(w: &mut World, i: usize) {
     let new = format!("{}-moved", w.nodes[i].start.addr);
     let old = std::mem::replace(&mut w.nodes[i].start.addr, new.clone());
-    let seeds = w.nodes.iter_mut().flat_map(|n| &mut n.start.seeds);
-    seeds.filter(|(_, addr)| *addr == old).for_each(|(_, addr)| addr.clone_from(&new));
+    let contacts = w.nodes.iter_mut().flat_map(|n| &mut n.start.contacts);
+    contacts.filter(|(_, addr)| *addr == old).for_each(|(_, addr)| addr.clone_from(&new));
 }
 
 /// Cuts a primary off while the other nodes believe that it is gone, or restart.
