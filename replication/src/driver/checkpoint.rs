@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::outgoing::{Outgoing, PATIENCE, Parts, outgoing};
 use super::staged_copy::{INCOMING, StagedCopy, remove_dir};
 use super::transport::{CheckpointPart, EPOCHS_MAX, TransportError};
-use super::{Driver, RETRY, blocking, lost};
+use super::{Driver, RETRY, SCRATCH_DIR, blocking, lost};
 
 const PART_BYTES: usize = 1 << 20;
 /// How long the log after a checkpoint is kept for the node that fetched it.
@@ -150,7 +150,7 @@ impl Driver {
         tokio::spawn(async move {
             // Before the checkpoint is made, so that the log after it stays for the new node.
             let slot = store.log().slot(&name, store.applied().get());
-            let dir = store.dir().join("seeds").join(&name);
+            let dir = store.dir().join(SCRATCH_DIR).join(&name);
             let from = Arc::clone(&store);
             let sent = blocking(move || {
                 let sent = send(&from, &dir, end, &out);

@@ -53,6 +53,8 @@ use promise_file::PromiseFile;
 use ship::ReplicaStreams;
 use staged_copy::StagedCopy;
 
+/// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
+pub const SCRATCH_DIR: &str = "seeds";
 /// Pause before the next attempt at anything that failed.
 const RETRY: Duration = Duration::from_millis(50);
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::staged_copy::StagedCopy;
 use super::status::RoleName;
-use super::{AbortOnDrop, Driver, blocking};
+use super::{AbortOnDrop, Driver, SCRATCH_DIR, blocking};
 use crate::core::{Event, HEARTBEAT, Refused, TIMEOUT};
 use crate::rule::MemberKind;
 
@@ -129,7 +129,7 @@ impl Driver {
             }
             let store = open(&this)?;
             // Checkpoints that were being sent or uploaded: their links would keep old tables forever.
-            let checkpoints = this.settings.dir.join("seeds");
+            let checkpoints = this.settings.dir.join(SCRATCH_DIR);
             if this.env.fs.exists(&checkpoints).map_err(|e| Error::io("look for", &checkpoints, e))? {
                 this.env.fs.remove_dir_all(&checkpoints).map_err(|e| Error::io("remove", &checkpoints, e))?;
             }

@@ -15,7 +15,7 @@ use mainstay_engine::fs::{File, OpenMode};
 use mainstay_engine::store::{ScrubPass, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::DamagedTable;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -306,7 +306,7 @@ struct Scratch {
 
 impl Scratch {
     async fn new(store: &Arc<Store>) -> Result<Self, Failure> {
-        let dir = store.dir().join("seeds");
+        let dir = store.dir().join(SCRATCH_DIR);
         let path = dir.join(format!("repair-{:016x}.table", store.env().rng.next_u64()));
         let fs = Arc::clone(&store.env().fs);
         let making = Arc::clone(&fs);

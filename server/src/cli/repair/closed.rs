@@ -14,6 +14,7 @@ use mainstay_engine::inspect::{self, Finding, SpacedKey, TableView};
 use mainstay_engine::store::{ClosedStore, Identity};
 use mainstay_engine::table::{TableFile, parse_table_name};
 use mainstay_engine::{Env, Error};
+use mainstay_replication::driver::SCRATCH_DIR;
 
 use super::{Keys, Node, Report, Table, key};
 use crate::cli::failure::Hint;
@@ -174,9 +175,9 @@ async fn repair_table(
     let Some(repository) = repository else {
         return Ok(Err("there is no good copy; give --repository or --from".to_owned()));
     };
-    let seeds = dir.join("seeds");
-    env.fs.create_dir_all(&seeds).with_context(|| format!("cannot create {}", seeds.display()))?;
-    let scratch = seeds.join(format!("repair-{:016x}.table", env.rng.next_u64()));
+    let scratch_dir = dir.join(SCRATCH_DIR);
+    env.fs.create_dir_all(&scratch_dir).with_context(|| format!("cannot create {}", scratch_dir.display()))?;
+    let scratch = scratch_dir.join(format!("repair-{:016x}.table", env.rng.next_u64()));
     let fetched = copy_table(repository, identity.cluster, file, &scratch, |_| {}).await;
     let done = match fetched {
         Ok(true) => replace(locks, file, scratch.clone(), repository.url().to_owned()).await,

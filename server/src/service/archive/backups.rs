@@ -14,7 +14,7 @@ use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Options, TimelineId};
 use mainstay_proto::v1::CreateBackupRequest;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use mainstay_replication::rule::Member;
 use tokio::time::timeout;
 
@@ -196,7 +196,7 @@ impl Archive {
         let env = store.env().clone();
         let timeline = store.identity().timeline;
         // The node empties this directory when it starts.
-        let dir = store.dir().join("seeds").join(format!("speed-{:016x}", env.rng.next_u64()));
+        let dir = store.dir().join(SCRATCH_DIR).join(format!("speed-{:016x}", env.rng.next_u64()));
         match measure(repository, timeline, &dir, &Options::with_memory_limit(MEASURE_MEMORY)).await {
             Ok(speed) => {
                 tracing::info!(?speed, "measured how fast a part of the newest backup is restored");

@@ -27,7 +27,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::driver::{Driver, RoleName, RoleView};
+use mainstay_replication::driver::{Driver, RoleName, RoleView, SCRATCH_DIR};
 use tokio::sync::{mpsc, watch};
 
 use super::standby::Standby;
@@ -575,7 +575,7 @@ async fn run_base(
     if !restore_point.is_empty() {
         repository.check_new_restore_point(restore_point).await?;
     }
-    let dir = store.dir().join("seeds").join(format!("base-{:016x}", store.env().rng.next_u64()));
+    let dir = store.dir().join(SCRATCH_DIR).join(format!("base-{:016x}", store.env().rng.next_u64()));
     let from = Arc::clone(&store);
     let at = dir.clone();
     let checkpoint = tokio::task::spawn_blocking(move || {

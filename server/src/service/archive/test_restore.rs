@@ -15,6 +15,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error};
+use mainstay_replication::driver::SCRATCH_DIR;
 use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
@@ -104,7 +105,7 @@ impl TestRestore {
         let timeline = self.store.identity().timeline;
         let bytes = plan(&self.repository, Target::Latest, Some(timeline)).await?.fetch_bytes();
         // The node removes this directory when it starts, also after a crash.
-        let dir = self.store.dir().join("seeds").join("test-restore");
+        let dir = self.store.dir().join(SCRATCH_DIR).join("test-restore");
         let fs = &self.store.env().fs;
         fs.create_dir_all(dir.parent().unwrap_or(&dir))?;
         let free = fs.free_bytes(self.store.dir()).unwrap_or(0) / 2;
