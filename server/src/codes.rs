@@ -132,7 +132,7 @@ codes! {
     LogGone: "LOG_GONE", OUT_OF_RANGE, 500, Failed,
         "watch from a newer LSN, or export the data and watch from the export's LSN";
     /// The requested old versions have been deleted.
-    HistoryGone: "HISTORY_GONE", OUT_OF_RANGE, 500, Failed,
+    HistoryGone: "HISTORY_GONE", OUT_OF_RANGE, 410, Failed,
         "read at a newer LSN, or restore the old state with `mainstay restore --to-lsn`";
     /// The request is invalid.
     BadRequest: "BAD_REQUEST", INVALID_ARGUMENT, 400, Failed, "";

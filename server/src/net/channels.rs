@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mainstay_proto::v1::admin_client::AdminClient;
+use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 use super::Tls;
@@ -17,6 +19,8 @@ const CHANNELS_MAX: usize = 64;
 pub struct Channels {
     tls: Option<Arc<Tls>>,
     open: Mutex<Open>,
+    stream_window: u32,
+    connection_window: u32,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +42,23 @@ impl Channels {
     /// Creates a set without connections.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
-        Self { tls, open: Mutex::default() }
+        Self { tls, open: Mutex::default(), stream_window: 4 << 20, connection_window: 16 << 20 }
+    }
+
+    /// Sets how many bytes can arrive before they are read: for each response, and for each connection.
+    #[must_use]
+    pub fn with_windows(self, stream_window: u32, connection_window: u32) -> Self {
+        Self { stream_window, connection_window, ..self }
+    }
+
+    /// Sends a plain HTTP/2 request.
+    ///
+    /// # Errors
+    /// There is no response. The request may have arrived.
+    pub async fn send(&self, addr: &str, request: hyper::Request<Body>) -> anyhow::Result<hyper::Response<Body>> {
+        let mut channel = self.get(addr)?;
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
+        Ok(channel.call(request).await?)
     }
 
     /// Returns a client for the operators' calls of the node with the client address `addr`.
@@ -82,8 +102,8 @@ impl Channels {
             .keep_alive_timeout(Duration::from_secs(2))
             .keep_alive_while_idle(true)
             .tcp_nodelay(true)
-            .initial_stream_window_size(4 << 20)
-            .initial_connection_window_size(16 << 20);
+            .initial_stream_window_size(self.stream_window)
+            .initial_connection_window_size(self.connection_window);
         if open.by_addr.len() >= CHANNELS_MAX {
             open.by_addr.clear();
         }

@@ -2,6 +2,7 @@
 //!
 //! Every port uses a [`Listener`]. It adds a [`Connection`] to the extensions of each request.
 
+mod addresses;
 mod arrivals;
 mod certificate;
 mod channels;
@@ -17,6 +18,7 @@ pub(crate) mod trace;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+pub use addresses::{AddressBook, Addresses};
 pub use arrivals::{Arrival, Arrivals};
 pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
 pub use channels::{AddressError, Channels};

@@ -4,6 +4,7 @@
 //! out.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -18,9 +19,9 @@ use crate::access::Access;
 use crate::console;
 use crate::net::{Connection, Link, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
+use crate::protocols::forward::Forwarder;
 use crate::protocols::guard;
-use crate::protocols::http::{self, same_site};
-use crate::service::Node;
+use crate::protocols::http::{self, failure, same_site};
 
 /// The default address.
 const DEFAULT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7402);
@@ -48,7 +49,7 @@ pub(super) async fn bind(configured: Option<SocketAddr>) -> anyhow::Result<TcpLi
 }
 
 /// Serves requests until `end` is true. Open connections then have two seconds to finish.
-pub(super) async fn serve(node: Node, access: Access, listener: Listener, mut end: watch::Receiver<bool>) {
+pub(super) async fn serve(router: Router, listener: Listener, mut end: watch::Receiver<bool>) {
     let mut ended = end.clone();
     let shutdown = async move {
         let _ = ended.wait_for(|e| *e).await;
@@ -57,9 +58,7 @@ pub(super) async fn serve(node: Node, access: Access, listener: Listener, mut en
         let _ = end.wait_for(|e| *e).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
-    let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
-    let checked = router(node).layer(from_fn_with_state(access, guard::check));
-    let app = checked.layer(header).into_make_service_with_connect_info::<Connection>();
+    let app = router.into_make_service_with_connect_info::<Connection>();
     tokio::select! {
         served = axum::serve(listener, app).with_graceful_shutdown(shutdown) => {
             if let Err(e) = served {
@@ -96,8 +95,16 @@ impl Connected<IncomingStream<'_, Listener>> for Connection {
     }
 }
 
-fn router(node: Node) -> Router {
-    let guarded = http::router(node.clone()).merge(console::router(node.clone()));
+/// Returns everything that the port serves, with the checks of its callers.
+pub(super) fn router(forwarder: &Arc<Forwarder>, access: Access) -> Router {
+    let node = forwarder.node().clone();
+    let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
+    let guarded = http::router(forwarder).merge(console::router(node.clone()));
     // Programs may use any name of the node for monitoring, because it shows no keys and changes nothing.
-    console::monitoring(node.clone()).merge(guarded.layer(from_fn_with_state(node, same_site::check)))
+    console::monitoring(node.clone())
+        .merge(guarded.layer(from_fn_with_state(node, same_site::check)))
+        .fallback(failure::unknown_path)
+        .method_not_allowed_fallback(failure::unknown_method)
+        .layer(from_fn_with_state(access, guard::check))
+        .layer(header)
 }

@@ -145,7 +145,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
-    let servers = Servers::new(config, &service, &archive, tls.clone());
+    let servers = Servers::new(config, &listeners, &service, &archive, tls.clone());
     let ready_line = ReadyLine {
         config,
         client: listeners.client_addr,

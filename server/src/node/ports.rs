@@ -20,15 +20,16 @@ use tonic::transport::Server;
 use super::http;
 use crate::access::{Access, Accounts};
 use crate::config::Config;
-use crate::net::{Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
+use crate::net::{AddressBook, Addresses, Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
 use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::etcd::{self, Etcd};
-use crate::protocols::guard;
+use crate::protocols::forward::{self, Forwarder};
 use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
 use crate::protocols::native::{self, Limits, health};
+use crate::protocols::{self, guard};
 use crate::service::archive::Archive;
 use crate::service::repair::Repair;
 use crate::service::status::DiskQuery;
@@ -43,6 +44,21 @@ pub(super) struct Listeners {
     pub(super) peer_addr: SocketAddr,
     pub(super) http_addr: SocketAddr,
     pub(super) etcd_addr: Option<SocketAddr>,
+}
+
+impl Listeners {
+    /// Returns the URLs at which clients reach this node.
+    fn addresses(&self, config: &Config) -> Addresses {
+        let scheme = if config.tls.is_some() { "https" } else { "http" };
+        let url = |addr: SocketAddr| match &config.advertise {
+            Some(host) if !addr.ip().is_loopback() => format!("{scheme}://{host}:{}", addr.port()),
+            _ if addr.ip().is_unspecified() => {
+                format!("{scheme}://{}", SocketAddr::new(self.client_addr.ip(), addr.port()))
+            }
+            _ => format!("{scheme}://{addr}"),
+        };
+        Addresses { http: Some(url(self.http_addr)), etcd: None }
+    }
 }
 
 async fn bind(config: &Config) -> anyhow::Result<Listeners> {
@@ -88,7 +104,13 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: &Config, service: &Service, archive: &Archive, tls: Option<Arc<Tls>>) -> Self {
+    pub(super) fn new(
+        config: &Config,
+        listeners: &Listeners,
+        service: &Service,
+        archive: &Archive,
+        tls: Option<Arc<Tls>>,
+    ) -> Self {
         let driver = service.driver();
         let accounts = Accounts::new(service.clone());
         Self {
@@ -100,6 +122,7 @@ impl Servers {
                 has_caught_up: Arc::default(),
                 cluster: Cluster(Arc::clone(driver)),
                 configuration: Arc::new(config.values()),
+                addresses: Arc::new(AddressBook::new(listeners.addresses(config), tls.clone())),
                 tls,
             },
             access: Access::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real()),
@@ -130,9 +153,13 @@ impl Servers {
         let connections = connections_max(Port::Clients, config.memory_limit);
         let service = &self.node.service;
         let limits = Limits::new(service.arrivals(), connections, service.answers(), service.streams());
-        let client = tokio::spawn(self.client(&limits, listen(Port::Clients, listeners.client)?, end.clone())?);
+        let forwarder = Arc::new(Forwarder::new(self.node.clone()));
+        let web = http::router(&forwarder, self.access.clone());
+        let forwarded = forward::router(self.node.clone(), vec![(&protocols::http::PROTOCOL, web.clone())]);
+        let client =
+            tokio::spawn(self.client(&limits, forwarded, listen(Port::Clients, listeners.client)?, end.clone())?);
         let http = listen(Port::Http, listeners.http)?;
-        let http = tokio::spawn(http::serve(self.node.clone(), self.access.clone(), http, end.clone()));
+        let http = tokio::spawn(http::serve(web, http, end.clone()));
         let mut ports = vec![client, http];
         if let Some((socket, addr)) = listeners.etcd.zip(listeners.etcd_addr) {
             let scheme = if self.node.tls.is_some() { "https" } else { "http" };
@@ -158,6 +185,7 @@ impl Servers {
     fn client(
         &self,
         limits: &Limits,
+        forwarded: axum::Router,
         listener: Listener,
         end: watch::Receiver<bool>,
     ) -> anyhow::Result<impl Future<Output = ()> + Send + use<>> {
@@ -172,6 +200,7 @@ impl Servers {
             .add_service(users)
             .add_service(limits.administration(health))
             .add_service(limits.administration(native::reflection()?));
+        let routes = routes.into_axum_router().merge(forwarded).into();
         let mut server = for_clients();
         let serving = serve(server.add_routes(self.checked(routes)), listener, end);
         Ok(async move {
@@ -183,7 +212,9 @@ impl Servers {
         let peer = PeerServer::new(PeerApi(Arc::clone(self.node.service.driver())))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        serve(base().add_service(peer), listener, end)
+        let addresses = serde_json::to_string(self.node.addresses.own()).unwrap_or_default();
+        let routes = Routes::new(peer).into_axum_router().route(AddressBook::PATH, axum::routing::get(addresses));
+        serve(base().add_routes(routes.into()), listener, end)
     }
 
     /// Lets only permitted callers use these services, and only if they mean this cluster.

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{Extensions, HeaderValue, Method, StatusCode};
+use axum::http::{Extensions, HeaderValue, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mainstay_proto::v1::ErrorDetail;
@@ -24,7 +24,8 @@ use crate::net::Connection;
 use crate::service::{Code, Failure};
 
 /// The HTTP paths that an entry can contain. What follows the last one is a key.
-const PATHS: [&str; 6] = ["/metrics", "/v1/cluster", "/v1/events", "/v1/backups", "/v1/switchover", "/v1/kv/"];
+const PATHS: [&str; 8] =
+    ["/metrics", "/v1/cluster", "/v1/events", "/v1/backups", "/v1/switchover", "/v1/scan", "/v1/batch", "/v1/kv/"];
 
 /// The paths of all gRPC calls.
 static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
@@ -64,7 +65,11 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         "/mainstay.v1.Kv/Get" | "/mainstay.v1.Kv/Scan" | "/mainstay.v1.Kv/Watch" | "/mainstay.v1.Kv/History" => {
             Action::Read
         }
-        // The handlers also check the key.
+        // The handler accepts only nodes, and then checks the request in it like any other.
+        super::forward::PATH => Action::Observe,
+        // The handlers also check the keys.
+        "/v1/scan" => Action::Read,
+        "/v1/batch" => Action::Write,
         _ if path.starts_with("/v1/kv/") => {
             if reads {
                 Action::Read
@@ -108,16 +113,10 @@ pub async fn check(State(access): State<Access>, mut request: Request, next: Nex
 
 /// Returns the response to a refused HTTP request.
 fn refuse(failure: &Failure) -> Response {
-    let text = format!("{failure}\n");
-    match failure.code {
-        // A browser then asks for a name and a password.
-        Code::Unauthenticated => {
-            let how = "Basic realm=\"Mainstay: leave the name empty and use a token as the password\"";
-            (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, how)], text).into_response()
-        }
-        Code::PermissionDenied => (StatusCode::FORBIDDEN, text).into_response(),
-        _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
-    }
+    // A browser then asks for a name and a password.
+    let how = "Basic realm=\"Mainstay: leave the name empty and use a token as the password\"";
+    let challenge = (failure.code == Code::Unauthenticated).then_some([(WWW_AUTHENTICATE, how)]);
+    (challenge, failure.clone()).into_response()
 }
 
 fn identify(access: &Access, request: &Request) -> Caller {

@@ -1,8 +1,10 @@
 //! The protocols that clients can use. Each one only converts requests into calls of [`crate::service`], and results into
 //! responses. Decisions belong in `service`.
 
+mod body;
 pub mod cluster_header;
 pub mod etcd;
+pub(crate) mod forward;
 pub mod guard;
 pub mod http;
 pub mod native;

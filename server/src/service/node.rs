@@ -13,7 +13,7 @@ use super::status::{DiskQuery, report};
 use super::{Cluster, Service};
 use crate::events;
 use crate::metrics::StorageFacts;
-use crate::net::Tls;
+use crate::net::{AddressBook, Tls};
 
 /// A replica has caught up when its data is provably at most this old.
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
@@ -36,6 +36,8 @@ pub struct Node {
     pub cluster: Cluster,
     /// The node's configuration, without secrets.
     pub configuration: Arc<HashMap<String, String>>,
+    /// Where this node and the others serve HTTP and the etcd API.
+    pub addresses: Arc<AddressBook>,
     /// The node's certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
 }

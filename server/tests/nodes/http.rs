@@ -108,17 +108,11 @@ async fn keys_can_be_read_and_written_with_curl() {
     assert_eq!(code("PUT", "/v1/kv/short?ttl=50ms", &[]).0, 204);
     until("the key to expire", || async { code("GET", "/v1/kv/short", &[]).0 }, |code| *code == 404).await;
 
-    // A replica names the primary. It can answer if the caller accepts older data.
+    // A replica answers by itself if the caller accepts older data.
     assert_eq!(code("PUT", "/v1/kv/k", &[]).0, 204);
-    let lead_addr = cluster.node(first).client.clone();
     cluster.settled().await;
     let other = cluster.nodes.iter().find(|n| n.id != first).unwrap();
-    for method in ["GET", "PUT"] {
-        let (code, body) = request(&http(other), method, "/v1/kv/k", &[], "y");
-        assert_eq!(code, 503, "{body}");
-        let refused: serde_json::Value = serde_json::from_str(&body).unwrap();
-        assert_eq!((&refused["code"], &refused["primary"]), (&"NOT_PRIMARY".into(), &lead_addr.clone().into()));
-    }
+    assert_eq!(get(other, "/v1/kv/k?max_lag=1us").0, 503);
     let stale = || async { get(other, "/v1/kv/k?max_lag=10s") };
     until("a read from a replica", stale, |answer| *answer == (200, "x".to_owned())).await;
     until("a fresh replica", || async { get(other, "/replica?max_lag=10s").0 }, |code| *code == 200).await;

@@ -5,6 +5,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use super::{Node, free_port, until};
@@ -17,7 +19,47 @@ pub fn http(node: &Node) -> String {
 
 /// Sends a request. Returns the status code, the headers and the body.
 pub fn exchange(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> (u16, String, Vec<u8>) {
-    let mut stream = TcpStream::connect(address).unwrap();
+    exchange_over(TcpStream::connect(address).unwrap(), address, method, path, headers, body)
+}
+
+/// Sends a request such as `GET /metrics` over TLS. `user` names a certificate in the directory `certs`.
+pub fn secure(
+    address: &str,
+    certs: &Path,
+    user: Option<&str>,
+    line: &str,
+    headers: &[&str],
+    body: &str,
+) -> (u16, String) {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(certs.join("ca.crt")).unwrap()).unwrap();
+    let config = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let config = match user.map(|name| certs.join(name)) {
+        Some(file) => {
+            let chain = vec![CertificateDer::from_pem_file(file.with_extension("crt")).unwrap()];
+            config
+                .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file.with_extension("key")).unwrap())
+                .unwrap()
+        }
+        None => config.with_no_client_auth(),
+    };
+    let tls =
+        rustls::ClientConnection::new(config.into(), mainstay_client::Tls::NODE_NAME.try_into().unwrap()).unwrap();
+    let stream = rustls::StreamOwned::new(tls, TcpStream::connect(address).unwrap());
+    let (method, path) = line.split_once(' ').unwrap();
+    let (code, _, body) = exchange_over(stream, address, method, path, headers, body.as_bytes());
+    (code, String::from_utf8(body).unwrap())
+}
+
+fn exchange_over(
+    mut stream: impl Read + Write,
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &[&str],
+    body: &[u8],
+) -> (u16, String, Vec<u8>) {
     let host =
         if headers.iter().any(|h| h.starts_with("host:")) { String::new() } else { format!("host: {address}\r\n") };
     let headers: String = headers.iter().map(|h| format!("{h}\r\n")).collect();

@@ -1,5 +1,6 @@
 //! Failures as HTTP responses: a status code for programs, and JSON with the details.
 
+use axum::Extension;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -8,36 +9,97 @@ use serde::Serialize;
 use crate::service::{Class, Code, Failure};
 
 /// The body of every failed request.
-#[derive(Serialize)]
-struct Refusal<'a> {
-    error: &'a str,
-    code: &'a str,
+#[derive(Clone, Default, Serialize)]
+pub(super) struct Refusal {
+    error: String,
+    code: &'static str,
     /// Client address of the primary, if the request must go there.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    primary: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) primary: String,
+    /// The URL of its HTTP port.
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<&'a str>,
+    pub(super) primary_http: Option<String>,
+    /// Number of the condition that is not met, from 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    condition: Option<u32>,
+    /// The version of its key, or 0 if the key does not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<&'static str>,
 }
 
-/// Returns the status code for a failure whose outcome is known.
-fn status(code: Code) -> StatusCode {
-    StatusCode::from_u16(code.meaning().http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+impl Refusal {
+    /// Returns the response. It has the refusal in its extensions, so that a layer can complete it.
+    pub(super) fn respond(self, status: StatusCode) -> Response {
+        let text = serde_json::to_string(&self).unwrap_or_default() + "\n";
+        (status, [(CONTENT_TYPE, "application/json")], Extension(self), text).into_response()
+    }
 }
 
-/// Returns a response for a request that failed.
-pub(super) fn refuse(status: StatusCode, code: &str, error: &str, primary: &str) -> Response {
-    let mut text =
-        serde_json::to_string(&Refusal { error, code, primary, next: Code::parse(code).and_then(Code::advice) })
-            .unwrap_or_default();
-    text.push('\n');
-    (status, [(CONTENT_TYPE, "application/json")], text).into_response()
+/// A failure and its status, which can be more specific than that of its code.
+pub(super) struct Refused(pub(super) StatusCode, pub(super) Failure);
+
+impl From<Failure> for Refused {
+    fn from(failure: Failure) -> Self {
+        let status = match failure.class {
+            // An unknown outcome is reported as by a gateway that gets no answer.
+            Class::Indeterminate => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::from_u16(failure.code.meaning().http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        };
+        Self(status, failure)
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        let Self(status, failure) = self;
+        let refusal = Refusal {
+            error: failure.message,
+            code: failure.code.as_str(),
+            primary: failure.primary,
+            primary_http: None,
+            condition: failure.current.as_ref().map(|current| current.condition),
+            version: failure.current.as_ref().map(|current| current.version.0),
+            next: advice(failure.code),
+        };
+        refusal.respond(status)
+    }
 }
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        // An unknown outcome is reported as by a gateway that gets no answer.
-        let is_unknown = self.class == Class::Indeterminate;
-        let status = if is_unknown { StatusCode::GATEWAY_TIMEOUT } else { status(self.code) };
-        refuse(status, self.code.as_str(), &self.message, &self.primary)
+        Refused::from(self).into_response()
     }
+}
+
+/// Returns what the caller can do next, without flags of the command line.
+fn advice(code: Code) -> Option<&'static str> {
+    match code {
+        Code::TooStale => Some("allow older data, or read without max_lag"),
+        Code::ConditionFailed => Some("read the key again, then decide whether to write"),
+        Code::HistoryGone => Some("start the scan again, without lsn"),
+        Code::Unauthenticated => Some("send a client certificate, or the header `authorization: Bearer TOKEN`"),
+        Code::Indeterminate => {
+            Some("it may have been done: repeat it if it has an idempotency-key, or read the key with ?settled=true")
+        }
+        _ => code.advice(),
+    }
+}
+
+/// Returns a response for a request that did not get to the service.
+pub(super) fn refuse(status: StatusCode, code: &'static str, error: impl Into<String>) -> Response {
+    Refusal { error: error.into(), code, ..Refusal::default() }.respond(status)
+}
+
+/// Answers a request for a path that does not exist. Its code differs from that of a missing key.
+pub(crate) async fn unknown_path() -> Response {
+    let text = "this path does not exist; keys are at /v1/kv/KEY, /v1/scan and /v1/batch";
+    refuse(StatusCode::NOT_FOUND, Code::BadRequest.as_str(), text)
+}
+
+/// Answers a request with a method that its path does not have.
+pub(crate) async fn unknown_method() -> Response {
+    let text = "this path does not take this method; the header `allow` lists those that it takes";
+    refuse(StatusCode::METHOD_NOT_ALLOWED, Code::BadRequest.as_str(), text)
 }

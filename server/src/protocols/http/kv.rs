@@ -1,41 +1,29 @@
-//! Keys over HTTP, for `curl` and scripts: `GET`, `PUT` and `DELETE /v1/kv/KEY`.
+//! Single keys: `GET`, `PUT`, `POST` and `DELETE /v1/kv/KEY`.
 //!
 //! Keys are percent-encoded, and bodies are the bytes of the value. Versions are entity tags, so `If-Match` and
 //! `If-None-Match: *` make a write conditional.
 
-use std::time::Duration;
-
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
 use axum::http::header::{
     CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Extension, Router};
-use futures::StreamExt;
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
-use mainstay_engine::limits::VALUE_BYTES_MAX;
-use mainstay_engine::store::WriteId;
 
-use super::failure::refuse;
+use super::LSN;
+use super::failure::{Refused, refuse};
 use super::query::{Query, decode};
+use super::write::{execute, position, receive};
 use crate::access::{Action, Caller, Keys};
 use crate::metrics::Request;
 use crate::net::Connection;
-use crate::service::{Ack, Class, Code, Failure, Node, Operation, ReadAt, Write, deadline};
+use crate::service::{Failure, Node, Operation};
 
 const PATH: &str = "/v1/kv/";
-/// LSN of the read or of the write.
-const LSN: HeaderName = HeaderName::from_static("mainstay-lsn");
-/// Epoch of the write.
-const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
-
-pub(crate) fn router(node: Node) -> Router {
-    Router::new().route("/v1/kv/{*key}", get(read).put(put).delete(delete)).with_state(node)
-}
 
 fn key(uri: &Uri) -> Result<Vec<u8>, Failure> {
     let key = uri.path().strip_prefix(PATH).unwrap_or_default();
@@ -51,19 +39,18 @@ fn tag(version: Lsn) -> HeaderValue {
     HeaderValue::try_from(format!("\"{version}\"")).unwrap_or(HeaderValue::from_static(""))
 }
 
-async fn read(
+pub(super) async fn read(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     ConnectInfo(connection): ConnectInfo<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let max_lag = Query::new(&uri, &["max_lag"])?.duration("max_lag")?;
-    let at = ReadAt { stale: max_lag.is_some(), max_lag, ..ReadAt::default() };
+    let at = Query::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
     caller.check(Action::Read, [Keys::Prefix(&key)])?;
     let (found, lsn, _) = node.service.counted(Request::Get, node.service.get(&[key], at)).await?;
     let Some(entry) = found.into_iter().next() else {
-        let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist", "");
+        let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");
         return Ok(([(LSN, number(lsn.0))], refused).into_response());
     };
     let headers = [
@@ -77,76 +64,57 @@ async fn read(
     Ok((headers, node.service.answers().send_held(entry.value, &connection)).into_response())
 }
 
-/// Receives a value, or `None` if it is too long. It counts as an unfinished request until it has arrived.
-async fn receive(node: &Node, body: Body) -> Result<Option<Vec<u8>>, Failure> {
-    let mut arrival = node.service.arrivals().start();
-    let mut parts = body.into_data_stream();
-    let mut value = Vec::new();
-    loop {
-        let part = tokio::select! {
-            part = parts.next() => part,
-            () = arrival.dropped() => {
-                let text = "the value arrived too slowly, and the node needs its memory for others; send it again";
-                return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
-            }
-        };
-        let Some(part) = part else { return Ok(Some(value)) };
-        let part = part.map_err(|e| Failure::bad(format!("the value did not arrive: {e}")))?;
-        if value.len() + part.len() > VALUE_BYTES_MAX {
-            return Ok(None);
-        }
-        value.extend_from_slice(&part);
-        arrival.update(value.len());
-    }
-}
-
-async fn put(
+pub(super) async fn put(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, Refused> {
     let ttl = Query::new(&uri, &["ttl"])?.duration("ttl")?;
-    let Some(value) = receive(&node, body).await? else {
-        let text = format!("the value is too long; the limit is {VALUE_BYTES_MAX} bytes");
-        return Ok(refuse(StatusCode::PAYLOAD_TOO_LARGE, Code::Limit.as_str(), &text, ""));
-    };
-    write(&node, &caller, &uri, &headers, Some((&value[..], ttl))).await
+    let value = receive(&node, body).await?;
+    let key = key(&uri)?;
+    write(&node, &caller, &headers, &key, Operation::Put(&key, &value, ttl)).await
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
+) -> Result<Response, Refused> {
     Query::new(&uri, &[])?;
-    write(&node, &caller, &uri, &headers, None).await
+    let key = key(&uri)?;
+    write(&node, &caller, &headers, &key, Operation::Delete(&key)).await
 }
 
-/// Sets the key to a value with a time to live, or deletes it.
+pub(super) async fn increment(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Refused> {
+    let by = Query::new(&uri, &["increment"])?.number("increment")?;
+    let by = by.ok_or_else(|| Failure::bad("a POST to a key needs ?increment=N; use PUT to write a value"))?;
+    let key = key(&uri)?;
+    write(&node, &caller, &headers, &key, Operation::Increment(&key, by)).await
+}
+
 async fn write(
     node: &Node,
     caller: &Caller,
-    uri: &Uri,
     headers: &HeaderMap,
-    value: Option<(&[u8], Option<Duration>)>,
-) -> Result<Response, Failure> {
-    let key = key(uri)?;
-    caller.check(Action::Write, [Keys::Prefix(&key)])?;
-    let conditions =
-        expectation(headers)?.map(|expect| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
-    let mut write = Write::new(conditions.into_iter().collect(), Ack::Committed, deadline(None), WriteId::default());
-    let operation = match value {
-        Some((value, ttl)) => Operation::Put(&key, value, ttl),
-        None => Operation::Delete(&key),
-    };
-    write.add(operation, node.service.now())?;
-    let written = node.service.counted(Request::Write, node.service.write(write)).await?;
-    let headers = [(LSN, number(written.position.lsn.0)), (EPOCH, number(written.position.epoch.0))];
-    let version = value.map(|_| [(ETAG, tag(written.position.lsn))]);
-    Ok((StatusCode::NO_CONTENT, headers, version, ()).into_response())
+    key: &[u8],
+    operation: Operation<'_>,
+) -> Result<Response, Refused> {
+    let condition =
+        expectation(headers)?.map(|expect| Condition { keyspace: Keyspace::USER, key: key.to_vec(), expect });
+    let written = execute(node, caller, headers, Vec::from_iter(condition), &[(Keys::Prefix(key), operation)]).await?;
+    let version = (operation != Operation::Delete(key)).then(|| [(ETAG, tag(written.position.lsn))]);
+    Ok(match written.incremented.first() {
+        Some(sum) => (position(&written), version, sum.to_string()).into_response(),
+        None => (StatusCode::NO_CONTENT, position(&written), version, ()).into_response(),
+    })
 }
 
 /// Returns what the headers require of the key.

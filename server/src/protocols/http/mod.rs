@@ -1,8 +1,33 @@
-//! Keys over HTTP, for `curl` and scripts, and what all requests of the HTTP port have in common.
+//! Keys over HTTP, for `curl`, scripts and small services, and what all requests of the HTTP port have in common.
 
-mod failure;
+mod batch;
+pub(crate) mod failure;
+mod forward;
 mod kv;
 pub(crate) mod query;
 pub(crate) mod same_site;
+mod scan;
+mod write;
 
-pub(crate) use kv::router;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::HeaderName;
+use axum::middleware::from_fn_with_state;
+use axum::routing::{get, post};
+
+use super::forward::Forwarder;
+pub(crate) use forward::PROTOCOL;
+
+/// LSN of the read or of the write.
+const LSN: HeaderName = HeaderName::from_static("mainstay-lsn");
+
+/// Returns the requests that read and write keys.
+pub(crate) fn router(forwarder: &Arc<Forwarder>) -> Router {
+    Router::new()
+        .route("/v1/kv/{*key}", get(kv::read).put(kv::put).delete(kv::delete).post(kv::increment))
+        .route(scan::PATH, get(scan::scan))
+        .route("/v1/batch", post(batch::batch))
+        .route_layer(from_fn_with_state(Arc::clone(forwarder), forward::to_primary))
+        .with_state(forwarder.node().clone())
+}

@@ -1,21 +1,23 @@
 //! Reads the parameters of a request.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use axum::http::Uri;
+use mainstay_engine::Lsn;
 
 use crate::format::time::{parse_duration, parse_since};
-use crate::service::Failure;
+use crate::service::{Failure, ReadAt};
 
 /// The parameters after the `?` of an address.
 #[derive(Debug)]
-pub(crate) struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
     /// Reads the parameters. An unknown one is an error, because it would otherwise have no effect.
     pub(crate) fn new(uri: &Uri, known: &[&str]) -> Result<Self, Failure> {
-        let pairs = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-        let pairs: Vec<_> = pairs.into_owned().collect();
+        let Self(pairs) = Self::all(uri);
         match pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) {
             None => Ok(Self(pairs)),
             Some((name, _)) if known.is_empty() => Err(Failure::bad(format!("unknown parameter {name:?}"))),
@@ -23,10 +25,45 @@ impl Query {
         }
     }
 
+    /// Reads the parameters, whatever their names are. A text with a stray `%` stands for itself.
+    pub(super) fn all(uri: &Uri) -> Self {
+        let bytes = |text: &str| decode(&text.replace('+', " ")).unwrap_or_else(|| text.into());
+        let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        Self(pairs.map(|(name, value)| (String::from_utf8_lossy(&bytes(name)).into_owned(), bytes(value))).collect())
+    }
+
+    /// Returns a parameter that can contain any bytes.
+    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(n, _)| n == name).map(|(_, value)| &value[..])
+    }
+
+    /// Adds or replaces a parameter.
+    pub(super) fn set(&mut self, name: &str, value: Vec<u8>) {
+        self.0.retain(|(n, _)| n != name);
+        self.0.push((name.to_owned(), value));
+    }
+
     fn get<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {
-        let text = self.0.iter().find(|(n, _)| n == name);
-        let value = text.map(|(_, text)| parse(text).map_err(|e| Failure::bad(format!("{name}={text}: {e}"))));
-        value.transpose()
+        let text = self.bytes(name).map(String::from_utf8_lossy);
+        text.map(|text| parse(&text).map_err(|e| Failure::bad(format!("{name}={text}: {e}")))).transpose()
+    }
+
+    /// Whether a parameter is `true`, or is given without a value.
+    pub(super) fn switch(&self, name: &str) -> Result<bool, Failure> {
+        let parse = |text: &str| Ok(text.is_empty() || text.parse().map_err(|_| "expected true or false")?);
+        Ok(self.get(name, parse)?.unwrap_or(false))
+    }
+
+    /// Returns what the parameters `stale`, `max_lag`, `settled` and `lsn` require of a read.
+    pub(super) fn read_at(&self) -> Result<ReadAt, Failure> {
+        let max_lag = self.duration("max_lag")?;
+        let settled = self.switch("settled")?;
+        let stale = self.switch("stale")? || max_lag.is_some();
+        if settled && stale {
+            return Err(Failure::bad("a settled read takes neither stale nor max_lag"));
+        }
+        Ok(ReadAt { stale, max_lag, settled, lsn: self.number("lsn")?.map(Lsn), ..ReadAt::default() })
     }
 
     /// Returns a duration such as `5s`.
@@ -35,13 +72,23 @@ impl Query {
     }
 
     /// Returns a whole number.
-    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Failure> {
-        self.get(name, |text| text.parse().map_err(|_| "expected a number".to_owned()))
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
+        self.get(name, |text| text.parse().map_err(|_| "expected a whole number of at most 64 bits".to_owned()))
     }
 
     /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
         self.get(name, parse_since)
+    }
+}
+
+impl fmt::Display for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (n, (name, value)) in self.0.iter().enumerate() {
+            let value: String = url::form_urlencoded::byte_serialize(value).collect();
+            write!(f, "{}{name}={value}", if n == 0 { "" } else { "&" })?;
+        }
+        Ok(())
     }
 }
 

@@ -10,9 +10,10 @@ use axum::extract::{Request, State};
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 
-use crate::service::Node;
+use super::failure::refuse;
+use crate::service::{Code, Node};
 
 /// The header that the console sends with each change.
 const CONSOLE_HEADER: &str = "mainstay-console";
@@ -24,15 +25,15 @@ pub(crate) async fn check(State(node): State<Node>, request: Request, next: Next
     let uses_tls = node.tls.is_some();
     match problem(request.method(), request.headers(), uses_tls, &member_names(&node)) {
         None => next.run(request).await,
-        Some(problem) => (StatusCode::FORBIDDEN, format!("{problem}\n")).into_response(),
+        Some(problem) => refuse(StatusCode::FORBIDDEN, Code::PermissionDenied.as_str(), problem),
     }
 }
 
 /// Rejects changes that do not come from the console.
 pub(crate) async fn only_console(request: Request, next: Next) -> Response {
     if request.method() != Method::GET && !request.headers().contains_key(CONSOLE_HEADER) {
-        let text = format!("a change needs the header {CONSOLE_HEADER}: 1\n");
-        return (StatusCode::FORBIDDEN, text).into_response();
+        let text = format!("a change needs the header {CONSOLE_HEADER}: 1");
+        return refuse(StatusCode::FORBIDDEN, Code::PermissionDenied.as_str(), text);
     }
     next.run(request).await
 }

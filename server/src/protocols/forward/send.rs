@@ -1,0 +1,228 @@
+//! Sends a request to the primary, and finds out what became of it.
+//!
+//! There are two proofs that an attempt was not executed: the primary says so, or this node takes the envelope back before
+//! the connection has asked for it. An error of the connection proves nothing.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use mainstay_engine::Epoch;
+use mainstay_replication::driver::RoleName;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::envelope::Envelope;
+use super::{CHECKSUM, Forwarded, LENGTH, PATH, Protocol, whole};
+use crate::net::{Channels, Connection, ReplyBudget};
+use crate::service::{Class, Code, Failure, Node, deadline};
+
+/// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between two attempts, unless the role of this node changes.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How much longer than the primary itself this node waits for the outcome of a write.
+const ANSWER_MARGIN: Duration = Duration::from_secs(2);
+/// Maximum number of requests in progress. The primary allows as many on one connection.
+const PLACES: u32 = 1024;
+/// A request takes a further place for each this many bytes.
+const PLACE_BYTES: usize = 64 << 10;
+/// Number of bytes of an answer that can arrive before this node has memory for all of it.
+const WINDOW: u32 = 128 << 10;
+const REFUSAL_BYTES_MAX: usize = 4 << 10;
+const TOO_OLD: &str = "it runs a release without forwarding";
+
+/// When a request may be sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    /// Always, because it changes no data.
+    Always,
+    /// Only if it was provably not executed.
+    IfNotExecuted,
+}
+
+/// The reason why an attempt has no response.
+enum Miss {
+    NotExecuted(String),
+    Unknown(String),
+}
+
+/// Forwards the requests of all ports of a node.
+#[derive(Debug)]
+pub(crate) struct Forwarder {
+    node: Node,
+    channels: Channels,
+    places: Semaphore,
+    /// The last epoch whose primary does not know forwarding. It writes each attempt to its audit log.
+    old_epoch: AtomicU64,
+}
+
+impl Forwarder {
+    pub(crate) fn new(node: Node) -> Self {
+        // Answers that wait for memory must never fill the window of the connection, or the others could not finish.
+        let channels = Channels::new(node.tls.clone()).with_windows(WINDOW, 2 * PLACES * WINDOW);
+        Self { node, channels, places: Semaphore::new(PLACES as usize), old_epoch: AtomicU64::new(0) }
+    }
+
+    pub(crate) const fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Whether this node answers a request by itself, even if it needs the primary.
+    pub(crate) fn is_local(&self, request: &Request) -> bool {
+        let role = self.node.service.driver().role();
+        let role = role.borrow();
+        role.role == RoleName::Primary && !role.is_handing_over
+            || request.extensions().get::<Forwarded>().is_some()
+            || self.node.archive.standby().is_some()
+    }
+
+    /// Returns the primary's response to a request. `local` executes it if this node is or becomes the primary.
+    ///
+    /// # Errors
+    /// No primary took the request in time, too many are in progress, or the outcome is unknown.
+    pub(crate) async fn send(
+        &self,
+        protocol: &Protocol,
+        repeat: Repeat,
+        head: &Parts,
+        body: Bytes,
+        local: &Next,
+    ) -> Result<Response, Failure> {
+        let service = &self.node.service;
+        let http = || head.extensions.get::<ConnectInfo<Connection>>().map(|info| &info.0);
+        let from = head.extensions.get::<Connection>().or_else(http);
+        let from = from.ok_or_else(|| Failure::bad("the request has no connection"))?;
+        let envelope = Envelope::new(service, protocol, from, head, body.clone()).seal();
+        let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
+        let _places = self.places.try_acquire_many(places).map_err(|_| overloaded())?;
+        let end = Instant::now() + PRIMARY_TIMEOUT;
+        let mut roles = service.driver().role();
+        loop {
+            let role = roles.borrow_and_update().clone();
+            let mut is_hopeless = false;
+            let why = match &role.primary_client_addr {
+                _ if role.role == RoleName::Primary => {
+                    let response = local.clone().run(Request::from_parts(head.clone(), body.clone().into())).await;
+                    if !(protocol.is_not_executed)(&response) || roles.borrow().role == RoleName::Primary {
+                        return Ok(response);
+                    }
+                    "it has just changed".to_owned()
+                }
+                None => "none is known".to_owned(),
+                Some(_) if self.old_epoch.load(Relaxed) == role.epoch.0 => {
+                    is_hopeless = true;
+                    TOO_OLD.to_owned()
+                }
+                Some(addr) => match self.attempt(addr, role.epoch, envelope.clone(), repeat, from, end).await {
+                    Ok(response) => return Ok(response),
+                    Err(Miss::Unknown(why)) if repeat == Repeat::IfNotExecuted => {
+                        let text =
+                            format!("the request was forwarded to the primary, and its outcome is unknown: {why}");
+                        return Err(Failure::new(Code::Indeterminate, Class::Indeterminate, text));
+                    }
+                    Err(Miss::Unknown(why) | Miss::NotExecuted(why)) => why,
+                },
+            };
+            if is_hopeless || Instant::now() + PAUSE >= end {
+                let text = format!("this node cannot forward the request to the primary: {why}");
+                let primary = role.primary_client_addr.filter(|_| role.role != RoleName::Primary).unwrap_or_default();
+                let failure = Failure::new(Code::NotPrimary, Class::NotExecuted, text);
+                return Err(Failure { primary, epoch: role.epoch.0, ..failure });
+            }
+            let _ = timeout(PAUSE, roles.changed()).await;
+        }
+    }
+
+    /// Sends an envelope to the primary of `epoch`. Takes it back if it has not left by `end`, or when there is a newer
+    /// primary.
+    async fn attempt(
+        &self,
+        addr: &str,
+        epoch: Epoch,
+        envelope: Bytes,
+        repeat: Repeat,
+        from: &Connection,
+        end: Instant,
+    ) -> Result<Response, Miss> {
+        let unsent = Arc::new(Mutex::new(Some(envelope)));
+        let take = move || unsent.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let take_back = take.clone();
+        let body = Body::from_stream(futures::stream::iter(std::iter::from_fn(take).map(Ok::<_, axum::Error>)));
+        let replaced = || async {
+            let _ = self.node.service.driver().role().wait_for(|r| r.epoch > epoch && r.primary.is_some()).await;
+        };
+        let give_up = async {
+            let _ = timeout_at(end, replaced()).await;
+            if take_back().is_some() {
+                return Miss::NotExecuted("it does not accept the connection".to_owned());
+            }
+            // After a switchover, the old primary still reports the outcomes of its writes.
+            tokio::select! {
+                () = replaced(), if repeat == Repeat::Always => {}
+                () = sleep_until(deadline(None) + ANSWER_MARGIN) => {}
+            }
+            Miss::Unknown("it did not answer in time".to_owned())
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.exchange(addr, epoch, body, from) => result,
+            miss = give_up => Err(miss),
+        };
+        match result {
+            Err(Miss::Unknown(why)) if take_back().is_some() => Err(Miss::NotExecuted(why)),
+            other => other,
+        }
+    }
+
+    async fn exchange(&self, addr: &str, epoch: Epoch, body: Body, from: &Connection) -> Result<Response, Miss> {
+        let request = Request::post(PATH).body(tonic::body::Body::new(body));
+        let request = request.map_err(|e| Miss::NotExecuted(e.to_string()))?;
+        let response = self.channels.send(addr, request).await;
+        let response = response.map_err(|e| Miss::Unknown(format!("the connection failed ({})", e.root_cause())))?;
+        let (mut head, body) = response.into_parts();
+        let Some(length) = head.headers.remove(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok()) else {
+            if tonic::Status::from_header_map(&head.headers).is_some_and(|s| s.code() == tonic::Code::Unimplemented) {
+                self.old_epoch.store(epoch.0, Relaxed);
+                return Err(Miss::NotExecuted(TOO_OLD.to_owned()));
+            }
+            if !head.status.is_client_error() {
+                return Err(Miss::Unknown(format!("it answered with status {}", head.status)));
+            }
+            let why = axum::body::to_bytes(Body::new(body), REFUSAL_BYTES_MAX).await.unwrap_or_default();
+            return Err(Miss::NotExecuted(String::from_utf8_lossy(&why).trim().to_owned()));
+        };
+        // Take the whole answer, so that a slow client holds memory here and does not block the common connection.
+        let answers = self.node.service.answers();
+        if length > ReplyBudget::SMALL {
+            answers.until_few().await;
+        }
+        let _arriving = answers.count(length);
+        let damaged = || Miss::Unknown("its answer did not arrive intact".to_owned());
+        let body = Limited::new(body, length).collect().await.map_err(|_| damaged())?;
+        let trailers = body.trailers().cloned();
+        let data = body.to_bytes();
+        if head.headers.remove(CHECKSUM) != Some(xxh3_64(&data).into()) {
+            self.channels.give_up(addr);
+            return Err(damaged());
+        }
+        let mut response = Response::new(whole(answers.send(data, from), trailers));
+        *response.status_mut() = head.status;
+        *response.headers_mut() = head.headers;
+        Ok(response)
+    }
+}
+
+fn overloaded() -> Failure {
+    let mib = (PLACES as usize * PLACE_BYTES) >> 20;
+    let text = format!("this node forwards at most {PLACES} requests or {mib} MiB at a time; try again shortly");
+    Failure::new(Code::Overloaded, Class::NotExecuted, text)
+}

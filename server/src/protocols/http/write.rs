@@ -1,0 +1,75 @@
+//! What all writes over HTTP have in common: the body, the checks, and the key that makes a repeated request safe.
+
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use mainstay_engine::batch::Condition;
+use mainstay_engine::limits::VALUE_BYTES_MAX;
+use mainstay_engine::store::WriteId;
+
+use super::LSN;
+use super::failure::Refused;
+use crate::access::{Action, Caller, Keys};
+use crate::metrics::Request;
+use crate::protocols::body;
+use crate::service::{Ack, Code, Failure, Node, Operation, Write, Written, deadline};
+
+/// Epoch of the write.
+const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
+const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
+
+/// Receives the body of a request.
+pub(super) async fn receive(node: &Node, body: Body) -> Result<Vec<u8>, Refused> {
+    body::receive(node.service.arrivals(), body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
+        Code::Limit => Refused(StatusCode::PAYLOAD_TOO_LARGE, failure),
+        _ => failure.into(),
+    })
+}
+
+/// Executes operations atomically, if the caller may use the keys of the operations and of the conditions.
+pub(super) async fn execute(
+    node: &Node,
+    caller: &Caller,
+    headers: &HeaderMap,
+    conditions: Vec<Condition>,
+    operations: &[(Keys<'_>, Operation<'_>)],
+) -> Result<Written, Refused> {
+    let keys = operations.iter().map(|(keys, _)| *keys);
+    caller.check(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
+    let mut write = Write::new(conditions, Ack::Committed, deadline(None), id(caller, headers)?);
+    let now = node.service.now();
+    for (_, operation) in operations {
+        write.add(*operation, now)?;
+    }
+    node.service.counted(Request::Write, node.service.write(write)).await.map_err(|failure| {
+        // This caller knows nothing of sessions.
+        if failure.code == Code::BadRequest && failure.message.contains("session") {
+            let text = "this idempotency-key belongs to a different request; use a new one for each request";
+            return Refused(StatusCode::UNPROCESSABLE_ENTITY, Failure::bad(text));
+        }
+        failure.into()
+    })
+}
+
+/// Returns the headers that say where a write is in the log.
+pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 2] {
+    [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into())]
+}
+
+/// Turns an idempotency key into a session with a single write. All versions of the server must compute the same one.
+fn id(caller: &Caller, headers: &HeaderMap) -> Result<WriteId, Failure> {
+    let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(WriteId::default()) };
+    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        return Err(Failure::bad(format!("an idempotency-key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")));
+    }
+    // Different callers can choose the same key. A header cannot contain a zero byte.
+    let name = caller.name().unwrap_or_default();
+    let mut hash = blake3::Hasher::new().update(key.as_bytes()).update(&[0]).update(name.as_bytes()).finalize_xof();
+    let mut number = || {
+        let mut bytes = [0; 8];
+        hash.fill(&mut bytes);
+        u64::from_le_bytes(bytes).max(1)
+    };
+    // If two keys get the same session, their fingerprints still differ. So one write is never taken for the other.
+    Ok(WriteId { session: number(), sequence: 1, request: number() })
+}
