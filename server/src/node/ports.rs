@@ -57,7 +57,7 @@ impl Listeners {
             }
             _ => format!("{scheme}://{addr}"),
         };
-        Addresses { http: Some(url(self.http_addr)), etcd: None }
+        Addresses { http: Some(url(self.http_addr)), etcd: self.etcd_addr.map(url) }
     }
 }
 
@@ -155,24 +155,19 @@ impl Servers {
         let limits = Limits::new(service.arrivals(), connections, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(self.node.clone()));
         let web = http::router(&forwarder, self.access.clone());
-        let forwarded = forward::router(self.node.clone(), vec![(&protocols::http::PROTOCOL, web.clone())]);
+        // A primary without an etcd port of its own still executes the calls that other nodes forward.
+        let api = Etcd::new(self.node.clone(), self.access.clone(), forwarder, config.memory_limit, end.clone());
+        let services = etcd::router(&api, &limits);
+        let routers = vec![(&protocols::http::PROTOCOL, web.clone()), (&etcd::PROTOCOL, services.clone())];
+        let forwarded = forward::router(self.node.clone(), routers);
         let client =
             tokio::spawn(self.client(&limits, forwarded, listen(Port::Clients, listeners.client)?, end.clone())?);
         let http = listen(Port::Http, listeners.http)?;
         let http = tokio::spawn(http::serve(web, http, end.clone()));
         let mut ports = vec![client, http];
-        if let Some((socket, addr)) = listeners.etcd.zip(listeners.etcd_addr) {
-            let scheme = if self.node.tls.is_some() { "https" } else { "http" };
-            let host =
-                config.advertise.as_ref().map_or_else(|| addr.to_string(), |host| format!("{host}:{}", addr.port()));
-            let api = Etcd::new(
-                self.node.clone(),
-                self.access.clone(),
-                format!("{scheme}://{host}"),
-                config.memory_limit,
-                end.clone(),
-            );
-            ports.push(tokio::spawn(serve_etcd(etcd::router(&api, &limits), listen(Port::Etcd, socket)?, end.clone())));
+        if let Some(socket) = listeners.etcd {
+            let router = etcd::with_http(&api, services)?;
+            ports.push(tokio::spawn(serve_etcd(router, listen(Port::Etcd, socket)?, end.clone())));
             let window = Duration::from_secs(config.history_window_s);
             ports.push(tokio::spawn(self.node.service.clone().retain_log(window, end.clone())));
         }

@@ -93,7 +93,9 @@ async fn copy(
             }
             _ => {}
         }
-        if faults.wait_for(|f| *f != hold).await.is_err() || to.write_all(&buffer[..n]).await.is_err() {
+        if faults.wait_for(|f| *f != hold && *f != Fault::Reset).await.is_err()
+            || to.write_all(&buffer[..n]).await.is_err()
+        {
             return;
         }
     }

@@ -16,16 +16,22 @@ impl Cluster for Etcd {
             return Err(Error::NoLeader.into());
         }
         let scheme = if self.node.tls.is_some() { "https" } else { "http" };
-        let member = |m: &v1::Member| Member {
+        let book = &self.node.addresses;
+        let me = status.node_id;
+        let urls = status.members.iter().map(|m| async move {
+            if m.node_id == me { book.own().etcd.clone() } else { book.of(&m.peer_addr).await.etcd }
+        });
+        let urls = futures::future::join_all(urls).await;
+        let member = |(m, url): (&v1::Member, Option<String>)| Member {
             id: m.node_id,
             name: format!("node{}", m.node_id),
             peer_ur_ls: vec![format!("{scheme}://{}", m.peer_addr)],
-            client_ur_ls: (m.node_id == status.node_id).then(|| self.url.clone()).into_iter().collect(),
+            client_ur_ls: url.into_iter().collect(),
             is_learner: is_learner(m),
         };
         Ok(Response::new(MemberListResponse {
             header: self.header_now(),
-            members: status.members.iter().map(member).collect(),
+            members: status.members.iter().zip(urls).map(member).collect(),
         }))
     }
 }

@@ -7,7 +7,7 @@ use crate::service::{Class, Code, Failure};
 
 /// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
 /// requests that were not executed \[I1\].
-const NOT_EXECUTED: &str = "there is no connection available";
+pub(super) const NOT_EXECUTED: &str = "there is no connection available";
 
 macro_rules! errors {
     ($($name:ident: $grpc:ident, $code:ident, $text:literal;)+) => {

@@ -1,10 +1,10 @@
 //! Checks who sends a call, and whether the role of this caller allows it. Handlers must also check the keys.
 
 use axum::extract::{Request, State};
-use axum::http::HeaderMap;
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, ORIGIN};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use tonic::Status;
 
 use super::error::{Error, status, verbatim};
@@ -33,6 +33,15 @@ fn action(service: &str, method: &str) -> Action {
 
 /// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
 pub(super) async fn check(State(access): State<Access>, mut request: Request, next: Next) -> Response {
+    // gRPC would report an unknown path with status 200, which a probe takes for success.
+    if request.method() != Method::POST {
+        return (StatusCode::NOT_FOUND, "this port serves the etcd v3 API; metrics are on the HTTP port\n")
+            .into_response();
+    }
+    // A browser lets any page send a POST to this port, and always adds this header to it.
+    if request.headers().contains_key(ORIGIN) {
+        return Status::permission_denied("mainstay: a web page may not use the etcd API").into_http();
+    }
     let path = request.uri().path();
     if path == AUTHENTICATE {
         // Without a caller, the call has the limits for strangers.
@@ -71,7 +80,7 @@ pub(super) async fn check(State(access): State<Access>, mut request: Request, ne
     response
 }
 
-fn login(headers: &HeaderMap) -> Login {
+pub(super) fn login(headers: &HeaderMap) -> Login {
     let value = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).filter(|value| !value.is_empty());
     value.map_or(Login::None, |value| {
         let token = value.as_bytes();

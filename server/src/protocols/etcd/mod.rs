@@ -7,7 +7,11 @@ mod cluster;
 pub mod collect;
 mod compact;
 pub mod error;
+mod forward;
+mod frames;
+mod gateway;
 mod guard;
+mod health;
 pub mod keys;
 mod kv;
 mod lease;
@@ -33,12 +37,14 @@ use mainstay_proto::etcd::watch_server::WatchServer;
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
+use super::forward::Forwarder;
 use super::native::Limits;
 use crate::access::Access;
 use crate::metrics;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::{Node, Service};
 use error::Error;
+pub(crate) use forward::PROTOCOL;
 
 /// The release of etcd that a node reports. Clients choose their features by it.
 pub const VERSION: &str = "3.6.0";
@@ -54,8 +60,7 @@ pub struct State {
     access: Access,
     /// Becomes true when the node stops.
     pub end: tokio::sync::watch::Receiver<bool>,
-    /// Where clients reach this port.
-    url: String,
+    forwarder: Arc<Forwarder>,
     ranges: range::Ranges,
 }
 
@@ -70,14 +75,14 @@ impl Deref for Etcd {
 impl Etcd {
     /// Creates the services of a node.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         node: Node,
         access: Access,
-        url: String,
+        forwarder: Arc<Forwarder>,
         memory_limit: u64,
         end: tokio::sync::watch::Receiver<bool>,
     ) -> Self {
-        Self(Arc::new(State { node, access, end, url, ranges: range::Ranges::new(memory_limit) }))
+        Self(Arc::new(State { node, access, end, forwarder, ranges: range::Ranges::new(memory_limit) }))
     }
 
     fn service(&self) -> &Service {
@@ -115,6 +120,11 @@ impl Etcd {
     }
 }
 
+/// Returns everything that the port serves: the gRPC `services` of [`router`], the gateway to them, and the health checks.
+pub(crate) fn with_http(etcd: &Etcd, services: Router) -> anyhow::Result<Router> {
+    Ok(gateway::router(etcd, &services)?.merge(health::router(etcd.clone())).merge(services))
+}
+
 /// Returns the gRPC services, with the check of callers and the limits.
 pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
     let limits = limits.reporting_with(error::status);
@@ -125,5 +135,6 @@ pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))
         .into_axum_router()
+        .layer(from_fn_with_state(etcd.clone(), forward::to_primary))
         .layer(from_fn_with_state(etcd.access.clone(), guard::check))
 }

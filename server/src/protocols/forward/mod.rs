@@ -11,7 +11,7 @@ mod serve;
 use axum::http::HeaderName;
 use axum::response::Response;
 
-pub(crate) use send::{Forwarder, Repeat};
+pub(crate) use send::{Effect, Forwarder, PRIMARY_TIMEOUT};
 pub(crate) use serve::router;
 
 /// The path on the port for clients that takes forwarded requests.
@@ -20,6 +20,8 @@ pub(super) const PATH: &str = "/node/forward";
 const LENGTH: HeaderName = HeaderName::from_static("mainstay-forwarded-length");
 /// The checksum of that body.
 const CHECKSUM: HeaderName = HeaderName::from_static("mainstay-forwarded-checksum");
+/// The commit LSN of the primary when it answered.
+const COMMITTED: HeaderName = HeaderName::from_static("mainstay-forwarded-lsn");
 
 /// A protocol whose requests can be forwarded.
 #[derive(Debug)]
@@ -32,7 +34,7 @@ pub(crate) struct Protocol {
 
 /// Marks a request that another node has forwarded.
 #[derive(Clone, Copy, Debug)]
-struct Forwarded;
+pub(super) struct Forwarded;
 
 /// Returns a body that is in memory. gRPC has its status in the trailers.
 fn whole(data: bytes::Bytes, trailers: Option<axum::http::HeaderMap>) -> axum::body::Body {

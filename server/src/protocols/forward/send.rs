@@ -14,19 +14,19 @@ use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use mainstay_engine::Epoch;
+use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::RoleName;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
-use super::{CHECKSUM, Forwarded, LENGTH, PATH, Protocol, whole};
+use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
 use crate::net::{Channels, Connection, ReplyBudget};
 use crate::service::{Class, Code, Failure, Node, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
-const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts, unless the role of this node changes.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How much longer than the primary itself this node waits for the outcome of a write.
@@ -40,13 +40,15 @@ const WINDOW: u32 = 128 << 10;
 const REFUSAL_BYTES_MAX: usize = 4 << 10;
 const TOO_OLD: &str = "it runs a release without forwarding";
 
-/// When a request may be sent again.
+/// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Always, because it changes no data.
-    Always,
-    /// Only if it was provably not executed.
-    IfNotExecuted,
+pub(crate) enum Effect {
+    /// It changes no data, so it can always be sent again.
+    Read,
+    /// It can be sent again only if it was provably not executed.
+    Write,
+    /// A write that then waits for as long as its caller wants, such as for a lock.
+    WriteAndWait,
 }
 
 /// The reason why an attempt has no response.
@@ -61,6 +63,10 @@ pub(crate) struct Forwarder {
     node: Node,
     channels: Channels,
     places: Semaphore,
+    /// Requests that wait get only half of the places, because others must end their wait.
+    waiting: Semaphore,
+    /// The highest commit LSN that came with an answer.
+    answered: AtomicU64,
     /// The last epoch whose primary does not know forwarding. It writes each attempt to its audit log.
     old_epoch: AtomicU64,
 }
@@ -69,7 +75,14 @@ impl Forwarder {
     pub(crate) fn new(node: Node) -> Self {
         // Answers that wait for memory must never fill the window of the connection, or the others could not finish.
         let channels = Channels::new(node.tls.clone()).with_windows(WINDOW, 2 * PLACES * WINDOW);
-        Self { node, channels, places: Semaphore::new(PLACES as usize), old_epoch: AtomicU64::new(0) }
+        Self {
+            node,
+            channels,
+            places: Semaphore::new(PLACES as usize),
+            waiting: Semaphore::new(PLACES as usize / 2),
+            answered: AtomicU64::new(0),
+            old_epoch: AtomicU64::new(0),
+        }
     }
 
     pub(crate) const fn node(&self) -> &Node {
@@ -85,6 +98,16 @@ impl Forwarder {
             || self.node.archive.standby().is_some()
     }
 
+    /// Waits until this node has applied everything that its forwarded answers contain, but not for long.
+    pub(crate) async fn catch_up(&self) {
+        let Some(store) = self.node.service.driver().store() else { return };
+        let answered = self.answered.load(Relaxed);
+        if timeout(PRIMARY_TIMEOUT, store.applied().reached(Lsn(answered))).await.is_err() {
+            // This node may be cut off. Do not let further requests wait for the same records.
+            let _ = self.answered.compare_exchange(answered, 0, Relaxed, Relaxed);
+        }
+    }
+
     /// Returns the primary's response to a request. `local` executes it if this node is or becomes the primary.
     ///
     /// # Errors
@@ -92,7 +115,7 @@ impl Forwarder {
     pub(crate) async fn send(
         &self,
         protocol: &Protocol,
-        repeat: Repeat,
+        effect: Effect,
         head: &Parts,
         body: Bytes,
         local: &Next,
@@ -103,6 +126,8 @@ impl Forwarder {
         let from = from.ok_or_else(|| Failure::bad("the request has no connection"))?;
         let envelope = Envelope::new(service, protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
+        let waiting = if effect == Effect::WriteAndWait { places } else { 0 };
+        let _waiting = self.waiting.try_acquire_many(waiting).map_err(|_| overloaded())?;
         let _places = self.places.try_acquire_many(places).map_err(|_| overloaded())?;
         let end = Instant::now() + PRIMARY_TIMEOUT;
         let mut roles = service.driver().role();
@@ -122,9 +147,9 @@ impl Forwarder {
                     is_hopeless = true;
                     TOO_OLD.to_owned()
                 }
-                Some(addr) => match self.attempt(addr, role.epoch, envelope.clone(), repeat, from, end).await {
+                Some(addr) => match self.attempt(addr, role.epoch, envelope.clone(), effect, from, end).await {
                     Ok(response) => return Ok(response),
-                    Err(Miss::Unknown(why)) if repeat == Repeat::IfNotExecuted => {
+                    Err(Miss::Unknown(why)) if effect != Effect::Read => {
                         let text =
                             format!("the request was forwarded to the primary, and its outcome is unknown: {why}");
                         return Err(Failure::new(Code::Indeterminate, Class::Indeterminate, text));
@@ -149,7 +174,7 @@ impl Forwarder {
         addr: &str,
         epoch: Epoch,
         envelope: Bytes,
-        repeat: Repeat,
+        effect: Effect,
         from: &Connection,
         end: Instant,
     ) -> Result<Response, Miss> {
@@ -167,8 +192,8 @@ impl Forwarder {
             }
             // After a switchover, the old primary still reports the outcomes of its writes.
             tokio::select! {
-                () = replaced(), if repeat == Repeat::Always => {}
-                () = sleep_until(deadline(None) + ANSWER_MARGIN) => {}
+                () = replaced(), if effect == Effect::Read => {}
+                () = sleep_until(deadline(None) + ANSWER_MARGIN), if effect != Effect::WriteAndWait => {}
             }
             Miss::Unknown("it did not answer in time".to_owned())
         };
@@ -214,6 +239,8 @@ impl Forwarder {
             self.channels.give_up(addr);
             return Err(damaged());
         }
+        let committed = head.headers.remove(COMMITTED).and_then(|lsn| lsn.to_str().ok()?.parse().ok());
+        self.answered.fetch_max(committed.unwrap_or(0), Relaxed);
         let mut response = Response::new(whole(answers.send(data, from), trailers));
         *response.status_mut() = head.status;
         *response.headers_mut() = head.headers;

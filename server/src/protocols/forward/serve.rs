@@ -16,7 +16,7 @@ use tonic::codegen::Service as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
-use super::{CHECKSUM, LENGTH, PATH, Protocol, whole};
+use super::{CHECKSUM, COMMITTED, LENGTH, PATH, Protocol, whole};
 use crate::net::{Connection, Kind, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
 use crate::service::Node;
@@ -68,5 +68,6 @@ async fn execute(
     let data = body.to_bytes();
     head.headers.insert(LENGTH, data.len().into());
     head.headers.insert(CHECKSUM, xxh3_64(&data).into());
+    head.headers.insert(COMMITTED, service.driver().store().map_or(0, |store| store.committed().get().0).into());
     Ok(Response::from_parts(head, whole(data, trailers)))
 }

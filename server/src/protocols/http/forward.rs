@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use super::failure::{Refusal, Refused};
 use super::query::Query;
 use super::write::receive;
-use crate::protocols::forward::{Forwarder, Protocol, Repeat};
+use crate::protocols::forward::{Effect, Forwarder, Protocol};
 use crate::service::Node;
 
 pub(crate) const PROTOCOL: Protocol =
@@ -31,8 +31,8 @@ pub(super) async fn to_primary(
     } else {
         let (head, body) = request.into_parts();
         let body = receive(node, body).await?;
-        let repeat = if head.method.is_safe() { Repeat::Always } else { Repeat::IfNotExecuted };
-        forwarder.send(&PROTOCOL, repeat, &head, body.into(), &next).await.into_response()
+        let effect = if head.method.is_safe() { Effect::Read } else { Effect::Write };
+        forwarder.send(&PROTOCOL, effect, &head, body.into(), &next).await.into_response()
     };
     // The service knows only the address for native clients, which is of no use to this caller.
     match response.extensions_mut().remove::<Refusal>() {

@@ -26,7 +26,7 @@ impl Query {
     }
 
     /// Reads the parameters, whatever their names are. A text with a stray `%` stands for itself.
-    pub(super) fn all(uri: &Uri) -> Self {
+    pub(crate) fn all(uri: &Uri) -> Self {
         let bytes = |text: &str| decode(&text.replace('+', " ")).unwrap_or_else(|| text.into());
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -50,7 +50,7 @@ impl Query {
     }
 
     /// Whether a parameter is `true`, or is given without a value.
-    pub(super) fn switch(&self, name: &str) -> Result<bool, Failure> {
+    pub(crate) fn switch(&self, name: &str) -> Result<bool, Failure> {
         let parse = |text: &str| Ok(text.is_empty() || text.parse().map_err(|_| "expected true or false")?);
         Ok(self.get(name, parse)?.unwrap_or(false))
     }

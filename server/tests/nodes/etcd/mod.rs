@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "not all parts have a test yet")]
 
+mod forwarding;
+mod gateway;
 mod leases;
 mod prefixes;
 mod same_txn;

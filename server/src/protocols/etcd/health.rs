@@ -1,0 +1,51 @@
+//! The version and the health checks, in the form that etcd's clients and probes expect. Everybody may ask for them.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{StatusCode, Uri};
+use axum::response::IntoResponse;
+use axum::routing::get;
+use serde_json::json;
+
+use super::{Etcd, VERSION};
+use crate::protocols::http::query::Query;
+
+/// Maximum age of the data of a healthy node.
+const AGE_MAX: Duration = Duration::from_secs(3);
+
+pub(super) fn router(etcd: Etcd) -> Router {
+    let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION }).to_string();
+    Router::new()
+        .route("/version", get(([(CONTENT_TYPE, "application/json")], version)))
+        .route("/health", get(health))
+        .route("/livez", get("ok\n"))
+        .route("/readyz", get(ready))
+        .with_state(etcd)
+}
+
+/// Returns why this node is not ready, if it is not.
+async fn problem(etcd: &Etcd) -> Option<String> {
+    let failed = etcd.node.checks().await.into_iter().find_map(|(name, problem)| Some(format!("{name}: {}", problem?)));
+    // A replica names its last primary until there is another one. Only the age of its data shows that the primary works.
+    let is_current = etcd.service().driver().data_age().is_some_and(|age| age <= AGE_MAX);
+    failed.or_else(|| (!is_current).then(|| "primary: this node has no recent data from a primary".to_owned()))
+}
+
+async fn health(State(etcd): State<Etcd>, uri: Uri) -> impl IntoResponse {
+    // Liveness probes ask this way. A restart would not help a node that lacks a primary.
+    let is_local = Query::all(&uri).switch("serializable") == Ok(true);
+    let problem = if is_local { None } else { problem(&etcd).await };
+    let status = if problem.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let answer = json!({ "health": problem.is_none().to_string(), "reason": problem.unwrap_or_default() });
+    (status, [(CONTENT_TYPE, "application/json")], answer.to_string())
+}
+
+async fn ready(State(etcd): State<Etcd>) -> (StatusCode, String) {
+    match problem(&etcd).await {
+        None => (StatusCode::OK, "ok\n".to_owned()),
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{problem}\n")),
+    }
+}
