@@ -6,7 +6,7 @@ use mainstay_proto::v1::{CurrentKey, ErrorDetail};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::tls::{causes, tls_failure};
+use crate::tls::{advice, causes, tls_failure};
 
 /// Result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -124,8 +124,16 @@ impl Error {
     /// the certificate of the client before it reads a request.
     pub(crate) fn rejected(endpoint: &str, status: &Status) -> Option<Self> {
         if let Some(why) = tls_failure(status) {
-            let text = format!("no secure connection to {endpoint}: {why}");
+            let advice = advice(&why).map_or_else(String::new, |advice| format!("; {advice}"));
+            let text = format!("no secure connection to {endpoint}: {why}{advice}");
             return Some(Self::new(ErrorClass::NotExecuted, "TLS", text));
+        }
+        if status.code() == Code::Unimplemented {
+            let text = format!(
+                "{endpoint} does not know this call; use the port for clients, 7400 by default, and not the one for HTTP or \
+                 for other nodes. If the port is right, upgrade the node"
+            );
+            return Some(Self::new(ErrorClass::NotExecuted, "UNREACHABLE", text));
         }
         // TLS does not tell the client whether the node accepts its certificate.
         let text =
@@ -166,6 +174,11 @@ impl Error {
         }
         self
     }
+}
+
+/// Whether the client has a wrong port or the wrong kind of connection. Asking again does not help then.
+pub(crate) fn is_misconfigured(status: &Status) -> bool {
+    status.code() == Code::Unimplemented || tls_failure(status).is_some_and(|why| advice(&why).is_some())
 }
 
 /// Whether the call failed before it was sent. Either there was no connection, or it closed while the call was still

@@ -80,6 +80,7 @@ mod spread;
 mod stats;
 mod task;
 mod tls;
+mod tls_files;
 mod token;
 mod users;
 mod watch;

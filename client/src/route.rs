@@ -15,7 +15,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
 use crate::cluster::{Cluster, Term, WRONG_CLUSTER, with_epoch};
-use crate::error::{Error, ErrorClass, Result};
+use crate::error::{Error, ErrorClass, Result, is_misconfigured};
 use crate::pipeline::Pipeline;
 use crate::retry::random_part;
 use crate::task::Task;
@@ -46,6 +46,8 @@ pub(crate) struct Primary {
 #[derive(Debug)]
 struct Node {
     pipeline: Arc<Pipeline>,
+    /// Version of the certificates with which `pipeline` connects.
+    certificates: u64,
     /// Whether the node answered the last time it was asked for the primary.
     answers: bool,
     /// Number of questions in a row without a useful answer, while the client looks for a primary.
@@ -93,19 +95,25 @@ impl Route {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the connection to a node. Creates it if there is none, or if its runtime has ended.
+    /// Returns the connection to a node. Creates it if there is none, if its runtime has ended, or if the certificates
+    /// were renewed.
     pub(crate) fn pipeline(&self, endpoint: &str) -> Result<Arc<Pipeline>> {
         let addr = plain(endpoint);
+        let certificates = self.tls.as_ref().map_or(0, Tls::version);
         let mut nodes = self.nodes();
-        if let Some(node) = nodes.get(&addr).filter(|n| n.pipeline.is_usable()) {
+        if let Some(node) = nodes.get(&addr).filter(|n| n.pipeline.is_usable() && n.certificates >= certificates) {
             return Ok(Arc::clone(&node.pipeline));
         }
         let pipeline = Arc::new(Pipeline::new(&addr, self.connect(&addr)?, self.cluster().clone()));
         if let Some(node) = nodes.get_mut(&addr) {
             node.pipeline = Arc::clone(&pipeline);
+            node.certificates = certificates;
         } else {
             let pipeline = Arc::clone(&pipeline);
-            nodes.insert(addr, Node { pipeline, answers: false, failures: 0, asking: None, rejected: None });
+            nodes.insert(
+                addr,
+                Node { pipeline, certificates, answers: false, failures: 0, asking: None, rejected: None },
+            );
         }
         Ok(pipeline)
     }
@@ -197,7 +205,7 @@ impl Route {
         let mut endpoint =
             Endpoint::from_shared(format!("{scheme}://{addr}")).map_err(|e| bad(format!("endpoint {addr:?}: {e}")))?;
         if let Some(tls) = &self.tls {
-            endpoint = endpoint.tls_config(tls.config.clone()).map_err(|e| bad(malformed(&e)))?;
+            endpoint = endpoint.tls_config(tls.config()).map_err(|e| bad(malformed(&e)))?;
         }
         let channel = endpoint
             .connect_timeout(Duration::from_secs(1))
@@ -302,7 +310,8 @@ impl Route {
                 continue;
             }
             let is_ours = rejected.is_none();
-            self.set_answers(&addr, matches!(answer, Ok(Ok(_))), rejected);
+            let is_final = matches!(&answer, Ok(Err(status)) if is_misconfigured(status));
+            self.set_answers(&addr, matches!(answer, Ok(Ok(_))), rejected, is_final);
             if let Ok(Ok(answer)) = answer {
                 answered = Instant::now();
                 // Another node may just have named a newer timeline, to which this epoch does not belong.
@@ -340,11 +349,18 @@ impl Route {
         is_awaited
     }
 
-    fn set_answers(&self, addr: &str, answers: bool, rejected: Option<Error>) {
+    /// Notes the result of a question. If the failures of all nodes are final, calls do not wait for their timeout.
+    fn set_answers(&self, addr: &str, answers: bool, rejected: Option<Error>, is_final: bool) {
         let mut nodes = self.nodes();
         if let Some(node) = nodes.get_mut(addr) {
             node.answers = answers;
-            node.failures = if answers && rejected.is_none() { 0 } else { node.failures.saturating_add(1) };
+            node.failures = match node.failures {
+                _ if answers && rejected.is_none() => 0,
+                _ if is_final => u32::MAX,
+                // Something has changed at this address.
+                u32::MAX => 1,
+                failures => failures + 1,
+            };
             node.rejected = rejected;
         }
         self.failures.send_replace(nodes.values().map(|n| n.failures).min().unwrap_or_default());

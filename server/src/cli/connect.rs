@@ -42,10 +42,10 @@ impl TlsArgs {
         let ca = file(&self.tls_ca, "MAINSTAY_TLS_CA");
         Ok(match (cert, ca) {
             (Some(cert), ca) => {
-                let pem = TlsFiles::new(cert, key, ca).read()?;
-                Some(Tls::new(pem.ca).identity(pem.cert, pem.key))
+                let files = TlsFiles::new(cert, key, ca);
+                Some(Tls::from_files(files.ca, files.cert, files.key)?)
             }
-            (None, Some(ca)) => Some(Tls::new(read(&ca)?)),
+            (None, Some(ca)) => Some(Tls::from_ca_file(ca)?),
             (None, None) => None,
         })
     }

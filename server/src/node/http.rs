@@ -58,6 +58,7 @@ pub(super) async fn serve(router: Router, listener: Listener, mut end: watch::Re
         let _ = end.wait_for(|e| *e).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
+    let router = router.layer(axum::middleware::from_fn(guard::refuse_grpc));
     let app = router.into_make_service_with_connect_info::<Connection>();
     tokio::select! {
         served = axum::serve(listener, app).with_graceful_shutdown(shutdown) => {

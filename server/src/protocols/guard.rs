@@ -111,6 +111,14 @@ pub async fn check(State(access): State<Access>, mut request: Request, next: Nex
     response
 }
 
+/// Tells a gRPC client that has connected to the HTTP port, in a form that it understands.
+pub async fn refuse_grpc(request: Request, next: Next) -> Response {
+    if request.uri().path().starts_with("/mainstay.v1.") {
+        return Status::unimplemented("this is the HTTP port; use the port for clients, 7400 by default").into_http();
+    }
+    next.run(request).await
+}
+
 /// Returns the response to a refused HTTP request.
 fn refuse(failure: &Failure) -> Response {
     // A browser then asks for a name and a password.

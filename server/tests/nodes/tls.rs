@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::support::{Cluster, Node, Scratch, check_refusal, mainstay, refused, succeed, tls, until};
+use crate::support::web::http;
+use crate::support::{Cluster, Node, PATIENCE, Scratch, check_refusal, mainstay, refused, succeed, tls, until};
 use mainstay_client::{Client, ErrorClass, Tls};
 use mainstay_proto::v1::IdentifyRequest;
 use mainstay_proto::v1::peer_client::PeerClient;
@@ -123,6 +124,32 @@ async fn clients_check_the_node_and_the_node_checks_clients() {
     for reason in ["the caller does not use TLS, but this node does", "UnknownIssuer", "certificate expired"] {
         // The caller may learn it before the node logs it.
         until(reason, || async { node.log() }, |log| log.contains(reason)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_with_wrong_settings_is_told_at_once_what_to_change() {
+    let scratch = Scratch::new();
+    let secure = node_with_tls(&scratch);
+    let mut plain = Node::new(&scratch, 2, &[]);
+    plain.start();
+    let admin = Some(tls(&scratch.join("certs/admin.crt")));
+    let nobody = Some(Tls::from_ca_file(scratch.join("certs/ca.crt")).unwrap());
+    for (addr, tls, says) in [
+        (&plain.peer, &None, "use the port for clients"),
+        (&http(&plain), &None, "use the port for clients"),
+        (&plain.client, &admin, "connect without certificates"),
+        (&secure.client, &None, "needs the certificate of the CA"),
+        (&secure.client, &nobody, "needs a client certificate or a token"),
+        (&http(&secure), &None, "needs the certificate of the CA"),
+        (&http(&secure), &admin, "the HTTP port"),
+        (&secure.peer, &admin, "the port for other nodes"),
+        (&secure.peer, &nobody, "the port for other nodes"),
+    ] {
+        let builder = Client::builder().endpoints([addr]).timeout(PATIENCE * 2);
+        let client = tls.iter().cloned().fold(builder, |b, tls| b.tls(tls)).connect().unwrap();
+        let e = tokio::time::timeout(PATIENCE, client.put("key", "value")).await.expect(says).unwrap_err();
+        assert!(e.to_string().contains(says) && e.class() != ErrorClass::Indeterminate, "{says}: {e}");
     }
 }
 
