@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use crate::format::text::escaped;
 use crate::net::{Certificate, Connection, Kind};
 use crate::service::{Class, Code, Failure};
 use audit::{Audit, Entry};
@@ -55,7 +56,8 @@ enum Identity {
 
 /// The sender of a request. Cheap to clone.
 ///
-/// Every check uses the current permissions, so a revoked token stops working at once, also on an open stream.
+/// Every check uses the current permissions, so a revoked token or an expired certificate stops working at once, also on an
+/// open stream.
 #[derive(Clone, Debug)]
 pub struct Caller {
     access: Access,
@@ -120,9 +122,10 @@ impl Caller {
             return Err(refused(format!("the role {role} of this user does not allow this request")));
         }
         if !permissions.prefixes.is_empty() && !keys.into_iter().all(|k| permissions.allow_keys(k)) {
-            return Err(refused(
-                "this user may only use keys with certain prefixes, and the request has others".into(),
-            ));
+            let allowed = list(&permissions.prefixes);
+            return Err(refused(format!(
+                "this user may only use keys that start with {allowed}, and the request has others"
+            )));
         }
         Ok(())
     }
@@ -140,6 +143,13 @@ impl Caller {
     /// # Errors
     /// The same as [`Self::permissions`], which also records a refusal.
     pub fn find_permissions(&self) -> Result<Permissions, Failure> {
+        if let Identity::Certificate(c) = &self.identity
+            && let Some(problem) = c.validity.problem()
+        {
+            // The client may have a renewed certificate for its next connection.
+            let text = format!("{problem}; connect again with a new certificate");
+            return Err(Failure::new(Code::Unauthenticated, Class::NotExecuted, text));
+        }
         let accounts = &self.access.0.accounts;
         let name = match &self.identity {
             Identity::Trusted => return Ok(Permissions::ALL),
@@ -212,6 +222,17 @@ impl Caller {
     pub fn record(&self, result: &str) {
         self.access.0.audit.action(&self.entry(result));
     }
+}
+
+/// Lists prefixes for a message, which must fit in a header.
+fn list(prefixes: &[Vec<u8>]) -> String {
+    const CHARS_MAX: usize = 400;
+    let all: Vec<_> = prefixes.iter().map(|prefix| format!("\"{}\"", escaped(prefix))).collect();
+    let mut text = all.join(" or ");
+    if let Some((end, _)) = text.char_indices().nth(CHARS_MAX) {
+        text.replace_range(end.., "…");
+    }
+    text
 }
 
 /// Returns the failure of a request whose caller is unknown.

@@ -2,7 +2,12 @@
 //!
 //! A certificate is only trusted after TLS has verified it. This module reads the subject.
 
+use std::sync::Arc;
+
+use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::validity::{Validity, has_passed};
 
 /// Organizational unit (OU) in the certificate of a node.
 pub const NODE_UNIT: &str = "mainstay-node";
@@ -21,17 +26,19 @@ pub enum Kind {
 }
 
 /// The verified certificate of a caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Certificate {
     /// The common name (CN).
     pub name: String,
     /// What the owner may be.
     pub kind: Kind,
+    /// Whether it is still valid. Check this for each request.
+    pub validity: Arc<Validity>,
 }
 
 impl Certificate {
     /// Reads the subject. Returns `None` if the certificate is malformed or has no name.
-    pub(super) fn parse(der: &[u8]) -> Option<Self> {
+    pub(super) fn parse(der: &[u8], intermediates: &[CertificateDer<'_>]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
         let subject = x509.subject();
         let name = subject.iter_common_name().next()?.as_str().ok()?.to_owned();
@@ -41,12 +48,19 @@ impl Certificate {
             Some(ADMIN_UNIT) => Kind::Admin,
             _ => Kind::Client,
         };
-        Some(Self { name, kind })
+        Some(Self { name, kind, validity: Arc::new(Validity::until(expiry(der, intermediates)?)) })
     }
 }
 
-/// Returns the end of a certificate's validity.
-pub(super) fn expiry(der: &[u8]) -> Option<jiff::Timestamp> {
+/// Returns when a certificate that was just verified expires, or the first of its intermediate ones.
+pub(super) fn expiry(der: &[u8], intermediates: &[CertificateDer<'_>]) -> Option<jiff::Timestamp> {
+    // The verification cannot have used those that have expired already.
+    let others = intermediates.iter().filter_map(|der| end(der)).filter(|end| !has_passed(*end));
+    others.chain([end(der)?]).min()
+}
+
+fn end(der: &[u8]) -> Option<jiff::Timestamp> {
     let (_, x509) = X509Certificate::from_der(der).ok()?;
-    jiff::Timestamp::from_second(x509.validity().not_after.timestamp()).ok()
+    // Certificates without an end name the last second of the year 9999, which is beyond the range of a timestamp.
+    Some(jiff::Timestamp::from_second(x509.validity().not_after.timestamp()).unwrap_or(jiff::Timestamp::MAX))
 }

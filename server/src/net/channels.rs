@@ -69,6 +69,17 @@ impl Channels {
         Ok(AdminClient::new(self.get(addr)?))
     }
 
+    /// Returns a future that is ready when the node has a new certificate or other CAs.
+    pub fn renewed(&self) -> impl Future<Output = ()> + use<> {
+        let renewed = self.tls.as_ref().map(|tls| tls.renewed());
+        async move {
+            match renewed {
+                Some(renewed) => renewed.await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     /// Gives up the connection to an address, because it changes bytes. It closes when its other calls have ended.
     pub fn give_up(&self, addr: &str) {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).by_addr.remove(addr);

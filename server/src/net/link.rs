@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
@@ -14,7 +15,7 @@ use tonic::transport::server::Connected;
 use super::Connection;
 use super::limit::Place;
 
-/// A TCP connection that fails when the node needs its place or its memory.
+/// A TCP connection that fails when the node needs its place or its memory, or no longer accepts its certificate.
 #[derive(Debug)]
 pub(super) struct Socket {
     pub(super) tcp: TcpStream,
@@ -35,7 +36,7 @@ impl Socket {
     /// Fails if the connection must close. Otherwise, wakes the reader when that happens.
     fn check_place(&self, cx: &Context<'_>) -> io::Result<()> {
         match self.place.poll_closed(cx) {
-            Poll::Ready(()) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed to make room for others")),
+            Poll::Ready(()) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed by this node")),
             Poll::Pending => Ok(()),
         }
     }
@@ -104,6 +105,8 @@ pub struct Link {
     pub(super) connection: Connection,
     /// What the listener has already read, and the HTTP server has to read again.
     pub(super) read_again: &'static [u8],
+    /// The task that closes the connection when its certificate is no longer valid. It ends with the connection.
+    pub(super) _watching: JoinSet<()>,
 }
 
 impl Link {

@@ -12,9 +12,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
@@ -24,6 +26,8 @@ use super::{Certificate, Connection, Port, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for a caller to read why its handshake has failed.
+const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after the system refused to accept a connection, for example because too many files are open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of rejections that are logged in an interval.
@@ -133,20 +137,37 @@ impl PortState {
 
     /// Performs the TLS handshake and reads the first bytes of HTTP/2. Fails with `InvalidData` if the caller must
     /// change something.
-    async fn check(&self, mut socket: Socket, remote: SocketAddr) -> io::Result<Link> {
+    async fn check(self: &Arc<Self>, mut socket: Socket, remote: SocketAddr) -> io::Result<Link> {
         let rejected = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
         let activity = socket.place.activity();
         let uses_tls = socket.first_byte().await? == TLS_HANDSHAKE;
+        let mut watching = JoinSet::new();
         let (mut bytes, certificate) = match &self.tls {
             Some(tls) if uses_tls => {
-                let stream = tls.acceptor(self.port).accept(socket).await?;
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let certificate = certificate.and_then(|der| Certificate::parse(der));
+                let stream = match tls.acceptor(self.port).accept(socket).into_fallible().await {
+                    Ok(stream) => stream,
+                    Err((e, socket)) => {
+                        let _ = tokio::time::timeout(ALERT_TIMEOUT, reject(socket, b"")).await;
+                        return Err(e);
+                    }
+                };
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let certificate = chain.split_first().and_then(|(own, others)| Certificate::parse(own, others));
+                if let Some(certificate) = &certificate {
+                    if self.port == Port::Peers {
+                        tls.add_peer(remote.ip(), certificate);
+                    }
+                    let connection =
+                        Connection { remote, certificate: Some(certificate.clone()), activity: Arc::clone(&activity) };
+                    watching.spawn(Arc::clone(self).close_when_invalid(connection, chain.to_vec(), UnixTime::now()));
+                }
                 (Either::Right(Box::new(stream)), certificate)
             }
             None if !uses_tls => (Either::Left(socket), None),
             Some(_) => {
-                reject(socket, &self.port.needs_tls()).await?;
+                let mut first = [0; 3];
+                socket.read_exact(&mut first).await?;
+                reject(socket, &needs_tls(PREFACE.starts_with(&first))).await?;
                 return Err(rejected("the caller does not use TLS, but this node does"));
             }
             None => {
@@ -169,7 +190,24 @@ impl PortState {
             Either::Left(socket) => socket.place.opened(),
             Either::Right(tls) => tls.get_ref().0.place.opened(),
         }
-        Ok(Link { bytes, connection, read_again })
+        Ok(Link { bytes, connection, read_again, _watching: watching })
+    }
+
+    /// Closes a connection when its certificate, which was valid at the time `at`, no longer is. That also ends its watches.
+    async fn close_when_invalid(
+        self: Arc<Self>,
+        connection: Connection,
+        chain: Vec<CertificateDer<'static>>,
+        at: UnixTime,
+    ) {
+        let (Some(tls), Some(Certificate { validity, .. })) = (&self.tls, &connection.certificate) else { return };
+        tokio::select! {
+            () = tls.ca_removed(&chain, at) => validity.remove_ca(),
+            // The certificates of all nodes often expire in the same minute, and that must not stop the cluster.
+            () = validity.expired(), if self.port != Port::Peers => {}
+        }
+        connection.activity.close();
+        self.log_rejection(connection.remote.ip(), validity.problem().unwrap_or_default().to_owned());
     }
 
     /// Logs a rejection, but the same one only once an hour.
@@ -204,20 +242,18 @@ async fn reject(mut socket: Socket, message: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-impl Port {
-    /// Tells a caller without TLS that it needs TLS.
-    fn needs_tls(self) -> Vec<u8> {
-        const INADEQUATE_SECURITY: u32 = 0xc;
-        let text = b"this port requires TLS";
-        if self == Port::Http {
-            return [b"HTTP/1.1 400 Bad Request\r\n\r\n", &text[..], b"\n"].concat();
-        }
-        // The HTTP/2 frames SETTINGS and GOAWAY.
-        let mut frames = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
-        frames.extend([0, 0, 8 + text.len() as u8, 7, 0, 0, 0, 0, 0]);
-        frames.extend(0_u32.to_be_bytes());
-        frames.extend(INADEQUATE_SECURITY.to_be_bytes());
-        frames.extend(text);
-        frames
+/// Tells a caller without TLS that it needs TLS.
+fn needs_tls(speaks_http2: bool) -> Vec<u8> {
+    const INADEQUATE_SECURITY: u32 = 0xc;
+    let text = b"this port requires TLS";
+    if !speaks_http2 {
+        return [b"HTTP/1.1 400 Bad Request\r\n\r\n", &text[..], b"\n"].concat();
     }
+    // The HTTP/2 frames SETTINGS and GOAWAY.
+    let mut frames = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
+    frames.extend([0, 0, 8 + text.len() as u8, 7, 0, 0, 0, 0, 0]);
+    frames.extend(0_u32.to_be_bytes());
+    frames.extend(INADEQUATE_SECURITY.to_be_bytes());
+    frames.extend(text);
+    frames
 }

@@ -14,6 +14,7 @@ pub(crate) mod otel;
 mod reply_budget;
 mod tls;
 pub(crate) mod trace;
+mod validity;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub use listener::Listener;
 pub use reply_budget::{Counted, ReplyBudget};
 pub(crate) use tls::read;
 pub use tls::{Pem, Tls, TlsFiles};
+pub use validity::Validity;
 
 /// Maximum size of a message in bytes. The largest batch must fit.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;

@@ -1,7 +1,9 @@
 //! The certificate of a node: loading it, checking it, and replacing it without a restart.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -22,6 +24,7 @@ use tokio_rustls::TlsAcceptor;
 use tonic::transport::{Certificate as PemCertificate, ClientTlsConfig, Identity};
 
 use super::certificate::expiry;
+use super::validity::{Validity, has_passed};
 use super::{Certificate, Kind, Port};
 use crate::events::{self, emit};
 
@@ -106,6 +109,9 @@ impl std::fmt::Debug for Pem {
 struct Loaded {
     /// Number of certificates that were loaded before this one.
     version: u64,
+    pem: Pem,
+    /// Checks that one of the CAs has signed the certificate of a caller.
+    callers: Arc<dyn ClientCertVerifier>,
     clients: Arc<ServerConfig>,
     peers: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
@@ -120,6 +126,8 @@ struct Loaded {
 pub struct Tls {
     files: TlsFiles,
     loaded: watch::Sender<Arc<Loaded>>,
+    /// The certificates of the open connections from other nodes, with the address and the name of each.
+    peers: Mutex<Vec<(IpAddr, String, Weak<Validity>)>>,
 }
 
 impl Tls {
@@ -129,13 +137,56 @@ impl Tls {
     /// A file cannot be read, or other nodes would reject the certificate.
     pub fn load(files: &TlsFiles) -> anyhow::Result<Arc<Self>> {
         let loaded = load(&files.read()?, 0).with_context(|| format!("cannot use {}", files.cert.display()))?;
-        Ok(Arc::new(Self { files: files.clone(), loaded: watch::Sender::new(Arc::new(loaded)) }))
+        Ok(Arc::new(Self {
+            files: files.clone(),
+            loaded: watch::Sender::new(Arc::new(loaded)),
+            peers: Mutex::default(),
+        }))
     }
 
     /// Returns when the node's certificate expires.
     #[must_use]
     pub fn expires(&self) -> Timestamp {
         self.loaded.borrow().expires
+    }
+
+    /// Says that the certificate of this node, or of one that is connected to it, has expired. Open connections between nodes
+    /// stay, but a failover needs new ones.
+    #[must_use]
+    pub fn expired(&self) -> Option<String> {
+        const EFFECT: &str = "so new connections fail, and a failover may fail, too";
+        if has_passed(self.expires()) {
+            let file = self.files.cert.display();
+            return Some(format!("the certificate of this node has expired, {EFFECT}; replace {file}"));
+        }
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        // Only the newest connection of a node counts. An older one may have been opened before a renewal.
+        let newest: BTreeMap<_, _> =
+            peers.iter().filter_map(|(ip, name, validity)| Some(((ip, name), validity.upgrade()?))).collect();
+        let ((ip, name), _) = newest.iter().find(|(_, validity)| validity.has_expired())?;
+        Some(format!("the certificate {name:?} of the node at {ip} has expired, {EFFECT}; replace it"))
+    }
+
+    /// Remembers the certificate of another node while its connection is open.
+    pub(super) fn add_peer(&self, ip: IpAddr, certificate: &Certificate) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|(_, _, validity)| validity.strong_count() > 0);
+        peers.push((ip, certificate.name.clone(), Arc::downgrade(&certificate.validity)));
+    }
+
+    /// Waits until no CA of this node has signed a certificate that was valid at the time `at`.
+    pub(super) async fn ca_removed(&self, chain: &[CertificateDer<'_>], at: UnixTime) {
+        let Some((own, intermediates)) = chain.split_first() else { return };
+        let is_removed =
+            |l: &Arc<Loaded>| l.version > 0 && l.callers.verify_client_cert(own, intermediates, at).is_err();
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.loaded.subscribe().wait_for(is_removed).await;
+    }
+
+    /// Returns a future that is ready when the node uses other files than now.
+    pub(super) fn renewed(&self) -> impl Future<Output = ()> + use<> {
+        let mut loaded = self.loaded.subscribe();
+        async move { drop(loaded.changed().await) }
     }
 
     /// Returns the settings for connections to other nodes, and their version.
@@ -157,19 +208,26 @@ impl Tls {
 
     /// Loads changed files, and warns before the certificate expires. Never ends.
     pub async fn follow_files(&self) {
-        let mut tried = None;
+        let mut rejected = None;
         let mut warned: Option<tokio::time::Instant> = None;
         loop {
             let files = self.files.clone();
             let read = tokio::task::spawn_blocking(move || files.read().map_err(|e| format!("{e:#}"))).await;
-            if let Ok(read) = read
-                && tried.as_ref() != Some(&read)
-            {
-                if tried.is_some() {
-                    self.replace(&read);
-                    warned = None;
+            if let Ok(read) = read {
+                // Rejected files are tried again, because a certificate may not be valid yet by this node's clock.
+                match self.replace(&read) {
+                    Ok(is_new) => {
+                        rejected = None;
+                        warned = warned.filter(|_| !is_new);
+                    }
+                    Err(_) if rejected.as_ref() == Some(&read) => {}
+                    Err(why) => {
+                        let file = self.files.cert.display();
+                        let text = format!("cannot use the new certificate in {file}; keeping the old one: {why}");
+                        emit(events::Kind::CertificateRejected, text);
+                        rejected = Some(read);
+                    }
                 }
-                tried = Some(read);
             }
             let left = Timestamp::now().duration_until(self.expires());
             let is_soon = left < jiff::SignedDuration::try_from(WARN_BEFORE).unwrap_or_default();
@@ -184,20 +242,19 @@ impl Tls {
         }
     }
 
-    fn replace(&self, read: &Result<Pem, String>) {
-        let file = self.files.cert.display();
-        let version = self.loaded.borrow().version + 1;
-        match read.as_ref().map_err(Clone::clone).and_then(|pem| load(pem, version).map_err(|e| format!("{e:#}"))) {
-            Ok(loaded) => {
-                let text = format!("using the new certificate in {file}, which expires at {}", loaded.expires);
-                emit(events::Kind::CertificateReloaded, text);
-                self.loaded.send_replace(Arc::new(loaded));
-            }
-            Err(why) => {
-                let text = format!("cannot use the new certificate in {file}; keeping the old one: {why}");
-                emit(events::Kind::CertificateRejected, text);
-            }
+    /// Uses these files from now on. Returns whether they are new.
+    fn replace(&self, read: &Result<Pem, String>) -> Result<bool, String> {
+        let pem = read.as_ref().map_err(Clone::clone)?;
+        let old = Arc::clone(&self.loaded.borrow());
+        if old.pem == *pem {
+            return Ok(false);
         }
+        let loaded = load(pem, old.version + 1).map_err(|e| format!("{e:#}"))?;
+        let file = self.files.cert.display();
+        let text = format!("using the new certificate in {file}, which expires at {}", loaded.expires);
+        self.loaded.send_replace(Arc::new(loaded));
+        emit(events::Kind::CertificateReloaded, text);
+        Ok(true)
     }
 }
 
@@ -210,8 +267,11 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
     }
     let roots = Arc::new(roots);
     let own = chain.first().context("the certificate file is empty")?;
-    check(own, chain.get(1..).unwrap_or_default(), &roots, &provider)?;
-    let expires = expiry(own).context("the certificate has no end date")?;
+    let intermediates = chain.get(1..).unwrap_or_default();
+    check(own, intermediates, &roots, &provider)?;
+    let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
+    callers.verify_client_cert(own, intermediates, UnixTime::now()).map_err(explain)?;
+    let expires = expiry(own, intermediates).context("the certificate has no end date")?;
     let config = |port| server_config(port, &chain, &pem.key, &roots, &provider);
     let outgoing = ClientTlsConfig::new()
         .ca_certificate(PemCertificate::from_pem(&pem.ca))
@@ -219,6 +279,8 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
         .domain_name(ClientTls::NODE_NAME);
     Ok(Loaded {
         version,
+        pem: pem.clone(),
+        callers,
         clients: config(Port::Clients)?,
         peers: config(Port::Peers)?,
         http: config(Port::Http)?,
@@ -232,20 +294,31 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, rustls::pki_
     CertificateDer::pem_slice_iter(pem).collect()
 }
 
-/// Fails if other nodes would reject this node's certificate.
+/// Fails if other nodes would reject this node's certificate when they connect to it.
 fn check(
     own: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,
 ) -> anyhow::Result<()> {
-    if Certificate::parse(own).is_none_or(|c| c.kind != Kind::Node) {
+    if Certificate::parse(own, intermediates).is_none_or(|c| c.kind != Kind::Node) {
         bail!("it is not the certificate of a node; create one with `mainstay cert create-node`");
     }
     let name = ServerName::try_from(ClientTls::NODE_NAME).context("invalid name")?;
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build()?;
-    verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now())?;
+    verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now()).map_err(explain)?;
     Ok(())
+}
+
+/// Adds advice to the reason why the node's own certificate is invalid.
+fn explain(e: rustls::Error) -> anyhow::Error {
+    use CertificateError::{InvalidPurpose, InvalidPurposeContext};
+    if matches!(e, rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. })) {
+        let advice = "a node accepts and opens connections, so its certificate needs the extended key usages serverAuth \
+                      and clientAuth";
+        return anyhow::Error::new(e).context(advice);
+    }
+    e.into()
 }
 
 fn server_config(
@@ -306,7 +379,7 @@ impl ClientCertVerifier for SubjectVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        match Certificate::parse(end_entity) {
+        match Certificate::parse(end_entity, intermediates) {
             Some(c) if self.port != Port::Peers || c.kind == Kind::Node => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }

@@ -151,7 +151,7 @@ fn failed(channels: &Arc<Channels>, addr: &str) -> impl Fn(tonic::Status) -> Tra
 fn pump<W, T, E>(
     channels: &Arc<Channels>,
     addr: &str,
-    mut stream: tonic::Streaming<W>,
+    mut stream: impl futures::Stream<Item = Result<W, tonic::Status>> + Send + Unpin + 'static,
     decode: impl Fn(W) -> Result<T, E> + Send + 'static,
 ) -> mpsc::Receiver<Result<T, TransportError>>
 where
@@ -209,6 +209,7 @@ impl Transport for GrpcTransport {
         hello: Hello,
     ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
         use v1::replica_message::Message;
+        let renewed = Box::pin(self.channels.renewed());
         let mut client = self.client(addr)?;
         let (tx, rx) = mpsc::channel::<Ack>(WINDOW);
         let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::from_hello(&hello))) };
@@ -216,6 +217,9 @@ impl Transport for GrpcTransport {
             ReceiverStream::new(rx).map(|a| v1::ReplicaMessage { message: Some(Message::Ack(wire::from_ack(&a))) });
         let up = tokio_stream::once(hello).chain(acks);
         let down = client.replicate(up).await.map_err(failed(&self.channels, addr))?.into_inner();
+        // The replica connects again with new certificates. So it stops following a primary whose CA was removed, and `status`
+        // shows at once if the two no longer accept each other.
+        let down = futures::StreamExt::take_until(down, renewed);
         Ok((tx, pump(&self.channels, addr, down, wire::primary_message)))
     }
 

@@ -48,7 +48,12 @@ pub type Check = (&'static str, Option<&'static str>);
 impl Node {
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
-        report(&self.service, &self.archive, &self.disk_query).await
+        let mut status = report(&self.service, &self.archive, &self.disk_query).await;
+        if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
+            status.tolerated_failures = 0;
+            status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
+        }
+        status
     }
 
     /// Returns all metrics of this node in the text format of Prometheus.

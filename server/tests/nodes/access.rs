@@ -278,7 +278,7 @@ async fn secrets_appear_nowhere() {
     std::fs::write(&file, &token).unwrap();
     assert!(with_token(&place, &file, &["put", "app/key", "private-value"]).status.success());
     let denied = with_token(&place, &file, &["put", "private-key", "private-value"]);
-    check_refusal(&denied, "another prefix", 1, &["certain prefixes", "mainstay user create --help"]);
+    check_refusal(&denied, "another prefix", 1, &["start with \"app/\"", "mainstay user create --help"]);
     let bundle = scratch.join("bundle.json");
     place.run(&["debug", "bundle", bundle.to_str().unwrap()]);
     place.run(&["user", "revoke", "app"]);

@@ -11,6 +11,7 @@ mod access;
 mod archive;
 mod bad_input;
 mod balancers;
+mod certificates;
 mod checksums;
 mod cli;
 mod client_contract;

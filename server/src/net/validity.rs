@@ -1,0 +1,55 @@
+//! Whether the certificate of an open connection is still valid.
+//!
+//! TLS checks a certificate only in the handshake, and a connection can stay open for years. Meanwhile the certificate can
+//! expire, and the operator can remove its CA.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+/// Maximum time between two looks at the clock. Timers do not notice when it is set.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The state of the certificate of one connection.
+#[derive(Debug)]
+pub struct Validity {
+    expires: Timestamp,
+    is_ca_removed: AtomicBool,
+}
+
+impl Validity {
+    pub(super) const fn until(expires: Timestamp) -> Self {
+        Self { expires, is_ca_removed: AtomicBool::new(false) }
+    }
+
+    /// Returns why the certificate no longer counts, or `None` if it does.
+    #[must_use]
+    pub fn problem(&self) -> Option<&'static str> {
+        if self.is_ca_removed.load(Relaxed) {
+            return Some("the node no longer trusts the CA of the certificate");
+        }
+        self.has_expired().then_some("the certificate has expired")
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        has_passed(self.expires)
+    }
+
+    pub(super) fn remove_ca(&self) {
+        self.is_ca_removed.store(true, Relaxed);
+    }
+
+    /// Waits until the certificate has expired.
+    pub(super) async fn expired(&self) {
+        while !self.has_expired() {
+            let left = Timestamp::now().duration_until(self.expires).unsigned_abs();
+            tokio::time::sleep(left.clamp(Duration::from_millis(100), CLOCK_INTERVAL)).await;
+        }
+    }
+}
+
+/// Whether the last second of a certificate is over. The handshake also accepts it during this second.
+pub(super) fn has_passed(expires: Timestamp) -> bool {
+    Timestamp::now().as_second() > expires.as_second()
+}
