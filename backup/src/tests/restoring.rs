@@ -155,6 +155,8 @@ async fn an_s3_bucket_can_be_used_as_a_repository() {
         println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
         return;
     };
+    // Without credentials, a machine in a cloud would use those of its role.
+    assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
     archive_back_up_and_restore(&Repository::open(&url).unwrap()).await;
     let (bucket, rest) = url.trim_start_matches("s3://").split_once('/').unwrap();
     let missing = format!("s3://{bucket}-missing/{rest}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::stores::{Gate, S3, forbidding, shown, unique};
 use crate::support::{
-    BINARY, Cluster, Node, Scratch, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
+    BINARY, Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
 };
 use mainstay_client::{Ack, Client, Write};
 use serde_json::Value;
@@ -180,6 +180,27 @@ async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state() {
     let old = first_timeline(&listed);
     let target = ["--to-lsn", &lsn(after), "--timeline", &old];
     restore_and_compare(&scratch, &url, "old", &target, after).kill();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign() {
+    use mainstay_engine::rng::{Rng, SeededRng};
+    let scratch = Scratch::new();
+    let Some(s3) = S3::of(&scratch) else { return };
+    let url = s3.url().replace('?', "/a#b?");
+    let mut node = Node::new(&scratch, 1, &["--repository", &url]);
+    node.start();
+    let rng = SeededRng::new(1);
+    let value: Vec<u8> = (0..(12 << 20) / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+    let client = Client::builder().endpoints([&node.client]).timeout(PATIENCE).connect().unwrap();
+    client.write(Write::new().put("large", value.clone()).ack(Ack::Archived)).await.unwrap();
+    create_base(&node.client);
+    node.stop();
+    succeed(&["backup", "verify", "--repository", &url]);
+    node.data = scratch.join("restored");
+    succeed(&["restore", "--repository", &url, "--to-latest", "--data", node.data.to_str().unwrap()]);
+    node.start();
+    assert!(client.get("large").await.unwrap().unwrap().value == value);
 }
 
 fn first_timeline(bases: &[Value]) -> String {

@@ -97,7 +97,7 @@ impl Node {
     pub fn command(&self) -> Command {
         let mut words = self.under.iter().map(AsRef::as_ref).chain([self.binary.as_os_str()]);
         let mut c = Command::new(words.next().unwrap());
-        c.args(words).envs(self.env.iter().cloned());
+        c.args(words).envs(stores::no_cloud()).envs(self.env.iter().cloned());
         c.args(["server", "--node-id", &self.id.to_string(), "--listen", &self.client, "--peer-listen", &self.peer]);
         c.arg("--data").arg(&self.data).args(&self.args);
         c
@@ -351,7 +351,7 @@ pub fn replaced(data: &Path) -> Vec<PathBuf> {
 
 /// Runs a subcommand and waits for it to exit.
 pub fn mainstay(args: &[&str]) -> Output {
-    Command::new(BINARY).args(args).stdin(Stdio::null()).output().unwrap()
+    Command::new(BINARY).args(args).envs(stores::no_cloud()).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Asserts that a command failed with this exit code and a single error, and that stderr contains these texts.
@@ -459,6 +459,7 @@ pub fn s3_repository(name: &str) -> Option<String> {
         println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
         return None;
     };
+    stores::require_credentials();
     let (place, query) = url.split_once('?').unwrap_or((&url, ""));
     Some(format!("{}/{name}-{}?{query}", place.trim_end_matches('/'), std::process::id()))
 }

@@ -3,9 +3,27 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use super::Scratch;
+
+/// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
+/// a process without credentials would otherwise get those of the machine.
+pub fn no_cloud() -> [(&'static str, String); 4] {
+    static ADDRESS: LazyLock<String> = LazyLock::new(forbidding);
+    let url = format!("http://{}", *ADDRESS);
+    [
+        ("AWS_METADATA_ENDPOINT", url.clone()),
+        ("AZURE_MSI_ENDPOINT", url),
+        ("GCE_METADATA_HOST", ADDRESS.clone()),
+        ("GCE_METADATA_IP", ADDRESS.clone()),
+    ]
+}
+
+/// Ends a test that would ask a cloud for credentials.
+pub fn require_credentials() {
+    assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
+}
 
 /// A bucket on the S3 server that `MAINSTAY_TEST_S3_URL` names.
 pub struct S3 {
@@ -26,6 +44,7 @@ impl S3 {
             println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
             return None;
         };
+        require_credentials();
         let url = url::Url::parse(&url).unwrap();
         let option = |name: &str| url.query_pairs().find(|(n, _)| n == name).map(|(_, v)| v.into_owned());
         let endpoint = option("endpoint").unwrap();
@@ -136,18 +155,23 @@ fn pass(from: &TcpStream, to: &TcpStream) {
 /// Starts an S3 server that answers every request with 403. Returns its address. Its threads end
 /// with the test process.
 pub fn forbidding() -> String {
+    forbidding_with("<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>")
+}
+
+/// The same as [`forbidding`], with this body in each answer.
+pub fn forbidding_with(body: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            std::thread::spawn(move || forbid(client));
+            std::thread::spawn(move || forbid(client, body));
         }
     });
     address
 }
 
 /// Reads one request, answers with 403, and closes the connection.
-fn forbid(mut client: TcpStream) -> Option<()> {
+fn forbid(mut client: TcpStream, body: &str) -> Option<()> {
     let mut request = BufReader::new(client.try_clone().ok()?);
     let mut line = String::new();
     let mut length = 0;
@@ -160,7 +184,6 @@ fn forbid(mut client: TcpStream) -> Option<()> {
         line.clear();
     }
     request.read_exact(&mut vec![0; length]).ok()?;
-    let body = "<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
     let head = format!("Content-Type: application/xml\r\nContent-Length: {}\r\nConnection: close", body.len());
     write!(client, "HTTP/1.1 403 Forbidden\r\n{head}\r\n\r\n{}", if head_only { "" } else { body }).ok()
 }

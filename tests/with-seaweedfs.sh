@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Runs a command with a bucket in SeaweedFS, an S3 server that checks signatures and stores objects on disk:
+#
+#   tests/with-seaweedfs.sh cargo test --workspace --test nodes s3::
+#
+# Needs weed, curl and python3. The server listens only on free ports of this machine, and sends no telemetry.
+set -euo pipefail
+command -v weed >/dev/null || { echo "weed is missing; install SeaweedFS" >&2; exit 1; }
+DIR=$(mktemp -d)
+trap 'kill -KILL ${WEED:-} 2>/dev/null || true; wait 2>/dev/null; rm -rf "$DIR"' EXIT
+
+read -r -a PORT < <(python3 -c '
+import socket
+sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(8)]
+print(*(s.getsockname()[1] for s in sockets))')
+# Not an administrator, whose uploads would create missing buckets.
+cat >"$DIR/users.json" <<'JSON'
+{"identities": [{"name": "test", "credentials": [{"accessKey": "test", "secretKey": "test/secret"}],
+                 "actions": ["Read", "Write", "List"]}]}
+JSON
+unset "${!AWS_@}"
+weed -logtostderr server -dir="$DIR" -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false \
+  -master.peers=none -master.volumeSizeLimitMB=256 -master.port="${PORT[0]}" -master.port.grpc="${PORT[1]}" \
+  -volume.max=64 -volume.port="${PORT[2]}" -volume.port.grpc="${PORT[3]}" \
+  -filer -filer.port="${PORT[4]}" -filer.port.grpc="${PORT[5]}" -filer.localSocket="$DIR/filer.sock" \
+  -s3 -s3.port="${PORT[6]}" -s3.port.grpc="${PORT[7]}" -s3.localSocket="$DIR/s3.sock" \
+  -s3.port.iceberg=0 -s3.config="$DIR/users.json" >"$DIR/log" 2>&1 &
+WEED=$!
+
+ask() {
+  curl --noproxy '*' -fs -o /dev/null --max-time 20 --retry 120 --retry-max-time 120 --retry-delay 1 --retry-all-errors "$@" ||
+    { tail -n 30 "$DIR/log" >&2; echo "SeaweedFS did not start" >&2; exit 1; }
+}
+# A directory in /buckets is a bucket. Its first file also allocates its volumes.
+ask -X PUT -d ready "http://127.0.0.1:${PORT[4]}/buckets/mainstay/ready"
+ask "http://127.0.0.1:${PORT[6]}/status"
+
+export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test/secret MAINSTAY_REQUIRE_S3=1
+export MAINSTAY_TEST_S3_URL="s3://mainstay/test?endpoint=http://127.0.0.1:${PORT[6]}&region=us-east-1"
+"$@"
