@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,6 +22,8 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetRange, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+
+use super::names::ObjectName;
 
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = 1 << 20;
@@ -53,23 +56,55 @@ impl Directory {
         path.push(format!("#{}", self.rng.next_u64()));
         let path = PathBuf::from(path);
         let file = blocking(move || {
+            let owner = Owner::of(&root);
             let file = match fs.open(&path, OpenMode::CreateNew) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    create_parents(&*fs, &path, &root)?;
+                    create_parents(&*fs, &path, &root, owner)?;
                     fs.open(&path, OpenMode::CreateNew)?
                 }
                 opened => opened?,
             };
-            Ok(NewFile { fs, file, path, target, length: 0, is_renamed: false })
+            let file = NewFile { fs, file, path, target, length: 0, is_renamed: false };
+            owner.receive(&file.path)?;
+            Ok(file)
         });
         file.await
     }
 }
 
+/// The user and the group of a repository, if they are known.
+#[derive(Clone, Copy, Debug)]
+struct Owner(Option<(u32, u32)>);
+
+impl Owner {
+    fn of(root: &Path) -> Self {
+        // The directory itself may belong to root, as mount points do.
+        let found = root.join(ObjectName::Repo.to_string()).metadata().or_else(|_| root.metadata());
+        Self(found.ok().map(|found| (found.uid(), found.gid())))
+    }
+
+    /// Takes over a file or directory that root has just created. The node could not use it otherwise.
+    fn receive(self, path: &Path) -> io::Result<()> {
+        match self.0 {
+            Some((user, group)) if user != 0 && path.symlink_metadata()?.uid() == 0 => {
+                lchown(path, Some(user), Some(group))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns a directory and those above it as far as they do not exist, the deepest first.
+pub(super) fn missing(fs: &dyn Fs, dir: &Path) -> Vec<PathBuf> {
+    dir.ancestors().take_while(|dir| matches!(fs.exists(dir), Ok(false))).map(Path::to_owned).collect()
+}
+
 /// Creates the directories between `root` and a file, and makes their names durable.
-fn create_parents(fs: &dyn Fs, path: &Path, root: &Path) -> io::Result<()> {
+fn create_parents(fs: &dyn Fs, path: &Path, root: &Path, owner: Owner) -> io::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
+    let new = missing(fs, parent);
     fs.create_dir_all(parent)?;
+    new.iter().try_for_each(|dir| owner.receive(dir))?;
     let above = parent.ancestors().skip(1).take_while(|dir| dir.starts_with(root));
     above.into_iter().try_for_each(|dir| fs.sync_dir(dir))
 }
@@ -100,13 +135,13 @@ impl Drop for NewFile {
 }
 
 impl NewFile {
-    /// Adds `payload` to the end of the file, and makes it durable.
-    fn append(&mut self, payload: PutPayload) -> UploadPart {
+    /// Adds `payload` to the end of the file, and syncs after every `sync_bytes`.
+    fn append(&mut self, payload: PutPayload, sync_bytes: usize) -> UploadPart {
         let file = Arc::clone(&self.file);
         let mut at = self.length;
         self.length += payload.content_length() as u64;
         let write = move || {
-            for chunk in payload.iter().flat_map(|bytes| bytes.chunks(SYNC_BYTES)) {
+            for chunk in payload.iter().flat_map(|bytes| bytes.chunks(sync_bytes)) {
                 file.write_all_at(chunk, at)?;
                 file.sync_data()?;
                 at += chunk.len() as u64;
@@ -151,7 +186,9 @@ impl ObjectStore for Directory {
             PutMode::Update(_) => return self.files.put_opts(at, payload, options).await,
         };
         let mut file = self.create(at).await?;
-        file.append(payload).await?;
+        // The archive has to keep up with the log of the node, which syncs many MiB at once under load.
+        let sync_bytes = if at.extension() == Some("wal") { usize::MAX } else { SYNC_BYTES };
+        file.append(payload, sync_bytes).await?;
         let path = at.to_string();
         let published = blocking(move || match file.publish(may_replace) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(Err(e)),
@@ -216,7 +253,7 @@ struct Upload(Option<NewFile>);
 impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         match &mut self.0 {
-            Some(file) => file.append(data),
+            Some(file) => file.append(data, SYNC_BYTES),
             None => futures::future::ready(Err(ended())).boxed(),
         }
     }

@@ -3,6 +3,8 @@
 //! The most important one is conditional create: without it, two archivers could overwrite each other's objects. Only the
 //! proof that this can happen is final, and any other error may pass. The test uses a new object of its own and deletes it afterwards.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use mainstay_engine::{Env, rng::Rng};
@@ -11,8 +13,11 @@ use ulid::Ulid;
 
 use super::Repository;
 use super::access::{Access, in_time};
+use super::directory::missing;
 use super::failure::kind_of;
 use super::names::{Listing, ObjectName};
+use super::url::Location;
+use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 
 /// Number of creates to send at the same time.
@@ -26,12 +31,28 @@ pub(crate) fn new_ulid(env: &Env) -> Ulid {
 }
 
 impl Repository {
-    /// Tests whether a cluster could write to this repository, without creating it. Only the directory of a `file:` URL
-    /// is created.
+    /// Tests whether a cluster could write to this repository, and leaves nothing behind.
     ///
     /// # Errors
     /// `Probe` if objects can be overwritten; `NoKey`, `WrongKey` or `NotEncrypted`; or an error of the store.
     pub async fn test(&self) -> Result<()> {
+        let Location::Directory(root) = &self.inner.location else { return self.test_store().await };
+        // The node may run as another user, who could not write to directories that this test has created.
+        let fs = Arc::clone(&self.inner.env.fs);
+        let object = root.join(ObjectName::Probe(Ulid::nil()).to_string());
+        let created = blocking(move || Ok(missing(&*fs, &object))).await?;
+        let result = self.test_store().await;
+        blocking(move || {
+            for dir in created {
+                // This fails if a node has begun to use the directory.
+                let _ = std::fs::remove_dir(dir);
+            }
+            result
+        })
+        .await
+    }
+
+    async fn test_store(&self) -> Result<()> {
         let stored = self.stored(true).await?;
         match self.access().await {
             Ok(_) | Err(Error::NoRepository(_)) => probe(&stored, &self.inner.env).await,

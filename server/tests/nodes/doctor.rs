@@ -29,7 +29,7 @@ fn a_good_machine_passes_and_stays_unchanged() {
     assert!(found("sync latency")["found"].as_str().unwrap().contains("syncs took"));
     assert!(!data.exists());
     let left: Vec<_> = std::fs::read_dir(scratch.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(left, ["bucket"]);
+    assert!(left.is_empty(), "{left:?}");
 }
 
 #[test]

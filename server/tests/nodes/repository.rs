@@ -117,3 +117,33 @@ async fn a_replica_without_the_repository_of_the_primary_takes_no_base_backup_fo
     let before = count(primary);
     let _ = until("a base backup of the primary", async || count(primary), |n| *n > before).await;
 }
+
+/// Returns the owners of a directory and of everything in it.
+fn owners(path: &std::path::Path) -> Vec<u32> {
+    let inside = std::fs::read_dir(path).into_iter().flatten().flat_map(|entry| owners(&entry.unwrap().path()));
+    inside.chain([std::os::unix::fs::MetadataExt::uid(&path.metadata().unwrap())]).collect()
+}
+
+#[test]
+fn root_leaves_nothing_that_the_owner_of_a_repository_cannot_use() {
+    const OWNER: u32 = 4711;
+    let scratch = Scratch::new();
+    let bucket = scratch.join("bucket");
+    let url = scratch.bucket();
+    let mut node = Node::new(&scratch, 1, &["--repository", &url]);
+    let doctor = ["doctor", "--data", node.data.to_str().unwrap(), "--repository", &url];
+    let found = json(&[&doctor[..], &["--listen", &node.client, "--peer-listen", &node.peer]].concat(), &[0, 3, 4]);
+    assert!(found.to_string().contains("listed and written") && !bucket.exists(), "{found}");
+    std::fs::create_dir(&bucket).unwrap();
+    if std::os::unix::fs::chown(&bucket, Some(OWNER), Some(OWNER)).is_err() {
+        println!("skipped the rest: this test does not run as root");
+        return;
+    }
+    node.start();
+    let base = json(&["backup", "create", "--endpoints", &node.client], &[0]);
+    node.stop();
+    json(&["backup", "pin", base["base"].as_str().unwrap(), "--repository", &url], &[0]);
+    json(&["restore", "--to-latest", "--data", scratch.join("copy").to_str().unwrap(), "--repository", &url], &[0]);
+    let owners = owners(&bucket);
+    assert!(owners.len() > 10 && owners.iter().all(|user| *user == OWNER), "{owners:?}");
+}
