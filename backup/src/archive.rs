@@ -35,6 +35,8 @@ pub use end::archived_lsn;
 const IDLE_CHECK: Duration = Duration::from_secs(10);
 /// Maximum time to archive the remaining records when the archiver is asked to stop.
 const LAST_DRAIN: Duration = Duration::from_secs(10);
+/// Objects grow only while an upload is faster than this. Their records are not safe until it has ended.
+const UPLOAD_TIME: Duration = Duration::from_secs(1);
 /// Bytes to read at once while looking for the start of a timeline.
 const SCAN_BYTES: usize = 1 << 20;
 /// Shortest pause between two attempts after a failure.
@@ -67,6 +69,8 @@ pub struct ArchiverOptions {
     pub interval: Duration,
     /// Target size of the records in one object, in uncompressed bytes.
     pub object_bytes: usize,
+    /// Size to which objects grow while the archive is behind. Each object costs several requests, whatever its size.
+    pub object_bytes_max: usize,
     /// Time between two checks for newer epochs.
     pub epoch_check: Duration,
     /// How the timeline began. If `None`, the archiver looks for its first record in the log.
@@ -84,6 +88,7 @@ impl Default for ArchiverOptions {
         Self {
             interval: Duration::from_secs(1),
             object_bytes: 4 << 20,
+            object_bytes_max: 0,
             epoch_check: Duration::from_secs(5),
             origin: None,
             epoch_start: None,
@@ -154,6 +159,8 @@ struct PendingObject {
     header: WalHeader,
     bytes: Bytes,
     prev: Position,
+    /// Whether more records were committed than it could take.
+    is_full: bool,
 }
 
 /// State of an archiver that has found the end of the archive.
@@ -165,6 +172,8 @@ struct Running {
     documented: BTreeSet<Epoch>,
     next_epoch_check: Duration,
     pending: Option<PendingObject>,
+    /// Target size of the next object.
+    object_bytes: usize,
     /// First and last LSN of the accepted gap before `pending`.
     gap: Option<(Lsn, Lsn)>,
 }
@@ -338,19 +347,41 @@ impl Archiver {
                 .await?;
             running.documented.insert(header.name.epoch);
         }
+        // While the archive is behind, compress the next object during the upload. `prepare` finds its errors again.
+        let next = async {
+            if !pending.is_full {
+                return None;
+            }
+            self.read_object(header.end(), self.committed.get(), running.object_bytes).await.ok().flatten()
+        };
+        let (took, next) = futures::join!(self.upload(running, pending), next);
+        let bytes = match took? {
+            took if took > UPLOAD_TIME * 2 => running.object_bytes / 2,
+            took if took < UPLOAD_TIME && pending.is_full => running.object_bytes.saturating_mul(2),
+            _ => running.object_bytes,
+        };
+        running.object_bytes = bytes.min(self.options.object_bytes_max).max(self.options.object_bytes);
+        running.end = header.end();
+        running.pending = next;
+        running.gap = None;
+        Ok(Step::Archived(header))
+    }
+
+    /// Adds an object to the archive. Returns how long that took.
+    async fn upload(&self, running: &Running, pending: &PendingObject) -> Result<Duration> {
+        let clock = &self.repository.env().clock;
+        let start = clock.monotonic();
         // Without the first check, this object could start a new repository in the place of an unmounted disk. The second
         // one finds out whether the repository disappeared during the upload: then the object must not count.
         self.repository.check_present(self.writer.cluster).await?;
-        upload(&running.access, &header.name, pending.bytes.clone()).await?;
+        upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
         if let Some((first, last)) = running.gap {
             self.record_gap(&running.access, first, last).await?;
         }
         self.repository.check_present(self.writer.cluster).await?;
-        running.end = header.end();
-        (running.pending, running.gap) = (None, None);
-        self.archived.raise(running.end.lsn);
-        Ok(Step::Archived(header))
+        self.archived.raise(pending.header.name.last);
+        Ok(clock.monotonic().saturating_sub(start))
     }
 
     /// Fails if the repository has disappeared. Also fails if this timeline has a newer epoch, because then
@@ -378,7 +409,7 @@ impl Archiver {
         if committed <= running.end.lsn {
             return Ok(None);
         }
-        match self.read_object(running.end, committed).await {
+        match self.read_object(running.end, committed, running.object_bytes).await {
             Err(Error::LogGap { timeline, archived, oldest }) => match self.options.accept_gap {
                 Some(after) if after.lsn > archived => self.continue_after_gap(running, after, committed).await,
                 _ => Err(self.stop_at_gap(timeline, archived, oldest)),
@@ -395,7 +426,7 @@ impl Archiver {
         committed: Lsn,
     ) -> Result<Option<PendingObject>> {
         let archived = running.end.lsn;
-        match self.read_object(after, committed).await {
+        match self.read_object(after, committed, running.object_bytes).await {
             // The log has released more records since the gap was accepted, so the gap is now larger than accepted.
             Err(Error::LogGap { timeline, oldest, .. }) => Err(self.stop_at_gap(timeline, archived, oldest)),
             Err(e) => Err(e),
@@ -426,10 +457,9 @@ impl Archiver {
         Error::LogGap { timeline, archived, oldest }
     }
 
-    async fn read_object(&self, prev: Position, committed: Lsn) -> Result<Option<PendingObject>> {
+    async fn read_object(&self, prev: Position, committed: Lsn, object_bytes: usize) -> Result<Option<PendingObject>> {
         let source = Arc::clone(&self.source);
         let writer = self.writer;
-        let object_bytes = self.options.object_bytes;
         blocking(move || {
             let chunk = match source.read(prev.lsn.next(), committed, object_bytes) {
                 Ok(Some(chunk)) => chunk,
@@ -441,11 +471,12 @@ impl Archiver {
             };
             let mut object = WalObjectBuilder::new(prev, object_bytes);
             add_records(&mut object, &chunk.bytes, &writer, committed)?;
+            drop(chunk);
             if object.is_empty() {
                 return Ok(None);
             }
             let (header, bytes) = object.finish(&writer).map_err(|e| Error::Task(e.to_string()))?;
-            Ok(Some(PendingObject { header, bytes, prev }))
+            Ok(Some(PendingObject { header, bytes, prev, is_full: header.name.last < committed }))
         })
         .await
     }
@@ -484,7 +515,15 @@ impl Archiver {
             (None, _) => start,
         };
         let documented = archive.epochs.keys().copied().collect();
-        Ok(Some(Running { access, end, documented, next_epoch_check: Duration::ZERO, pending: None, gap: None }))
+        Ok(Some(Running {
+            access,
+            end,
+            documented,
+            next_epoch_check: Duration::ZERO,
+            pending: None,
+            object_bytes: self.options.object_bytes,
+            gap: None,
+        }))
     }
 
     /// Returns the timeline's document, and creates it if it does not exist.

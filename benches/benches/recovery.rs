@@ -58,8 +58,7 @@ impl Bench {
         let args = ["--repository", &self.url, "--http-listen", &http];
         let node = Nodes::alone(&self.binary, &data, &args)?;
         let client = Client::connect(&node.endpoints)?;
-        fill(&client, 0, self.gib).await?;
-        archived(&http).await?;
+        self.import(&client, &http).await?;
 
         let before = self.load(&client, &http, async { tokio::time::sleep(Duration::from_secs(20)).await }).await?;
         self.figure("write-p99", before.write_p99, "ms")?;
@@ -123,6 +122,24 @@ impl Bench {
 
     fn figure(&self, name: &str, value: f64, unit: &str) -> anyhow::Result<()> {
         figure(self.json.as_deref(), name, &format!("{} GiB", self.gib), value, unit, None)
+    }
+
+    /// Writes all data as fast as the node takes it, and measures how far the archive falls behind.
+    async fn import(&self, client: &Client, http: &str) -> anyhow::Result<()> {
+        let has_ended = Arc::new(AtomicBool::new(false));
+        let metrics = tokio::task::spawn_blocking({
+            let http = http.to_owned();
+            let has_ended = Arc::clone(&has_ended);
+            move || sample(&http, &has_ended)
+        });
+        let start = Instant::now();
+        let filled = fill(client, 0, self.gib).await;
+        let seconds = start.elapsed().as_secs_f64();
+        let drained = archived(http).await;
+        has_ended.store(true, Ordering::Relaxed);
+        filled.and(drained)?;
+        self.figure("import", self.gib * 1024.0 * 1.048_576 / seconds, "MB/s")?;
+        self.figure("import-archive-lag-max", metrics.await??.0.max() as f64 / 1e6, "s")
     }
 
     /// Copies the data directory as a yardstick for restores.

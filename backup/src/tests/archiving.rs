@@ -43,6 +43,20 @@ async fn objects_are_split_by_size_and_by_epoch() {
 }
 
 #[tokio::test]
+async fn objects_grow_while_the_archive_is_behind() {
+    let store = FaultStore::new(1);
+    let log = MemoryLog::new(&History::new().epoch(1, 400));
+    let mut r = archiver(&store, &log, WRITER, Lsn(400), ArchiverOptions { object_bytes_max: 2000, ..options(500) });
+    let mut sizes = Vec::new();
+    while let Step::Archived(header) = r.archiver.step().await.unwrap() {
+        assert_eq!(r.archived.get(), header.name.last);
+        sizes.push(header.raw_bytes);
+    }
+    assert!(sizes[0] <= 500 && (1500..=2000).contains(sizes.iter().max().unwrap()), "{sizes:?}");
+    contiguous(&store, 400).await;
+}
+
+#[tokio::test]
 async fn faults_of_the_store_cause_no_gap_and_no_fork() {
     for seed in 0..40u64 {
         let store = FaultStore::new(seed);

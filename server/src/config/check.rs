@@ -98,6 +98,8 @@ pub struct Backups {
     pub keep: Option<Policy>,
     /// Objective: maximum age of writes that the loss of all nodes may lose.
     pub rpo: Option<Duration>,
+    /// Whether writes wait for the archive before `rpo` is violated.
+    pub enforce_rpo: bool,
     /// Objective: maximum time to restore from the repository.
     pub rto: Option<Duration>,
 }
@@ -251,6 +253,7 @@ impl Config {
             "backup.schedule" => self.backups.schedule.to_string(),
             "backup.keep" => self.backups.keep.as_ref()?.to_string(),
             "recovery.rpo" => time_text(self.backups.rpo?),
+            "recovery.enforce_rpo" => self.backups.enforce_rpo.to_string(),
             "recovery.rto" => time_text(self.backups.rto?),
             "storage.memtable_bytes" => self.memtable_bytes.to_string(),
             "storage.compaction_rate" => self.compaction_rate.to_string(),
@@ -358,10 +361,15 @@ fn backups(l: &Layers) -> Result<Backups, ConfigError> {
     if rpo.is_some_and(|rpo| rpo < Duration::from_millis(interval.saturating_mul(4))) {
         return Err(invalid(l, "recovery.rpo", "must be at least four times as long as archive.interval_ms"));
     }
+    let enforce_rpo = parse(l, "recovery.enforce_rpo")?;
+    if enforce_rpo && rpo.is_none() {
+        return Err(invalid(l, "recovery.enforce_rpo", "this needs an objective; set recovery.rpo"));
+    }
     Ok(Backups {
         schedule: parse(l, "backup.schedule")?,
         keep: text(l, "backup.keep").map(|_| parse(l, "backup.keep")).transpose()?,
         rpo,
+        enforce_rpo,
         rto: objective(l, "recovery.rto")?,
     })
 }
@@ -470,8 +478,8 @@ fn standby(l: &Layers) -> Result<bool, ConfigError> {
 fn repository(l: &Layers) -> Result<Option<String>, ConfigError> {
     let path = "archive.repository";
     let Some(given) = text(l, path) else { return Ok(None) };
-    let url = url::Url::parse(given)
-        .map_err(|e| invalid(l, path, format!("{e}; expected a URL such as file:///var/backups/mainstay")))?;
+    let expected = "expected a URL such as file:///var/backups/mainstay, without credentials";
+    let url = url::Url::parse(given).map_err(|e| invalid(l, path, format!("{e}; {expected}")))?;
     if !["file", "s3", "gs", "az"].contains(&url.scheme()) {
         return Err(invalid(l, path, format!("unknown scheme {}; use file, s3, gs or az", url.scheme())));
     }
@@ -480,15 +488,13 @@ fn repository(l: &Layers) -> Result<Option<String>, ConfigError> {
 
 /// Removes user, password and query from a URL. Returns other text unchanged.
 fn without_secrets(text: &str) -> String {
-    match url::Url::parse(text) {
-        Ok(mut url) if text.contains("://") && (url.query().is_some() || url.password().is_some()) => {
-            let _ = url.set_username("");
-            let _ = url.set_password(None);
-            url.set_query(None);
-            url.to_string()
-        }
-        _ => text.to_owned(),
-    }
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    // A secret key can contain slashes, so a parser of URLs does not find its end.
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    // In Azure, a container comes before the `@`.
+    let has_user = authority.contains(':') || (scheme != "az" && authority.contains('@'));
+    let rest = rest.rsplit_once('@').filter(|_| has_user).map_or(rest, |(_, rest)| rest);
+    format!("{scheme}://{}", rest.split('?').next().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -539,6 +545,7 @@ mod tests {
             ("[backup]\nschedule = 'daily'", "backup.schedule", "every 6h"),
             ("[node]\nreplace_data = 'true'", "node.replace_data", "16 hexadecimal digits"),
             ("[backup]\nkeep = '30 days ago'", "backup.keep", "30 daily"),
+            ("[recovery]\nenforce_rpo = true", "recovery.enforce_rpo", "set recovery.rpo"),
             ("[recovery]\nrpo = '10s'", "recovery.rpo", "set archive.repository"),
             ("[archive]\nrepository = 'file:///r'\n[recovery]\nrto = 'soon'", "recovery.rto", "15m"),
             ("[archive]\nrepository = 'file:///r'\n[recovery]\nrpo = '3s'", "recovery.rpo", "four times"),

@@ -114,7 +114,7 @@ pub const KEYS: &[Key] = &[
         Some("86400"),
         "time between two test restores of the newest backup, in seconds; 0 turns them off",
     ),
-    key("archive.object_bytes", Some("4MiB"), "size at which an archive object is uploaded early, in bytes"),
+    key("archive.object_bytes", Some("4MiB"), "maximum size of an archive object in bytes; up to four times as much while the archive is behind"),
     key(
         "backup.schedule",
         Some("every 24h"),
@@ -126,6 +126,7 @@ pub const KEYS: &[Key] = &[
         "backups to keep, such as \"7d, 30 daily, 12 monthly\"; by default, nothing is ever deleted",
     ),
     key("recovery.rpo", None, "objective: maximum age of writes that the loss of all nodes may lose, such as 10s"),
+    key("recovery.enforce_rpo", Some("false"), "slow down writes, and stop them if necessary, before recovery.rpo is violated"),
     key("recovery.rto", None, "objective: maximum time to restore from the repository, such as 15m"),
     key(
         "storage.memory_limit",

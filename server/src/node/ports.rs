@@ -115,7 +115,8 @@ impl Servers {
         let accounts = Accounts::new(service.clone());
         Self {
             node: Node {
-                service: service.clone(),
+                // Changes of users do not wait for the archive: it must always be possible to revoke a token.
+                service: service.enforcing(config.backups.rpo.filter(|_| config.backups.enforce_rpo)),
                 archive: archive.clone(),
                 repair: Repair::new(Arc::clone(driver), archive.clone()),
                 disk_query: DiskQuery::default(),

@@ -5,6 +5,7 @@
 mod acknowledge;
 mod append;
 pub mod archive;
+mod backlog;
 mod cluster;
 pub(crate) mod directory;
 mod expiry;
@@ -77,6 +78,8 @@ pub struct Service {
     driver: Arc<Driver>,
     archived: Watermark,
     archiving: bool,
+    /// Set if writes wait for an archive that is behind.
+    backlog: Option<Arc<std::sync::Mutex<backlog::Backlog>>>,
     sessions: Arc<session::Sessions>,
     leases: Arc<lease::Timers>,
     /// One permit for each KiB of unacknowledged writes.
@@ -102,6 +105,7 @@ impl Service {
             driver,
             archived,
             archiving,
+            backlog: None,
             sessions: Arc::default(),
             leases: Arc::default(),
             writes: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),

@@ -346,6 +346,7 @@ impl Service {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
+        self.until_archive_allows(store, epoch, bytes).await?;
         Ok((store, epoch))
     }
 

@@ -9,6 +9,7 @@
 
 mod access;
 mod archive;
+mod archive_lag;
 mod bad_input;
 mod balancers;
 mod certificates;

@@ -1,8 +1,8 @@
 //! The archive of this node: archives the log while the node is the primary, and creates base backups.
 //!
 //! Every node, also a replica, retains the log that is not archived yet. So a new primary can continue the archive.
-//! Writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The archive
-//! continues after a gap only if the operator accepts the gap.
+//! By default, writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The
+//! archive continues after a gap only if the operator accepts the gap.
 
 mod backups;
 mod known_repository;
@@ -40,6 +40,9 @@ use test_restore::{TestRestore, Tested, recall as recall_test};
 
 /// Time between two checks of a replica for what the primary has archived.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Maximum pause of the archiver if writes may be waiting for it.
+const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time until the archiver has uploaded its first object after an accepted gap.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -147,9 +150,12 @@ impl Archive {
     pub fn new(config: &Config, tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         let repository = config.repository.as_deref().map(|url| Repository::open_with(url, key)).transpose()?;
+        let interval_max = if config.backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let object_bytes_max = (config.archive_object_bytes * 4).min(config.memory_limit / 16);
         let options = ArchiverOptions {
-            interval: Duration::from_millis(config.archive_interval_ms),
+            interval: Duration::from_millis(config.archive_interval_ms).min(interval_max),
             object_bytes: usize::try_from(config.archive_object_bytes).unwrap_or(usize::MAX),
+            object_bytes_max: usize::try_from(object_bytes_max).unwrap_or(usize::MAX),
             ..ArchiverOptions::default()
         };
         let inner = Inner {
@@ -362,7 +368,16 @@ impl Archive {
             if *stop.borrow() {
                 return;
             }
+            self.forget_progress();
         }
+    }
+
+    /// Forgets where the archive ends, because the next primary continues it. If this node leads again, it would otherwise
+    /// report everything since as not archived.
+    fn forget_progress(&self) {
+        *lock(&self.inner.handle) = None;
+        *lock(&self.inner.ended) = None;
+        self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
 
     /// Archives until this node is no longer the primary of this epoch, or until `stop` is true. Starts a new archiver
