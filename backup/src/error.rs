@@ -333,7 +333,7 @@ impl Error {
     }
 
     pub(crate) fn damaged(object: impl ToString, what: impl ToString) -> Self {
-        Error::Damaged { object: object.to_string(), what: what.to_string() }
+        Error::Damaged { object: object.to_string(), what: one_line(&what.to_string()) }
     }
 }
 
@@ -356,6 +356,16 @@ impl From<tokio::task::JoinError> for Error {
     fn from(e: tokio::task::JoinError) -> Self {
         Error::Task(e.to_string())
     }
+}
+
+/// Makes a text from the store fit in a message. A proxy may answer with a whole web page.
+pub(crate) fn one_line(text: &str) -> String {
+    const CHARS_MAX: usize = 1000;
+    let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    if let Some((end, _)) = line.char_indices().nth(CHARS_MAX) {
+        line.replace_range(end.., "…");
+    }
+    line
 }
 
 /// Replaces the user and the password in all URLs of a text.

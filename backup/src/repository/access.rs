@@ -24,7 +24,7 @@ use super::encryption::{Key, Keys, SealedUpload, plain_size, stored_range};
 use super::failure::{full_text, kind_of};
 use super::names::ObjectName;
 use crate::blocking::blocking;
-use crate::error::{Error, Result, StoreKind, redact};
+use crate::error::{Error, Result, StoreKind, one_line, redact};
 
 /// Time for the answer to one attempt, without the time to transfer an object.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -182,7 +182,13 @@ impl Access {
     }
 
     pub(super) fn error_text(&self, action: &'static str, object: impl ToString, text: &str, kind: StoreKind) -> Error {
-        Error::Store { action, object: object.to_string(), url: self.url.to_string(), text: redact(text), kind }
+        Error::Store {
+            action,
+            object: object.to_string(),
+            url: self.url.to_string(),
+            text: one_line(&redact(text)),
+            kind,
+        }
     }
 
     /// Runs `attempt`, which transfers next to nothing, with a timeout. Retries it after transient errors.

@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::output::Format;
 use crate::codes::{Code, Exit};
 use crate::config::ConfigError;
+use crate::format::escape;
 use crate::format::json::json_line;
 
 /// Advice for an unknown outcome whose error code has no advice of its own.
@@ -56,6 +57,12 @@ fn exit(e: &mainstay_client::Error) -> Exit {
 fn next_step(e: &mainstay_client::Error) -> Option<&'static str> {
     match e.code() {
         "CIRCUIT_OPEN" => Some("`mainstay status` shows whether the node has a problem; otherwise try again shortly"),
+        // These messages have their own advice, and a certificate would not help.
+        "TLS"
+            if ["the port for clients", "without certificates"].iter().any(|advice| e.to_string().contains(advice)) =>
+        {
+            None
+        }
         "TLS" => Some("pass the certificate of a client with --tls-cert; `mainstay cert create-client` creates one"),
         name => Code::parse(name)?.advice(),
     }
@@ -175,12 +182,12 @@ pub(super) fn report(e: &anyhow::Error, format: Format) -> ExitCode {
 
 fn text(e: &anyhow::Error, next: Option<&str>, color: bool) -> String {
     let (red, cyan, off) = if color { ("\x1b[1;31m", "\x1b[1;36m", "\x1b[0m") } else { ("", "", "") };
-    let mut out = format!("{red}error:{off} {e}\n");
+    let mut out = format!("{red}error:{off} {}\n", escape::lines(&e.to_string()));
     for cause in causes(e) {
-        out.push_str(&format!("  because: {cause}\n"));
+        out.push_str(&format!("  because: {}\n", escape::lines(&cause)));
     }
     if let Some(next) = next {
-        out.push_str(&format!("{cyan}next:{off} {next}\n"));
+        out.push_str(&format!("{cyan}next:{off} {}\n", escape::lines(next)));
     }
     out
 }

@@ -6,6 +6,7 @@ use std::io::{BufWriter, IsTerminal, StdoutLock, Write};
 use comfy_table::{Table, presets};
 use serde::Serialize;
 
+use crate::format::escape;
 use crate::format::json::json_line;
 
 /// Output format of results.
@@ -33,7 +34,7 @@ pub(crate) fn print(format: Format, body: &impl Serialize, table: impl FnOnce() 
     let mut out = stdout();
     match format {
         Format::Json => json_line(&mut out, body)?,
-        Format::Table => writeln!(out, "{}", table().trim_end_matches('\n'))?,
+        Format::Table => writeln!(out, "{}", escape::lines(table().trim_end_matches('\n')))?,
     }
     out.flush()?;
     Ok(())
@@ -44,14 +45,14 @@ pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) 
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     table.set_header(head.iter().map(|h| h.to_uppercase()));
-    table.add_rows(rows);
+    table.add_rows(rows.into_iter().map(|row| row.into_iter().map(|cell| escape::line(&cell))));
     let lines: Vec<_> = table.lines().map(|l| l.trim_end().trim_start_matches(' ').to_owned()).collect();
     lines.join("\n")
 }
 
 /// Prints a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub(crate) fn eprint(text: impl AsRef<str>) {
-    let _ = writeln!(std::io::stderr(), "{}", text.as_ref());
+    let _ = writeln!(std::io::stderr(), "{}", escape::lines(text.as_ref()));
 }
 
 /// Asks the user to confirm on the terminal.
@@ -66,7 +67,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> anyhow::Result<bool> {
         return Err(super::failure::usage(format!("{question} Pass --yes to confirm.")));
     }
     let mut err = std::io::stderr();
-    write!(err, "{question} [y/N] ")?;
+    write!(err, "{} [y/N] ", escape::lines(question))?;
     err.flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;

@@ -134,11 +134,11 @@ fn styled(tone: Tone, text: &str) -> StyledContent<&str> {
     }
 }
 
-/// Shortens a line to the width of the screen.
+/// Escapes a line and shortens it to the width of the screen.
 fn fit(line: Line, columns: usize) -> Line {
     let mut left = columns;
     let cut = |(tone, text): (Tone, String)| {
-        let text: String = text.chars().take(left).collect();
+        let text: String = crate::format::escape::line(&text).chars().take(left).collect();
         left -= text.chars().count();
         (tone, text)
     };

@@ -81,9 +81,15 @@ impl Layers {
     /// `Syntax`, `UnknownKey`, or `Invalid` for a nested value.
     pub fn add_toml(&mut self, text: &str, name: &str) -> Result<(), ConfigError> {
         let origin = || Origin::File(name.to_owned());
-        let syntax = |e: toml::de::Error| ConfigError::Syntax {
-            path: name.to_owned(),
-            what: e.to_string().trim_end().to_owned(),
+        // Never quote the file. It may be the wrong one, and contain a secret.
+        let syntax = |e: toml::de::Error| {
+            let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = before.split('\n').count();
+            let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+            ConfigError::Syntax {
+                path: name.to_owned(),
+                what: format!("line {line}, column {column}: {}", e.message()),
+            }
         };
         let table: toml::Table = text.parse().map_err(syntax)?;
         for (section, inside) in table {
@@ -92,10 +98,9 @@ impl Layers {
             };
             for (key, value) in inside {
                 let path = format!("{section}.{key}");
-                let shown = value.to_string();
                 let Some(text) = to_text(value) else {
                     let what = "expected a value, a list of strings or a table of strings".to_owned();
-                    return Err(ConfigError::Invalid { key: path, text: shown, origin: origin(), what });
+                    return Err(ConfigError::Invalid { key: path, text: "…".to_owned(), origin: origin(), what });
                 };
                 self.set(&path, text, origin())?;
             }

@@ -200,15 +200,16 @@ pub fn counts() -> impl Iterator<Item = (Kind, u64)> {
 ///
 /// This never waits, so it can be called from any code of the server.
 pub fn emit(kind: Kind, text: impl Into<String>) {
-    log(kind, text.into(), None);
+    log(kind, &text.into(), None);
 }
 
 /// Does the same as [`emit`] for an event that ends a time in which clients could not write.
 pub fn emit_after(kind: Kind, text: impl Into<String>, interrupted: Duration) {
-    log(kind, text.into(), u64::try_from(interrupted.as_micros().div_ceil(1000)).ok());
+    log(kind, &text.into(), u64::try_from(interrupted.as_micros().div_ceil(1000)).ok());
 }
 
-fn log(kind: Kind, mut text: String, interrupted_ms: Option<u64>) {
+fn log(kind: Kind, text: &str, interrupted_ms: Option<u64>) {
+    let mut text = crate::format::escape::line(text);
     let event = kind.as_str();
     let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));

@@ -66,7 +66,7 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
                 '\n' => out.push_str("\\n"),
                 '\t' => out.push_str("\\t"),
                 '\r' => out.push_str("\\r"),
-                c if c.is_control() => out.extend(c.escape_unicode()),
+                c if super::escape::is_control(c) => out.extend(c.escape_unicode()),
                 c => out.push(c),
             }
         }

@@ -44,6 +44,7 @@ mod leases;
 mod lost_writes;
 mod one_cluster;
 mod outcome;
+mod outside_texts;
 mod pipeline;
 mod readiness;
 mod releases;

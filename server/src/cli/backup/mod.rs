@@ -78,7 +78,7 @@ pub struct CreateArgs {
 #[derive(Clone, Debug, Args)]
 pub(in crate::cli) struct RepositoryArgs {
     /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…
-    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY")]
+    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY", hide_env_values = true)]
     repository: String,
     #[command(flatten)]
     key: KeyArgs,
@@ -94,7 +94,7 @@ impl RepositoryArgs {
 #[derive(Clone, Debug, Args)]
 struct ClusterRepositoryArgs {
     /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…; default: that of the running cluster
-    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY")]
+    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY", hide_env_values = true)]
     repository: Option<String>,
     #[command(flatten)]
     key: KeyArgs,

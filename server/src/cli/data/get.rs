@@ -12,6 +12,7 @@ use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
+use crate::format::escape;
 use crate::format::json::json_line;
 use crate::format::time::{self, Moment};
 
@@ -86,12 +87,11 @@ pub(in crate::cli) async fn run(global: &Global, args: GetArgs) -> anyhow::Resul
         }
         Format::Table => match notation.encode(&entry.value) {
             Some(text) => writeln!(out, "{text}")?,
-            None => {
-                out.write_all(&entry.value)?;
-                if output::stdout_is_terminal() && !entry.value.ends_with(b"\n") {
-                    out.write_all(b"\n")?;
-                }
+            None if output::stdout_is_terminal() => {
+                let text = escape::lines(&String::from_utf8_lossy(&entry.value));
+                writeln!(out, "{}", text.strip_suffix('\n').unwrap_or(&text))?;
             }
+            None => out.write_all(&entry.value)?,
         },
     }
     out.flush()?;

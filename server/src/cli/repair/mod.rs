@@ -71,7 +71,7 @@ pub struct RepairArgs {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// With --data: URL of the repository that has the copies
-    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY")]
+    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY", hide_env_values = true)]
     repository: Option<String>,
     #[command(flatten)]
     key: KeyArgs,

@@ -9,6 +9,8 @@ use std::io::IsTerminal;
 
 use anyhow::Context;
 use clap::Args;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
@@ -80,6 +82,17 @@ pub(in crate::cli) async fn run(global: &Global, args: ServerArgs) -> anyhow::Re
     Ok(Exit::Ok)
 }
 
+/// Keeps each entry of the log in one line, whatever its message and its fields contain.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&crate::format::escape::line(&text))
+    }
+}
+
 /// Logs to stderr. `MAINSTAY_LOG` takes a filter such as `debug` or `mainstay=trace,warn`. With
 /// `MAINSTAY_LOG_FORMAT=json`, each line is a JSON object.
 fn log_to_stderr() -> anyhow::Result<()> {
@@ -88,7 +101,7 @@ fn log_to_stderr() -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let format = std::env::var("MAINSTAY_LOG_FORMAT").unwrap_or_default();
     let log = match format.as_str() {
-        "" | "text" => log.with_ansi(color).boxed(),
+        "" | "text" => log.with_ansi(color).fmt_fields(EscapedFields).boxed(),
         "json" => log.json().flatten_event(true).boxed(),
         _ => return Err(usage(format!("MAINSTAY_LOG_FORMAT={format}: expected text or json"))),
     };

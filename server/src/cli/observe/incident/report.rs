@@ -9,6 +9,7 @@ use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
 use crate::events::{Level, Merged};
+use crate::format::escape::markdown;
 use crate::format::size::millis;
 use crate::format::time::utc_seconds;
 use crate::overview::Overview;
@@ -185,7 +186,7 @@ impl fmt::Display for Report {
         };
         writeln!(f, "**{clients} {}**\n", self.loss())?;
         if !self.missing.is_empty() {
-            writeln!(f, "This report is incomplete, because {} did not answer.\n", self.missing.join(", "))?;
+            writeln!(f, "This report is incomplete, because {} did not answer.\n", markdown(&self.missing.join(", ")))?;
         }
         self.write_interruptions(f)?;
         self.write_lost(f)?;
@@ -210,10 +211,10 @@ impl Report {
         for i in &self.interruptions {
             let to = if i.is_over { utc_seconds(i.to_us) } else { "not over".to_owned() };
             let planned = if i.is_planned { " (planned)" } else { "" };
-            writeln!(f, "| {} | {to} | {} | {}{planned} |", utc_seconds(i.from_us), millis(i.ms()), cell(&i.what))?;
+            writeln!(f, "| {} | {to} | {} | {}{planned} |", utc_seconds(i.from_us), millis(i.ms()), markdown(&i.what))?;
         }
         for text in &self.unmeasured {
-            writeln!(f, "\n{text}. The node does not know how long writes had waited before.")?;
+            writeln!(f, "\n{}. The node does not know how long writes had waited before.", markdown(text))?;
         }
         if self.interruptions.is_empty() && self.unmeasured.is_empty() {
             writeln!(f, "No interruption was reported.")?;
@@ -230,7 +231,7 @@ impl Report {
         for l in &self.lost {
             let writes = l.writes.map_or_else(|| "unknown".to_owned(), |n| n.to_string());
             let acknowledged = if l.may_be_acknowledged { "possibly" } else { "no" };
-            writeln!(f, "| {} | {writes} | {acknowledged} | `{}` |", l.node, l.file)?;
+            writeln!(f, "| {} | {writes} | {acknowledged} | `{}` |", markdown(&l.node), markdown(&l.file))?;
         }
         writeln!(f, "\n`mainstay cluster lost-writes` exports them.\n")
     }
@@ -243,7 +244,7 @@ impl Report {
         writeln!(f, "| time | node | what happened |\n|---|---|---|")?;
         for e in &self.events {
             let nodes: Vec<_> = e.nodes.iter().map(ToString::to_string).collect();
-            writeln!(f, "| {} | {} | {} |", utc_seconds(e.time_us), nodes.join(", "), cell(&e.text))?;
+            writeln!(f, "| {} | {} | {} |", utc_seconds(e.time_us), nodes.join(", "), markdown(&e.text))?;
         }
         writeln!(f, "\nThe times are those of the nodes' clocks.")
     }
@@ -283,11 +284,6 @@ impl Report {
         out.push_str("\n░ writes may have waited   · event   ! warning\n");
         out
     }
-}
-
-/// Returns a text for a cell of a Markdown table.
-fn cell(text: &str) -> String {
-    text.replace('|', "\\|").replace('\n', " ")
 }
 
 #[cfg(test)]
