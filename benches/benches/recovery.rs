@@ -58,7 +58,7 @@ impl Bench {
         let args = ["--repository", &self.url, "--http-listen", &http];
         let node = Nodes::alone(&self.binary, &data, &args)?;
         let client = Client::connect(&node.endpoints)?;
-        self.import(&client, &http).await?;
+        self.fill(&client, &http).await?;
 
         let before = self.load(&client, &http, async { tokio::time::sleep(Duration::from_secs(20)).await }).await?;
         self.figure("write-p99", before.write_p99, "ms")?;
@@ -125,7 +125,7 @@ impl Bench {
     }
 
     /// Writes all data as fast as the node takes it, and measures how far the archive falls behind.
-    async fn import(&self, client: &Client, http: &str) -> anyhow::Result<()> {
+    async fn fill(&self, client: &Client, http: &str) -> anyhow::Result<()> {
         let has_ended = Arc::new(AtomicBool::new(false));
         let metrics = tokio::task::spawn_blocking({
             let http = http.to_owned();
@@ -138,8 +138,8 @@ impl Bench {
         let drained = archived(http).await;
         has_ended.store(true, Ordering::Relaxed);
         filled.and(drained)?;
-        self.figure("import", self.gib * 1024.0 * 1.048_576 / seconds, "MB/s")?;
-        self.figure("import-archive-lag-max", metrics.await??.0.max() as f64 / 1e6, "s")
+        self.figure("fill", self.gib * 1024.0 * 1.048_576 / seconds, "MB/s")?;
+        self.figure("fill-archive-lag-max", metrics.await??.0.max() as f64 / 1e6, "s")
     }
 
     /// Copies the data directory as a yardstick for restores.
