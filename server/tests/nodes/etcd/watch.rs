@@ -342,6 +342,9 @@ async fn the_log_stays_for_the_history_window_unless_it_is_too_long() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_majority_ends_streams_that_need_a_leader_and_a_forced_promotion_compacts_the_others() {
     let scratch = Scratch::new();
+    let elsewhere = Scratch::new();
+    let healthy = cluster(&elsewhere, 1);
+    let mut idle = Watches::open(channel(&healthy.nodes[0]), &[("hasleader", "true")]).await.unwrap();
     let mut cluster = cluster(&scratch, 3);
     let survivor = cluster.settled().await.node_id % 3 + 1;
     let mut strict = Watches::open(channel(cluster.node(survivor)), &[("hasleader", "true")]).await.unwrap();
@@ -350,7 +353,10 @@ async fn a_lost_majority_ends_streams_that_need_a_leader_and_a_forced_promotion_
     cluster.nodes.iter_mut().filter(|node| node.id != survivor).for_each(Node::kill);
     let ended = strict.try_next().await.unwrap_err();
     assert_eq!((ended.code(), ended.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
-    succeed(&["cluster", "promote", "--accept-loss", "--yes", "--endpoints", &cluster.node(survivor).client]);
+    assert!(!idle.create(watch("key", 0)).await.canceled, "a cluster without writes still has its primary");
+    let destroyed = (1..=3).filter(|id| *id != survivor).map(|id| id.to_string()).collect::<Vec<_>>().join(",");
+    let address = &cluster.node(survivor).client;
+    succeed(&["cluster", "promote", "--accept-loss", "--destroyed", &destroyed, "--yes", "--endpoints", address]);
     let canceled = patient.next().await;
     assert!(canceled.canceled && canceled.compact_revision > 1 << 32, "{canceled:?}");
 }
@@ -365,10 +371,11 @@ async fn a_user_watches_only_its_prefixes_and_only_while_it_may() {
     admin.create_user("app", "read-only", &[b"a/".to_vec(), b"b/".to_vec()], false).await.unwrap();
     let token = admin.create_token("app").await.unwrap();
     let tls = ClientTlsConfig::new()
+        .domain_name("node.mainstay.internal")
         .ca_certificate(Certificate::from_pem(std::fs::read(scratch.join("certs/ca.crt")).unwrap()));
     let endpoint = Channel::from_shared(url(&cluster.nodes[0])).unwrap();
     let channel = endpoint.tls_config(tls).unwrap().connect_lazy();
-    assert!(Watches::open(channel.clone(), &[]).await.is_err());
+    assert_eq!(Watches::open(channel.clone(), &[]).await.err().unwrap().message(), "etcdserver: user name is empty");
     let mut watches = Watches::open(channel, &[("token", &token.token)]).await.unwrap();
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     for request in [watch("a", 0), WatchCreateRequest { range_end: bytes("\0"), ..watch("b/", 0) }] {

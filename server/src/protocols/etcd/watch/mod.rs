@@ -25,9 +25,11 @@ use stream::WatchStream;
 
 /// Maximum number of small responses that wait for a client.
 const WAITING_MAX: usize = 32;
-/// Time without a primary after which the streams that require one end. An apiserver then reads all objects again, so an
-/// ordinary failover must take less.
-const NO_PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Age of its data from which a node counts as having no primary.
+const AGE_MAX: Duration = Duration::from_secs(2);
+/// Number of seconds in that state after which the streams that require a primary end. An apiserver then reads all objects
+/// again, so an ordinary failover must take less.
+const STALE_SECONDS_MAX: u32 = 4;
 
 #[tonic::async_trait]
 impl Watch for Etcd {
@@ -47,20 +49,20 @@ impl Watch for Etcd {
                 _ = end.wait_for(|end| *end) => Status::unavailable("etcdserver: server stopped"),
                 () = queue.closed() => return,
             };
-            drop(service);
             let _ = queue.send(Err(error)).await;
         });
         Ok(Response::new(ReceiverStream::new(responses).map_ok(|(response, _counted)| response).boxed()))
     }
 }
 
-/// Waits until this node has known no primary for [`NO_PRIMARY_TIMEOUT`].
+/// Waits until this node has lost its primary or its majority. The role does not show that: a replica names its last primary
+/// until there is another one.
 async fn until_without_primary(service: &Service) {
-    let mut role = service.driver().role();
-    while role.wait_for(|role| role.primary.is_none()).await.is_ok() {
-        if tokio::time::timeout(NO_PRIMARY_TIMEOUT, role.wait_for(|role| role.primary.is_some())).await.is_err() {
-            return;
-        }
+    let mut stale_seconds = 0;
+    while stale_seconds < STALE_SECONDS_MAX {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_current = service.driver().data_age().is_some_and(|age| age < AGE_MAX);
+        stale_seconds = if is_current { 0 } else { stale_seconds + 1 };
     }
 }
 
