@@ -5,6 +5,7 @@
 mod forwarding;
 mod gateway;
 mod leases;
+mod model;
 mod prefixes;
 mod same_txn;
 mod txn;
