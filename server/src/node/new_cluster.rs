@@ -92,6 +92,8 @@ impl<'a> NewCluster<'a> {
         loop {
             let error = match repository.verify_owner(None).await {
                 Err(Error::NoRepository(_)) => return false,
+                // A bucket that does not exist is an answer, too.
+                Err(error) if error.is_not_found() => return false,
                 Err(error @ Error::Store { .. }) => error,
                 // Even a repository that this node cannot read belongs to a cluster.
                 _ => return true,
