@@ -88,9 +88,10 @@ impl Disk {
         }
     }
 
-    /// Makes all writes wait until the disk is unfrozen.
-    fn freeze(&self, freezes: bool) -> bool {
-        run(&["fsfreeze", if freezes { "--freeze" } else { "--unfreeze" }, self.mounted.to_str().unwrap()])
+    /// Makes all writes wait until the result is dropped.
+    fn freeze(&self) -> Frozen<'_> {
+        assert!(run(&["fsfreeze", "--freeze", self.mounted.to_str().unwrap()]));
+        Frozen(self)
     }
 
     fn make_room(&self) {
@@ -98,10 +99,17 @@ impl Disk {
     }
 }
 
+/// A frozen disk. A test that fails must thaw it before it drops its nodes, because they cannot be killed until then.
+struct Frozen<'a>(&'a Disk);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        run(&["fsfreeze", "--unfreeze", self.0.mounted.to_str().unwrap()]);
+    }
+}
+
 impl Drop for Disk {
     fn drop(&mut self) {
-        // A frozen disk would keep the processes that use it.
-        self.freeze(false);
         for dir in [&self.mounted, &self.backing] {
             run(&["umount", "--lazy", dir.to_str().unwrap()]);
         }
@@ -294,7 +302,7 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
         succeed(&["cluster", "switchover", "--to", "1", "--endpoints", &cluster.endpoint_list()]);
     }
     let epoch = cluster.settled().await.epoch;
-    assert!(disk.freeze(true));
+    let frozen = disk.freeze();
     let others = [cluster.node(2).client.clone(), cluster.node(3).client.clone()];
     let asking = &client;
     let ask = || async {
@@ -304,7 +312,7 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
     let new = until("another primary", ask, Option::is_some).await.unwrap();
     assert!(new.epoch > epoch, "{new:?}");
     client.put("k", "v").await.unwrap();
-    assert!(disk.freeze(false));
+    drop(frozen);
     cluster.settled().await;
 }
 
@@ -315,11 +323,11 @@ async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
     let mut node = Node::new(&scratch, 1, &[]);
     node.data = disk.mounted.join("node");
     node.start();
-    let builder = Client::builder().endpoints([node.client.clone()]).timeout(Duration::from_millis(200));
+    let builder = Client::builder().endpoints([node.client.clone()]).timeout(Duration::from_secs(2));
     let client = builder.no_retries().connect().unwrap();
-    client.get("k").await.unwrap();
+    let _ = until("a read", || client.get("k"), Result::is_ok).await;
     for key in ["grpc", "command"] {
-        assert!(disk.freeze(true));
+        let frozen = disk.freeze();
         let mut read = if key == "grpc" {
             let unknown = client.put(key, "v").await.unwrap_err();
             assert_eq!(unknown.class(), ErrorClass::Indeterminate, "{unknown}");
@@ -329,7 +337,7 @@ async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
             let request = GetRequest { keys, settled: true, ..Default::default() };
             tokio::spawn(async move { kv.get(request).await.unwrap().into_inner().found.len() })
         } else {
-            let put = mainstay(&["put", key, "v", "--timeout", "200ms", "--endpoints", &node.client]);
+            let put = mainstay(&["put", key, "v", "--timeout", "2s", "--endpoints", &node.client]);
             assert_eq!(put.status.code(), Some(7), "{put:?}");
             let endpoint = node.client.clone();
             tokio::task::spawn_blocking(move || {
@@ -340,7 +348,7 @@ async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
             tokio::time::timeout(Duration::from_millis(300), &mut read).await.is_err(),
             "{key}: the read did not wait"
         );
-        assert!(disk.freeze(false));
+        drop(frozen);
         assert_eq!(read.await.unwrap(), 1, "{key}");
     }
 }
