@@ -302,7 +302,8 @@ fn text(l: &Summary) -> String {
     format!(
         "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
          (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})\n\
-         new timeline {} begins at LSN {}; run it with `mainstay server --data {}`{remote}",
+         new timeline {} begins at LSN {}; run it with `mainstay server --data {}`{remote}\n\
+         if the cluster has users, they are suspended until you run `mainstay user confirm`",
         l.data,
         l.lsn,
         l.commit_time,

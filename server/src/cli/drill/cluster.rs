@@ -146,6 +146,8 @@ pub(super) struct ClusterOptions {
 pub(super) struct Node {
     pub(super) id: u32,
     pub(super) client: String,
+    /// Address for clients of etcd.
+    pub(super) etcd: String,
     /// Address of its console, once it has started.
     pub(super) http: Option<String>,
     pub(super) data: PathBuf,
@@ -251,13 +253,14 @@ impl Cluster {
         first_data: Option<PathBuf>,
     ) -> anyhow::Result<Self> {
         let count = usize::try_from(options.nodes)?;
-        let ports = super::ports::unused(3 * count)?;
+        let ports = super::ports::unused(4 * count)?;
+        let (etcd_ports, ports) = ports.split_at(count);
         let (clients, others) = ports.split_at(count);
         let (peers, proxy_ports) = others.split_at(count);
-        let numbered = || (1..=options.nodes).zip(clients.iter().zip(peers));
+        let numbered = || (1..=options.nodes).zip(clients.iter().zip(peers).zip(etcd_ports));
         let reached_at = (1..=options.nodes).zip(if options.can_cut { proxy_ports } else { peers });
         let peer_list = reached_at.map(|(id, p)| format!("{id}=127.0.0.1:{p}")).collect::<Vec<_>>().join(",");
-        let node = |(id, (client, peer)): (u32, (&u16, &u16))| {
+        let node = |(id, ((client, peer), etcd)): (u32, ((&u16, &u16), &u16))| {
             let name = format!("{}{id}", options.name);
             let data = first_data.clone().filter(|_| id == 1).unwrap_or_else(|| scratch.join(&name));
             let client = format!("127.0.0.1:{client}");
@@ -267,6 +270,8 @@ impl Cluster {
             flag("--node-id", id.to_string());
             flag("--listen", client.clone());
             flag("--peer-listen", format!("127.0.0.1:{peer}"));
+            let etcd = format!("127.0.0.1:{etcd}");
+            flag("--etcd-listen", etcd.clone());
             if options.nodes > 1 {
                 flag("--peers", peer_list.clone());
             }
@@ -278,7 +283,7 @@ impl Cluster {
                 flag("--archive-interval-ms", options.archive_interval_ms.to_string());
             }
             let log = scratch.join(&format!("{name}.log"));
-            Node { id, client, http: None, data, args, log, child: None, pid: Arc::default() }
+            Node { id, client, etcd, http: None, data, args, log, child: None, pid: Arc::default() }
         };
         let nodes: Vec<Node> = numbered().map(node).collect();
         let proxied_node = |((node, port), proxy_port): ((&Node, &u16), &u16)| ProxiedNode {

@@ -112,8 +112,9 @@ pub(in crate::cli) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Re
         findings.push(Finding::ok("ports", "a node runs here already"));
     } else {
         let http = config.http_listen.map(|addr| ("listen.http", addr));
+        let etcd = config.etcd_listen.map(|addr| ("listen.etcd", addr));
         for (key, addr) in
-            [("listen.client", config.listen), ("listen.peer", config.peer_listen)].into_iter().chain(http)
+            [("listen.client", config.listen), ("listen.peer", config.peer_listen)].into_iter().chain(http).chain(etcd)
         {
             findings.push(port(key, addr).await);
         }

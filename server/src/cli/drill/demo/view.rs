@@ -24,6 +24,7 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 /// The contents of the screen.
 pub(super) struct View {
     endpoints: Vec<String>,
+    etcd_endpoints: Vec<String>,
     console: Option<String>,
     clock: Clock,
     begun_us: u64,
@@ -60,6 +61,7 @@ impl View {
         asking.spawn(ask(client, sender));
         Ok(Self {
             endpoints,
+            etcd_endpoints: live.etcd_endpoints(),
             console: live.console(),
             clock: live.clock(),
             begun_us: live.clock().us(),
@@ -148,6 +150,7 @@ impl View {
             quiet("In another terminal:".to_owned()),
             quiet(format!("  export MAINSTAY_ENDPOINTS={}", self.endpoints.join(","))),
             quiet("  mainstay status".to_owned()),
+            quiet(format!("  etcdctl put a 1 --endpoints {}", self.etcd_endpoints.join(","))),
         ];
         lines.extend(self.console.iter().map(|addr| quiet(format!("In a browser: http://{addr}/"))));
         lines

@@ -79,6 +79,11 @@ impl<'a> Live<'a> {
         self.cluster.endpoints()
     }
 
+    /// Returns their addresses for clients of etcd.
+    pub(in crate::cli::drill) fn etcd_endpoints(&self) -> Vec<String> {
+        self.cluster.nodes.iter().map(|n| n.etcd.clone()).collect()
+    }
+
     /// Returns the address of a node's console.
     pub(in crate::cli::drill) fn console(&self) -> Option<String> {
         self.cluster.nodes.first().and_then(|n| n.http.clone())
