@@ -1,12 +1,13 @@
 //! Tests of the etcd API.
 
-#![allow(dead_code, reason = "not all parts have a test yet")]
-
+mod etcdctl;
 mod forwarding;
 mod gateway;
 mod leases;
 mod model;
+mod port;
 mod prefixes;
+mod range;
 mod same_txn;
 mod txn;
 mod watch;

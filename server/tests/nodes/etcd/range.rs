@@ -1,0 +1,96 @@
+//! Reads of ranges: order, pages, counts, and the limits of their size.
+
+use mainstay_client::Write;
+use mainstay_proto::etcd::kv_client::KvClient;
+use mainstay_proto::etcd::{KeyValue, PutRequest, RangeRequest};
+
+use super::{bytes, channel, cluster, enable, prefix};
+use crate::support::{Cluster, Scratch};
+
+#[tokio::test]
+async fn filters_and_order_apply_before_the_limit() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let mut kv = KvClient::new(channel(&cluster.nodes[0]));
+    for i in 0..50 {
+        let key = bytes(format!("k/{}", i * 7 % 19));
+        kv.put(PutRequest { key, value: bytes((i * 5 % 11).to_string()), ..Default::default() }).await.unwrap();
+    }
+    let all = kv.range(prefix("k/")).await.unwrap().into_inner().kvs;
+    let filtered = RangeRequest {
+        min_mod_revision: all[2].mod_revision,
+        max_create_revision: all[2].create_revision,
+        ..prefix("k/")
+    };
+    let passes = |kv: &&KeyValue| {
+        kv.mod_revision >= filtered.min_mod_revision && kv.create_revision <= filtered.max_create_revision
+    };
+    for (sort_target, sort_order) in (0..5).flat_map(|target| (0..3).map(move |order| (target, order))) {
+        let mut sorted: Vec<_> = all.iter().filter(passes).cloned().collect();
+        assert!((4..19).contains(&sorted.len()), "{}", sorted.len());
+        sorted.sort_by(|a, b| {
+            let orders = [
+                a.key.cmp(&b.key),
+                a.version.cmp(&b.version),
+                a.create_revision.cmp(&b.create_revision),
+                a.mod_revision.cmp(&b.mod_revision),
+                a.value.cmp(&b.value),
+            ];
+            let order = orders[sort_target as usize];
+            if sort_order == 2 { order.reverse() } else { order }
+        });
+        for limit in [1, 2, 3, sorted.len()] {
+            let request = RangeRequest { sort_target, sort_order, limit: limit as i64, ..filtered.clone() };
+            let found = kv.range(request.clone()).await.unwrap().into_inner();
+            assert_eq!(
+                (&found.kvs[..], found.more, found.count),
+                (&sorted[..limit], limit < sorted.len(), 19),
+                "{request:?}"
+            );
+        }
+    }
+    let invalid = kv.range(RangeRequest { sort_order: 3, ..prefix("k/") }).await.unwrap_err();
+    assert_eq!(invalid.message(), "etcdserver: invalid sort option");
+}
+
+#[tokio::test]
+async fn each_page_counts_the_rest_at_its_revision() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let native = cluster.client();
+    let written = native.write((0..1000).fold(Write::new(), |w, i| w.put(format!("k/{i:03}"), "v"))).await.unwrap();
+    let mut kv = KvClient::new(channel(&cluster.nodes[0]));
+    let mut request = RangeRequest { limit: 300, revision: written.lsn as i64, ..prefix("k/") };
+    for (added, left) in (1..).zip([1000, 700, 400, 100]) {
+        let newest = native.put(format!("k/new{added}"), "v").await.unwrap().lsn;
+        let now = kv.range(RangeRequest { revision: 0, ..request.clone() }).await.unwrap().into_inner();
+        assert_eq!(now.count, left + added);
+        let page = kv.range(request.clone()).await.unwrap().into_inner();
+        assert_eq!((page.count, page.kvs.len() as i64, page.more), (left, left.min(300), left > 300));
+        assert_eq!(page.header.unwrap().revision, newest as i64);
+        request.key = bytes([&page.kvs.last().unwrap().key[..], b"\0"].concat());
+    }
+}
+
+#[tokio::test]
+async fn a_range_that_exceeds_the_memory_for_an_answer_is_read_in_pages() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &["--set", "storage.memory_limit=64MiB"]);
+    enable(cluster.node(1));
+    cluster.start();
+    let native = cluster.client();
+    for i in 0..40 {
+        native.put(format!("k/{i:02}"), vec![i; 1 << 20]).await.unwrap();
+    }
+    let mut kv = KvClient::new(channel(&cluster.nodes[0])).max_decoding_message_size(usize::MAX);
+    assert!(kv.range(prefix("k/")).await.unwrap_err().message().contains("in pages"));
+    assert_eq!(kv.range(RangeRequest { keys_only: true, ..prefix("k/") }).await.unwrap().get_ref().kvs.len(), 40);
+    // Together, these answers have 620 MiB.
+    let pages = (0..20).map(|_| async {
+        let page = kv.clone().range(RangeRequest { limit: 10_000, ..prefix("k/") }).await.unwrap().into_inner();
+        assert_eq!((page.kvs.len(), page.more, page.count), (31, true, 40));
+    });
+    futures::future::join_all(pages).await;
+    let peak = cluster.nodes[0].peak_mib();
+    assert!(peak < 450, "{peak} MiB");
+}
