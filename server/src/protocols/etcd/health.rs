@@ -14,7 +14,7 @@ use super::{Etcd, VERSION};
 use crate::protocols::http::query::Query;
 
 /// Maximum age of the data of a healthy node.
-const AGE_MAX: Duration = Duration::from_secs(3);
+pub(super) const AGE_MAX: Duration = Duration::from_secs(3);
 
 pub(super) fn router(etcd: Etcd) -> Router {
     let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION }).to_string();

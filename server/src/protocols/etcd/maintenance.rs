@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::cluster::is_learner;
 use super::error::{Error, status};
 use super::guard::caller;
+use super::health::AGE_MAX;
 use super::keys::revision;
 use super::{Etcd, VERSION};
 use crate::events;
@@ -43,7 +44,10 @@ impl Maintenance for Etcd {
         let storage = self.node.storage_facts().await;
         let describe = |a: &AlarmMember| format!("memberID:{} alarm:{}", a.member_id, a.alarm().as_str_name());
         let mut errors: Vec<_> = alarms(&node, storage.as_ref()).iter().map(describe).collect();
-        if node.primary_id == 0 {
+        // A replica names its last primary until there is another one [I13].
+        let is_current = self.service().driver().data_age().is_some_and(|age| age <= AGE_MAX);
+        let leader = if is_current || node.role == "witness" { node.primary_id } else { 0 };
+        if leader == 0 {
             errors.push(Status::from(Error::NoLeader).message().to_owned());
         }
         // etcdctl divides by the size.
@@ -53,7 +57,7 @@ impl Maintenance for Etcd {
             version: VERSION.to_owned(),
             db_size: size,
             db_size_in_use: size,
-            leader: node.primary_id,
+            leader,
             raft_index: node.commit_lsn,
             raft_term: node.epoch,
             raft_applied_index: node.applied_lsn,

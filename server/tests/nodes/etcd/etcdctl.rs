@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tonic::transport::Channel;
 
 use super::{RealEtcd, cluster, enable, prefix, program, url};
-use crate::support::{Cluster, PATIENCE, Scratch, succeed};
+use crate::support::{Cluster, Node, PATIENCE, Scratch, succeed, until};
 
 /// Commands that etcd executes and Mainstay refuses, and what the error recommends.
 const REFUSED: [(&str, &str); 5] = [
@@ -98,7 +98,6 @@ async fn a_replica_answers_like_etcd() {
     let primary = cluster.settled().await.node_id;
     let replica = url(cluster.node(primary % 3 + 1));
     let (expected, found) = tokio::join!(transcript(&scratch, &etcd.url), transcript(&scratch, &replica));
-    println!("{}", expected.join("\n"));
     let different: Vec<_> =
         expected.iter().zip(&found).filter(|(a, b)| a != b).map(|(a, b)| format!("etcd: {a}\nours: {b}")).collect();
     assert!(different.is_empty(), "{}", different.join("\n"));
@@ -136,6 +135,15 @@ async fn an_operator_finds_all_members_compares_them_and_moves_the_primary() {
     assert!(run("move-leader 9").await.unwrap_err().contains("bad leader transferee"));
     run(&format!("move-leader {}", primary % 3 + 1)).await.unwrap();
     assert_eq!(cluster.whole().await.node_id, primary % 3 + 1);
+
+    cluster.nodes.iter_mut().filter(|node| node.id != primary).for_each(Node::kill);
+    until(
+        "the loss of the primary",
+        || run("endpoint status"),
+        |status| status.as_ref().is_ok_and(|s| s.contains("no leader")),
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test]

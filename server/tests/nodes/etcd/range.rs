@@ -73,6 +73,28 @@ async fn each_page_counts_the_rest_at_its_revision() {
 }
 
 #[tokio::test]
+async fn a_very_long_list_is_complete_although_its_pages_count_only_a_part() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    for part in 0..3 {
+        let write = (0..40_000).fold(Write::new(), |w, i| w.put(format!("k/{part}/{i}"), ""));
+        cluster.client().write(write).await.unwrap();
+    }
+    let mut kv = KvClient::new(channel(&cluster.nodes[0]));
+    assert_eq!(kv.range(RangeRequest { count_only: true, ..prefix("k/") }).await.unwrap().get_ref().count, 120_000);
+    let mut request = RangeRequest { limit: 5000, ..prefix("k/") };
+    for left in (1..=24).rev().map(|pages| pages * 5000) {
+        let page = kv.range(request.clone()).await.unwrap().into_inner();
+        assert!(page.count <= left.min(110_000), "{} of {left}", page.count);
+        // Kubernetes finds the last page by its count.
+        assert_eq!((page.kvs.len(), page.more, page.count > 5000), (5000, left > 5000, left > 5000));
+        request.key = bytes([&page.kvs.last().unwrap().key[..], b"\0"].concat());
+    }
+    let metrics = cluster.client().diagnose(&cluster.nodes[0].client, 0).await.unwrap().metrics;
+    assert!(metrics.contains(r#"mainstay_requests_total{operation="scan",result="ok"} 25"#), "{metrics}");
+}
+
+#[tokio::test]
 async fn a_range_that_exceeds_the_memory_for_an_answer_is_read_in_pages() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &["--set", "storage.memory_limit=64MiB"]);
