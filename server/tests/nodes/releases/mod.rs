@@ -9,6 +9,7 @@ mod command_line;
 mod data;
 mod documents;
 mod messages;
+mod metadata;
 mod settings;
 mod upgrade;
 
