@@ -15,6 +15,7 @@ mod health;
 pub mod keys;
 mod kv;
 mod lease;
+mod lock;
 mod maintenance;
 mod range;
 mod txn;
@@ -33,6 +34,8 @@ use mainstay_proto::etcd::cluster_server::ClusterServer;
 use mainstay_proto::etcd::kv_server::KvServer;
 use mainstay_proto::etcd::lease_server::LeaseServer;
 use mainstay_proto::etcd::maintenance_server::MaintenanceServer;
+use mainstay_proto::etcd::v3electionpb::election_server::ElectionServer;
+use mainstay_proto::etcd::v3lockpb::lock_server::LockServer;
 use mainstay_proto::etcd::watch_server::WatchServer;
 use tonic::service::Routes;
 use tonic::{Response, Status};
@@ -131,6 +134,8 @@ pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
     Routes::new(limits.data(KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)))
         .add_service(limits.data(LeaseServer::new(etcd.clone())))
         .add_service(limits.data(WatchServer::new(etcd.clone())))
+        .add_service(limits.data(LockServer::new(etcd.clone())))
+        .add_service(limits.data(ElectionServer::new(etcd.clone())))
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))

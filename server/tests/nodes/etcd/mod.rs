@@ -4,6 +4,7 @@ mod etcdctl;
 mod forwarding;
 mod gateway;
 mod leases;
+mod locks;
 mod model;
 mod port;
 mod prefixes;
