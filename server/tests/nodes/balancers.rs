@@ -1,6 +1,6 @@
 //! Runs the configurations in `deploy/balancers` with the real programs, in front of a cluster with TLS.
 //!
-//! A test is skipped if its program is not installed, unless `MAINSTAY_REQUIRE_BALANCERS` names it.
+//! A test runs only if `MAINSTAY_REQUIRE_BALANCERS` names its program, because an installed one may lack a module.
 
 use std::path::Path;
 use std::process::{Child, Command};
@@ -20,10 +20,8 @@ struct Balancer {
 impl Balancer {
     /// Starts three nodes, and `program` with `args` and its configuration. Only addresses and paths are changed in it.
     async fn start(program: &str, args: &[&str], file: &str) -> Option<Self> {
-        if Command::new(program).arg("-h").output().is_err() {
-            let required = std::env::var("MAINSTAY_REQUIRE_BALANCERS").unwrap_or_default();
-            assert!(!required.contains(program), "{program} is not installed");
-            println!("skipped, because {program} is not installed");
+        if !std::env::var("MAINSTAY_REQUIRE_BALANCERS").is_ok_and(|required| required.contains(program)) {
+            println!("skipped: install {program} and set MAINSTAY_REQUIRE_BALANCERS={program}");
             return None;
         }
         let scratch = Scratch::new();
@@ -121,7 +119,9 @@ async fn envoy_follows_the_primary() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nginx_finds_a_node_that_answers() {
-    let args = ["-p", ".", "-g", "daemon off; master_process off; pid nginx.pid;", "-c"];
+    let run = Scratch::new();
+    let settings = format!("daemon off; master_process off; pid {};", run.join("pid").display());
+    let args = ["-g", &settings, "-c"];
     if let Some(mut nginx) = Balancer::start("nginx", &args, "nginx.conf").await {
         nginx.check(false).await;
     }
