@@ -19,7 +19,7 @@ pub(super) struct Request {
 
 impl Core {
     /// Whether this node considers the primary of its epoch alive (R16).
-    pub(super) fn primary_is_alive(&self) -> bool {
+    pub(crate) fn primary_is_alive(&self) -> bool {
         match self.role {
             Role::Primary(_) => true,
             Role::Candidate(_) => false,

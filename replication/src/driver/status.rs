@@ -74,6 +74,8 @@ pub struct ClusterView {
     pub is_degraded: bool,
     /// On a primary: how many more nodes can fail, whichever they are, without loss and without an operator.
     pub tolerated_failures: usize,
+    /// Whether the primary is alive, as far as this node can tell. [`RoleView::primary`] names it until another one is elected.
+    pub has_live_primary: bool,
 }
 
 /// What the primary knows about one replica.
@@ -127,14 +129,22 @@ impl Driver {
         let held = core.configuration().map(Configuration::held);
         let tolerated_failures = core.tolerated_failures();
         let members_read = core.members_read();
+        let has_live_primary = core.primary_is_alive();
         self.cluster.send_if_modified(|view| {
-            let is_same = view.configuration.as_ref().map(Configuration::held) == held;
+            let is_same = view.configuration.as_ref().map(Configuration::held) == held
+                && view.has_live_primary == has_live_primary;
             if is_same && (view.tolerated_failures, view.members_read) == (tolerated_failures, members_read) {
                 return false;
             }
             let is_degraded = core.rule().is_some_and(Rule::is_degraded);
             let configuration = core.configuration().cloned();
-            *view = Arc::new(ClusterView { configuration, members_read, is_degraded, tolerated_failures });
+            *view = Arc::new(ClusterView {
+                configuration,
+                members_read,
+                is_degraded,
+                tolerated_failures,
+                has_live_primary,
+            });
             true
         });
         self.publish_leadership(inner);

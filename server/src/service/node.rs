@@ -83,7 +83,11 @@ impl Node {
     /// Returns the checks that decide whether this node can do its part in the cluster.
     pub async fn checks(&self) -> [Check; 3] {
         let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
-        let status = self.report().await;
+        let mut status = self.report().await;
+        if status.role != "primary" && !self.service.driver().cluster().has_live_primary {
+            // The status names a dead primary until another one is elected.
+            status.primary_id = 0;
+        }
         if is_caught_up(&status, self.service.driver().data_age()) {
             self.has_caught_up.store(true, Ordering::Relaxed);
         }

@@ -70,6 +70,11 @@ async fn a_restored_node_that_others_joined_reports_to_systemd_without_leading()
         until_status(cluster.node(id), "/readyz", 200).await;
     }
     cluster.whole().await;
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    for without_primary in [3, 4] {
+        until_status(cluster.node(without_primary), "/readyz", 503).await;
+    }
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.node(1).start();
     systemd.wait_for("READY=1");
