@@ -44,7 +44,7 @@ def call(method, path, body=None, kind="json"):
         if may_be_done and (method, response.status) == ("DELETE", 404):
             return None
         # A write that is in progress when the primary dies has an unknown outcome. No other failure is acceptable.
-        is_cut = any(why in text for why in ["request timed out", "error reading from server", "transport is closing"])
+        is_cut = "request timed out" in text or ("code = Unavailable" in text and "no connection available" not in text)
         if is_cut and method != "GET" and os.environ["SCENARIO"] == "kill":
             print(f"unknown outcome: {method} {path}")
             may_be_done = True

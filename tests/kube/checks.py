@@ -246,7 +246,8 @@ def after_crash():
 
 
 def before_accident():
-    SAVED.write_text(json.dumps({SECRETS: items(SECRETS), PODS: items(PODS), WIDGETS: items(WIDGETS)}))
+    # Not the pods: a controller can replace them while only some of its caches have seen the restore.
+    SAVED.write_text(json.dumps({SECRETS: items(SECRETS), WIDGETS: items(WIDGETS)}))
 
 
 def accident():
@@ -266,9 +267,11 @@ def caches_after_restore():
 
 
 def controllers_after_restore():
-    """A controller replaces a restored pod, which it had seen deleted before the restore."""
-    delete(f"{PODS}/{names(PODS)[0]}")
+    """With a stale cache, the controller would not know the restored pods, and add four."""
+    same(get(f"{DEPLOYMENTS}/web")["spec"]["replicas"], 3)
     until(lambda: len(names(PODS)), 3)
+    scale(4)
+    until(lambda: get(f"{DEPLOYMENTS}/web")["status"].get("replicas"), 4)
 
 
 for argument in sys.argv[1:]:
