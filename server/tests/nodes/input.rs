@@ -61,6 +61,7 @@ fn import_names_what_it_cannot_read() {
         (&b"\x1f\x8b\x08\0"[..], "gzip -dc"),
         (b"[\n{\"key\":\"a\",\"value\":\"1\"}\n]", "JSON array"),
         (b"{\n\"key\":\"a\"\n}", "on one line"),
+        (b"{}\r{}\r", "CR alone"),
         (b"null\n", "the line is null"),
         (b"{\"key\":\"a\",\"value\":null}", "\"value\" is null"),
         (b"\xff\xfe{\0\0\xd8", "not valid UTF-16"),

@@ -10,6 +10,7 @@ use anyhow::Context;
 use clap::{ArgGroup, Args};
 use mainstay_backup::restore::Phase;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, execute, last_change, plan};
+use mainstay_client::Metadata;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -25,6 +26,7 @@ use crate::cli::progress::Progress;
 use crate::codes::Exit;
 use crate::config::parse_timeline;
 use crate::format::{size, time};
+use crate::service::metadata::Portable;
 
 /// Restore a data directory from a repository
 #[derive(Debug, Args)]
@@ -235,7 +237,8 @@ fn print_keys(env: &Env, data: &Path, prefix: &str) -> anyhow::Result<u64> {
     while let Some(entry) = scan.next_entry()? {
         let value = Value::decode(entry.envelope).map_err(mainstay_engine::Error::from)?;
         if value.expiry.is_none_or(|at| at > now) {
-            write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0))?;
+            let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;
+            write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
             records += 1;
         }
     }

@@ -236,7 +236,7 @@ fn write_change(out: &mut impl Write, change: &Change) -> std::io::Result<()> {
         match operation {
             Operation::Put { key, value, ttl_ms } => {
                 let expiry_us = if *ttl_ms == 0 { 0 } else { change.commit_ts_us.saturating_add(ttl_ms * 1000) };
-                write_put(out, key, value, expiry_us)?;
+                write_put(out, key, value, expiry_us, &mainstay_client::Metadata::default())?;
             }
             Operation::Delete { key } => write_delete(out, key, None)?,
             Operation::DeleteRange { start, end } => write_delete(out, start, Some(end))?,

@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use clap::Args;
+use mainstay_client::Metadata;
 use serde::Serialize;
 
 use super::get::ReadArgs;
@@ -47,6 +48,11 @@ struct Line<'a> {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
     expiry_us: u64,
+    /// A string, because many JSON parsers round numbers of 64 bits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metadata_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,10 +74,21 @@ fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
 }
 
 /// Writes a record.
-pub(in crate::cli) fn write_put(out: &mut impl Write, key: &[u8], value: &[u8], expiry_us: u64) -> std::io::Result<()> {
+pub(in crate::cli) fn write_put(
+    out: &mut impl Write,
+    key: &[u8],
+    value: &[u8],
+    expiry_us: u64,
+    metadata: &Metadata,
+) -> std::io::Result<()> {
     let (key, key_base64) = text_or_base64(key);
     let (value, value_base64) = text_or_base64(value);
-    write_line(out, &Line { key, key_base64, value, value_base64, expiry_us, ..Line::default() })
+    let lease = (metadata.lease != 0).then(|| metadata.lease.to_string());
+    let metadata_base64 = (!metadata.fields.is_empty()).then(|| base64(&metadata.fields));
+    write_line(
+        out,
+        &Line { key, key_base64, value, value_base64, expiry_us, lease, metadata_base64, ..Line::default() },
+    )
 }
 
 /// Writes the delete of a key or, with `end`, of all keys from `key` up to but not including `end`.
@@ -96,8 +113,8 @@ pub(in crate::cli) async fn run(global: &Global, args: ExportArgs) -> anyhow::Re
     let mut progress = Progress::bytes("export", 0);
     let mut records = 0u64;
     let mut bytes = 0u64;
-    while let Some(entry) = entries.next().await? {
-        write_put(&mut out, &entry.key, &entry.value, entry.expiry_us)?;
+    while let Some((entry, metadata)) = entries.next().await? {
+        write_put(&mut out, &entry.key, &entry.value, entry.expiry_us, &metadata)?;
         records += 1;
         bytes += (entry.key.len() + entry.value.len()) as u64;
         if records.is_multiple_of(1024) {

@@ -1,7 +1,7 @@
 //! A scan that continues after a failover. It asks for the remaining keys at the same LSN, so all entries are from one
 //! moment.
 
-use mainstay_client::{Client, Entries, Entry, ErrorClass, ReadOptions, Result, Scan};
+use mainstay_client::{Client, Entries, Entry, ErrorClass, Metadata, ReadOptions, Result, Scan};
 
 /// Maximum number of interruptions in a row without a new entry.
 const INTERRUPTIONS_MAX: u32 = 5;
@@ -22,14 +22,14 @@ impl LongScan {
         Ok(Self { client: client.clone(), start: start.to_vec(), end: end.to_vec(), options, entries })
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Entry>> {
+    pub(super) async fn next(&mut self) -> Result<Option<(Entry, Metadata)>> {
         let mut interruptions = 0;
         loop {
-            match self.entries.next().await {
-                Ok(Some(entry)) => {
+            match self.entries.next_with_metadata().await {
+                Ok(Some((entry, metadata))) => {
                     self.start.clone_from(&entry.key);
                     self.start.push(0);
-                    return Ok(Some(entry));
+                    return Ok(Some((entry, metadata)));
                 }
                 Err(_) if !self.end.is_empty() && self.start == self.end => return Ok(None),
                 Err(e) if e.class() != ErrorClass::NeverRetry && interruptions < INTERRUPTIONS_MAX => {

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use mainstay_client::{Client, Condition, Consistency, Entry, ReadOptions, Write};
+use mainstay_client::{Client, Condition, Consistency, Entry, Metadata, ReadOptions, Write};
 use serde::Serialize;
 
 use super::keys::{Keys, KeysArgs};
@@ -54,6 +54,8 @@ pub struct UndoArgs {
     notation: Notation,
 }
 
+type Stored = (Entry, Metadata);
+
 /// The two moments to compare.
 #[derive(Debug)]
 struct Moments {
@@ -67,7 +69,7 @@ struct Moments {
 #[derive(Debug)]
 struct Difference {
     key: Vec<u8>,
-    then: Option<Entry>,
+    then: Option<Stored>,
     /// The version now, if the key exists.
     version: Option<u64>,
 }
@@ -76,7 +78,7 @@ struct Difference {
 struct Differences {
     then: LongScan,
     now: LongScan,
-    next: (Option<Entry>, Option<Entry>),
+    next: (Option<Stored>, Option<Stored>),
 }
 
 impl Moments {
@@ -98,24 +100,24 @@ impl Differences {
             let (then, now) = &self.next;
             let key = match (then, now) {
                 (None, None) => return Ok(None),
-                (Some(e), None) | (None, Some(e)) => e.key.clone(),
-                (Some(then), Some(now)) => then.key.clone().min(now.key.clone()),
+                (Some((e, _)), None) | (None, Some((e, _))) => e.key.clone(),
+                (Some((then, _)), Some((now, _))) => then.key.clone().min(now.key.clone()),
             };
             let mut then = None;
             let mut now = None;
-            if self.next.0.as_ref().is_some_and(|e| e.key == key) {
+            if self.next.0.as_ref().is_some_and(|(e, _)| e.key == key) {
                 then = std::mem::replace(&mut self.next.0, self.then.next().await?);
             }
-            if self.next.1.as_ref().is_some_and(|e| e.key == key) {
+            if self.next.1.as_ref().is_some_and(|(e, _)| e.key == key) {
                 now = std::mem::replace(&mut self.next.1, self.now.next().await?);
             }
             // The old value would have expired by now.
-            let has_expired = then.as_ref().is_some_and(|e| e.expiry_us != 0 && e.expiry_us <= time::now_us());
-            let is_same = then.as_ref().zip(now.as_ref()).is_some_and(|(a, b)| {
-                a.version == b.version || a.value == b.value && (a.expiry_us == 0) == (b.expiry_us == 0)
+            let has_expired = then.as_ref().is_some_and(|(e, _)| e.expiry_us != 0 && e.expiry_us <= time::now_us());
+            let is_same = then.as_ref().zip(now.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
+                a.version == b.version || a.value == b.value && of_a == of_b && (a.expiry_us == 0) == (b.expiry_us == 0)
             });
             if !has_expired && !is_same {
-                return Ok(Some(Difference { key, then, version: now.map(|e| e.version) }));
+                return Ok(Some(Difference { key, then, version: now.map(|(e, _)| e.version) }));
             }
         }
     }
@@ -128,16 +130,15 @@ impl Difference {
             write.condition(self.version.map_or_else(|| Condition::absent(key), |v| Condition::version(key, v)));
         match &self.then {
             None => write.delete(key),
-            Some(e) if e.expiry_us == 0 => write.put(key, &e.value[..]),
-            Some(e) => {
-                let left = e.expiry_us.saturating_sub(time::now_us()).max(1);
-                write.put_ttl(key, &e.value[..], Duration::from_micros(left))
+            Some((e, metadata)) => {
+                let left = Duration::from_micros(e.expiry_us.saturating_sub(time::now_us()).max(1));
+                write.rewrite(key, &e.value[..], (e.expiry_us != 0).then_some(left), metadata)
             }
         }
     }
 
     fn bytes(&self) -> usize {
-        self.key.len() + self.then.as_ref().map_or(0, |e| e.value.len())
+        self.key.len() + self.then.as_ref().map_or(0, |(e, _)| e.value.len())
     }
 }
 
@@ -157,6 +158,8 @@ struct Outcome {
     deleted: u64,
     /// Number of keys that were changed meanwhile, and that this command has not changed.
     changed_meanwhile: u64,
+    /// Number of keys that were not written, because their lease has ended.
+    lease_ended: u64,
     /// LSN of the last write.
     lsn: u64,
 }
@@ -168,7 +171,7 @@ impl Outcome {
 }
 
 fn show(out: &mut impl std::io::Write, format: Format, notation: Notation, d: &Difference) -> anyhow::Result<()> {
-    let value = d.then.as_ref().map(|e| &e.value[..]);
+    let value = d.then.as_ref().map(|(e, _)| &e.value[..]);
     let change = if value.is_some() { "put" } else { "delete" };
     match (format, value) {
         (Format::Json, _) => {
@@ -238,6 +241,9 @@ pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Resu
     output::print(global.output, &done, || {
         format!("put {} keys and deleted {}, as they were at LSN {then}; last LSN {}", done.put, done.deleted, done.lsn)
     })?;
+    if done.lease_ended > 0 {
+        output::eprint(format!("{} keys were left as they are, because their leases have ended", done.lease_ended));
+    }
     Ok(if done.changed_meanwhile > 0 { Exit::Warnings } else { Exit::Ok })
 }
 
@@ -284,10 +290,12 @@ async fn write_batch(
 ) -> anyhow::Result<()> {
     while !batch.is_empty() {
         let write = batch.iter().fold(Write::new(), |write, difference| difference.add_to(write));
-        let error = match client.write(write).await {
-            Ok(written) => {
+        let error = match client.write_skipping(write).await {
+            Ok((written, skipped)) => {
                 done.lsn = written.lsn;
                 batch.iter().for_each(|difference| done.count(difference));
+                done.put = done.put.saturating_sub(skipped.len() as u64);
+                done.lease_ended += skipped.len() as u64;
                 return Ok(());
             }
             Err(error) => error,

@@ -53,9 +53,6 @@ pub(super) struct Header {
 impl Header {
     /// Finds the header in the current line or shortly after it.
     pub(super) fn find(lines: &mut Lines, columns: &Columns) -> Result<Self, String> {
-        if lines.text.trim_end().contains('\r') {
-            return Err(r"the lines end with CR alone; use `tr '\r' '\n' < FILE | mainstay import -`".to_owned());
-        }
         let first: String = lines.text.trim().chars().take(80).collect();
         for skipped in 0..HEADER_LINES_MAX {
             if let Some(header) = [',', ';', '\t', '|'].into_iter().find_map(|s| Self::parse(&lines.text, s, columns)) {

@@ -69,6 +69,8 @@ pub struct ImportArgs {
 struct Tally {
     records: u64,
     expired: u64,
+    /// Number of records that were left out, because the cluster does not have their lease.
+    lease_ended: u64,
     bytes: u64,
     last_lsn: u64,
     degraded: bool,
@@ -102,15 +104,14 @@ struct Sent {
 }
 
 async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
-    let tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
+    let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys();
     let mut write = Write::new().ack(ack.ack());
     let empty = batch.operations.is_empty();
     for operation in batch.operations {
         let key = operation.key;
         write = match operation.kind {
-            Kind::Put { value, ttl: Some(ttl) } => write.put_ttl(key, value, ttl),
-            Kind::Put { value, ttl: None } => write.put(key, value),
+            Kind::Put { value, ttl, metadata } => write.rewrite(key, value, ttl, &metadata),
             Kind::Delete => write.delete(key),
             Kind::DeleteRange(end) => write.delete_range(key, end),
         };
@@ -118,7 +119,11 @@ async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
     let result = match empty {
         // All records had expired.
         true => Ok(Written::default()),
-        false => client.write(write).await,
+        false => client.write_skipping(write).await.map(|(written, skipped)| {
+            tally.lease_ended = skipped.len() as u64;
+            tally.records = tally.records.saturating_sub(tally.lease_ended);
+            written
+        }),
     };
     Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result }
 }
@@ -169,9 +174,14 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
 fn text(s: &Summary) -> String {
     let t = &s.tally;
     let expired = if t.expired > 0 { format!(", {} had expired", t.expired) } else { String::new() };
+    let ended = if t.lease_ended > 0 {
+        format!("; left out {} whose lease has ended or is unknown here", t.lease_ended)
+    } else {
+        String::new()
+    };
     let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
     format!(
-        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{degraded}",
+        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{degraded}",
         t.records,
         size::bytes(t.bytes),
         s.seconds,
@@ -251,6 +261,7 @@ fn record_result(sent: Sent, tally: &mut Tally, failure: &mut Option<Failure>) {
         Ok(written) => {
             tally.records += sent.tally.records;
             tally.expired += sent.tally.expired;
+            tally.lease_ended += sent.tally.lease_ended;
             tally.bytes += sent.tally.bytes;
             tally.last_lsn = tally.last_lsn.max(written.lsn);
             tally.degraded |= written.degraded;

@@ -120,6 +120,10 @@ impl Reader {
         while lines.advance_to_record().map_err(|what| InputError { line: lines.number, what })? {
             let line = lines.number;
             let invalid = |what| InputError { line, what };
+            if is_first && lines.text.trim().contains('\r') {
+                let what = r"the lines end with CR alone; use `tr '\r' '\n' < FILE | mainstay import -`";
+                return Err(invalid(what.to_owned()));
+            }
             if std::mem::take(&mut is_first) && !is_json(&lines.text) {
                 header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
                 continue;
@@ -175,7 +179,10 @@ mod tests {
     }
 
     fn put(key: &str, value: &str) -> Operation {
-        Operation { key: key.into(), kind: Kind::Put { value: value.into(), ttl: None } }
+        Operation {
+            key: key.into(),
+            kind: Kind::Put { value: value.into(), ttl: None, metadata: mainstay_client::Metadata::default() },
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use mainstay_client::Metadata;
 use serde::Deserialize;
 
 use crate::cli::connect::{check_key, check_value};
@@ -18,7 +19,7 @@ pub(super) struct Operation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Writes the key.
-    Put { value: Vec<u8>, ttl: Option<Duration> },
+    Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
     /// Deletes the key.
     Delete,
     /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
@@ -28,7 +29,7 @@ pub(super) enum Kind {
 impl Operation {
     pub(super) fn bytes(&self) -> u64 {
         let more = match &self.kind {
-            Kind::Put { value, .. } => value.len(),
+            Kind::Put { value, metadata, .. } => value.len() + metadata.fields.len(),
             Kind::Delete => 0,
             Kind::DeleteRange(end) => end.len(),
         };
@@ -51,6 +52,8 @@ pub(super) struct Record<'a> {
     pub(super) value_base64: Option<Cow<'a, str>>,
     pub(super) ttl_ms: Option<u64>,
     pub(super) expiry_us: Option<u64>,
+    lease: Option<Cow<'a, str>>,
+    metadata_base64: Option<Cow<'a, str>>,
     #[serde(default)]
     pub(super) delete: bool,
     pub(super) end: Option<Cow<'a, str>>,
@@ -95,10 +98,10 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
     let key = bytes("key", parsed.key, parsed.key_base64)?;
     let has_end = parsed.end.is_some() || parsed.end_base64.is_some();
     if parsed.delete {
-        let value = parsed.value.or(parsed.value_base64);
+        let value = parsed.value.or(parsed.value_base64).or(parsed.lease).or(parsed.metadata_base64);
         let ttl = parsed.ttl_ms.or(parsed.expiry_us);
         if value.is_some() || ttl.is_some() {
-            return Err("\"delete\" cannot have a value or an expiry".to_owned());
+            return Err("\"delete\" cannot have a value, a lease or an expiry".to_owned());
         }
         if !has_end {
             check_key(&key)?;
@@ -119,12 +122,18 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
     let ttl_ms = match (parsed.ttl_ms, parsed.expiry_us) {
         (Some(_), Some(_)) => return Err("give only one of \"ttl_ms\" and \"expiry_us\"".to_owned()),
         (Some(0), None) => return Err("\"ttl_ms\" must be greater than 0".to_owned()),
-        (None, None | Some(0)) => return Ok(Some(Operation { key, kind: Kind::Put { value, ttl: None } })),
-        (Some(ms), None) => ms,
+        (None, None | Some(0)) => None,
+        (Some(ms), None) => Some(ms),
         (None, Some(at)) if at <= now_us => return Ok(None),
-        (None, Some(at)) => (at - now_us).div_ceil(1000),
+        (None, Some(at)) => Some((at - now_us).div_ceil(1000)),
     };
-    Ok(Some(Operation { key, kind: Kind::Put { value, ttl: Some(Duration::from_millis(ttl_ms)) } }))
+    let lease = parsed.lease.map_or(Ok(0), |id| id.parse()).map_err(|_| "\"lease\" is not a decimal number")?;
+    if lease != 0 && ttl_ms.is_some() {
+        return Err("a record cannot have both a lease and an expiry".to_owned());
+    }
+    let fields = bytes("metadata", None, Some(parsed.metadata_base64.unwrap_or_default()))?;
+    let ttl = ttl_ms.map(Duration::from_millis);
+    Ok(Some(Operation { key, kind: Kind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
 }
 
 fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Vec<u8>, String> {
