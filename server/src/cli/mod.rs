@@ -112,7 +112,7 @@ pub enum Command {
     History(history::HistoryArgs),
     /// Write the values of an earlier moment again
     Undo(undo::UndoArgs),
-    /// Import records from a JSON Lines or CSV file
+    /// Import records from a JSON Lines or CSV file, or from a running etcd
     Import(import::ImportArgs),
     /// Export keys and values as JSON Lines
     Export(export::ExportArgs),

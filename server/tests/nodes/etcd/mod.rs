@@ -3,6 +3,7 @@
 mod etcdctl;
 mod forwarding;
 mod gateway;
+mod import;
 mod leases;
 mod locks;
 mod model;
@@ -76,6 +77,11 @@ pub(crate) struct RealEtcd {
 impl RealEtcd {
     /// Starts an empty etcd, if it is installed.
     pub(crate) fn start(scratch: &Scratch) -> Option<Self> {
+        Self::start_with(scratch, |_| Vec::new())
+    }
+
+    /// Starts it with more flags, which may depend on its URL.
+    pub(crate) fn start_with(scratch: &Scratch, flags: impl FnOnce(&str) -> Vec<String>) -> Option<Self> {
         let mut health = Command::new(program("etcdctl")?);
         let url = format!("http://127.0.0.1:{}", free_port());
         let peer = format!("http://127.0.0.1:{}", free_port());
@@ -84,6 +90,7 @@ impl RealEtcd {
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &format!("default={peer}"), "--data-dir"])
             .arg(scratch.join("etcd"))
+            .args(flags(&url))
             .stdout(Stdio::null())
             .stderr(std::fs::File::create(scratch.join("etcd.log")).unwrap())
             .spawn()

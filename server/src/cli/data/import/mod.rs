@@ -3,6 +3,7 @@
 //! which lines were imported.
 
 mod csv;
+mod etcd;
 mod lines;
 mod read;
 mod record;
@@ -25,6 +26,7 @@ use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
 use csv::Columns;
+use etcd::EtcdArgs;
 use lines::Lines;
 use read::{Batch, BatchSize, InputError, Reader};
 use record::Kind;
@@ -32,7 +34,7 @@ use record::Kind;
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
 const IN_FLIGHT_BYTES: u64 = 4 << 20;
 
-/// Import records from a JSON Lines or CSV file
+/// Import records from a JSON Lines or CSV file, or from a running etcd
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,6 +42,7 @@ Examples:
   mainstay import users.jsonl.zst
   mainstay import users.csv --key-column id --value-column email
   mainstay export --endpoints old:7400 | mainstay import - --endpoints new:7400
+  mainstay import --from etcd://old:2379
 
 Each line is one record: {\"key\":\"a\",\"value\":\"1\"}. For bytes that are not UTF-8, use \"key_base64\"
 and \"value_base64\". \"ttl_ms\" or \"expiry_us\" let a record expire. {\"key\":\"a\",\"delete\":true}
@@ -49,8 +52,8 @@ A CSV file needs a header, such as key,value or key;value;ttl_ms.
 Each batch is atomic. The import stops at the first error and names the line. You can safely run it again.")]
 pub struct ImportArgs {
     /// The file, plain or zstd; - reads stdin
-    #[arg(value_name = "FILE")]
-    file: String,
+    #[arg(value_name = "FILE", required_unless_present = "from")]
+    file: Option<String>,
     #[command(flatten)]
     columns: Columns,
     /// Maximum number of records in a batch; default: 50, or fewer if they have more than 64 KiB
@@ -62,6 +65,8 @@ pub struct ImportArgs {
     /// When a batch counts as done
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
+    #[command(flatten)]
+    etcd: Box<EtcdArgs>,
 }
 
 /// Totals of the acknowledged batches.
@@ -129,9 +134,10 @@ async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
+    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack.ack())).await };
     let client = connect::client(global)?;
     let consumed = Arc::new(AtomicU64::new(0));
-    let (lines, total) = Lines::open(&args.file, Arc::clone(&consumed))?;
+    let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
     let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
     let reader = Reader { lines, columns: args.columns, size };
     let (tx, rx) = mpsc::channel(1);
