@@ -170,9 +170,9 @@ impl Verifier {
         let timelines: BTreeMap<_, _> = timelines.into_iter().map(|d| (d.timeline, d)).collect();
         let (logs, unknown) = self.access.list_logs().await?;
         self.report_unknown(&unknown);
-        let parents = timelines.values().map(|d| d.parent).filter(|p| *p != TimelineId(0));
+        // A parent of which the repository has nothing is not missing: the cluster came from another repository, or from etcd.
         let based = bases.iter().map(|b| b.timeline);
-        let named: BTreeSet<_> = parents.chain(archives.keys().copied()).chain(based).chain(logs).collect();
+        let named: BTreeSet<_> = archives.keys().copied().chain(based).chain(logs).collect();
         for timeline in named.iter().filter(|t| !timelines.contains_key(t)) {
             self.report_missing(&ObjectName::Timeline(*timeline));
         }

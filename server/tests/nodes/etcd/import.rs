@@ -270,3 +270,15 @@ async fn undo_and_import_write_as_a_client_of_etcd_would() {
     client.revoke_id(i64::MAX.unsigned_abs()).await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), None);
 }
+
+#[test]
+fn the_backups_of_a_prepared_cluster_are_complete() {
+    let scratch = Scratch::new();
+    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    succeed(&["import", "--from", &etcd.url, "--prepare", node.data.to_str().unwrap()]);
+    node.start();
+    for command in [&["put", "a", "1", "--ack", "archived"][..], &["backup", "create"], &["backup", "verify"]] {
+        succeed(&[command, &["--endpoints", &node.client, "--timeout", "60s"]].concat());
+    }
+}
