@@ -190,10 +190,13 @@ impl Forwarder {
             if take_back().is_some() {
                 return Miss::NotExecuted("it does not accept the connection".to_owned());
             }
-            // After a switchover, the old primary still reports the outcomes of its writes.
-            tokio::select! {
-                () = replaced(), if effect == Effect::Read => {}
-                () = sleep_until(deadline(None) + ANSWER_MARGIN), if effect != Effect::WriteAndWait => {}
+            let late = deadline(None) + ANSWER_MARGIN;
+            match effect {
+                Effect::Read => timeout_at(late, replaced()).await.unwrap_or_default(),
+                // After a switchover, the old primary still reports the outcomes of its writes.
+                Effect::Write => sleep_until(late).await,
+                // The pings of the connection notice a primary that has failed.
+                Effect::WriteAndWait => std::future::pending().await,
             }
             Miss::Unknown("it did not answer in time".to_owned())
         };

@@ -138,3 +138,19 @@ async fn a_replica_checks_users_and_reports_its_health_to_everybody() {
     }
     assert_eq!(send("POST /v3/lease/keepalive", Some(&login), r#"{"ID": 1}"#).0, 503, "the lease may still exist");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_lock_waits_until_the_lease_of_its_owner_ends() {
+    let scratch = Scratch::new();
+    let mut cluster = cluster(&scratch, 1);
+    enable(cluster.newcomer(&scratch, 2, "learner"));
+    cluster.node(2).start();
+    cluster.settled().await;
+    let replica = address(cluster.node(2));
+    // The first lease lasts longer than a request waits for a primary.
+    for (id, ttl) in [(1, 5), (2, 600)] {
+        assert_eq!(post(&replica, "/v3/lease/grant", &json!({"ID": id, "TTL": ttl}).to_string()).0, 200);
+        assert_eq!(post(&replica, "/v3/lock/lock", &json!({"name": "bA==", "lease": id}).to_string()).0, 200);
+    }
+    assert_eq!(post(&replica, "/v3/lease/timetolive", r#"{"ID": 1}"#).1.next().unwrap()["TTL"], "-1");
+}
