@@ -10,8 +10,6 @@ mod index;
 mod retention;
 mod watcher;
 
-use std::time::Duration;
-
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Error, Lsn, TimelineId};
@@ -27,24 +25,8 @@ pub use watcher::{Page, Watcher};
 
 /// The ID of the watch in a stream that has only one.
 const ONLY: i64 = 0;
-/// Maximum time that a new watch on a replica waits for the commit of the records that have arrived.
-const COMMIT_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Service {
-    /// Returns the LSN after which a watch "from now on" starts. A replica learns of a commit a few milliseconds after the
-    /// writer, so it waits briefly. Otherwise, a client that writes and then watches would usually get its own write.
-    ///
-    /// # Errors
-    /// This node has no data.
-    pub async fn present(&self) -> Result<Lsn, Failure> {
-        let store = self.store()?;
-        let arrived = store.log().last().lsn;
-        if self.primary().is_err() {
-            let _ = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(arrived)).await;
-        }
-        Ok(arrived.min(store.view().lsn()))
-    }
-
     /// Streams the changes from LSN `from` to LSN `to`. If `from` is 0, the stream starts with the next change. If `to`
     /// is 0, it does not end. The first message is a progress message with the LSN before the start.
     ///

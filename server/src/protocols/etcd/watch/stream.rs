@@ -141,8 +141,7 @@ impl WatchStream {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Error> {
-        let now =
-            if request.start_revision == 0 { self.etcd.service().present().await? } else { self.watcher.newest() };
+        let now = self.watcher.newest();
         let from = if request.start_revision > 0 { Lsn(request.start_revision.cast_unsigned()) } else { now.next() };
         let added = self.add(&request, from).await;
         let created = WatchResponse { created: true, ..self.response(NO_WATCH, now) };
@@ -155,7 +154,7 @@ impl WatchStream {
         };
         self.outbox.send(WatchResponse { watch_id, ..created }, 0).await;
         // The answer to an earlier progress request also applies to this watch.
-        self.progress = self.progress.map(|_| self.watcher.newest());
+        self.progress = self.progress.and(Some(now));
         if request.start_revision > 0 && from < self.oldest()? {
             self.cancel(watch_id, Some(Error::Compacted)).await?;
         }
