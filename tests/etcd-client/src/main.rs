@@ -4,8 +4,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp,
-    WatchOptions,
+    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LeaseTimeToLiveOptions, LockOptions,
+    ProclaimOptions, PutOptions, ResignOptions, Txn, TxnOp, WatchOptions,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -27,6 +27,7 @@ async fn main() -> Outcome {
         let mut client = Client::connect([address], None).await?;
         keys(&mut client).await?;
         leases_and_watches(&mut client).await?;
+        locks_and_elections(&mut client).await?;
         cluster(&mut client, address).await
     };
     tokio::time::timeout(Duration::from_secs(120), checks).await??;
@@ -76,6 +77,20 @@ async fn leases_and_watches(client: &mut Client) -> Outcome {
         seen.extend(response.events().iter().map(|e| (e.event_type(), e.prev_kv().map(|kv| kv.lease()))));
     }
     assert_eq!(seen, [(EventType::Put, None), (EventType::Delete, Some(lease))]);
+    Ok(())
+}
+
+async fn locks_and_elections(client: &mut Client) -> Outcome {
+    let lease = client.lease_grant(600, None).await?.id();
+    let lock = client.lock("lock", Some(LockOptions::new().with_lease(lease))).await?;
+    assert_eq!(client.get(lock.key(), None).await?.kvs()[0].lease(), lease);
+    client.unlock(lock.key()).await?;
+    assert_eq!(client.get(lock.key(), None).await?.count(), 0);
+    let leader = client.campaign("election", "first", lease).await?.leader().unwrap().clone();
+    client.proclaim("second", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
+    assert_eq!(client.leader("election").await?.kv().unwrap().value(), b"second");
+    client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
+    assert!(client.leader("election").await.unwrap_err().to_string().contains("no leader"));
     Ok(())
 }
 
