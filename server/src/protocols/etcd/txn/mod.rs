@@ -65,6 +65,7 @@ impl Etcd {
         caller.check_with(&permissions, Action::Write, uses.writes.iter().filter_map(|write| write.span().keys()))?;
         let answers = self.service().answers();
         let deadline = deadline(None);
+        let mut may_be_behind = true;
         let decided = loop {
             let mut lacks_memory = false;
             let attempt = self.service().transact(txn.encoded_len(), deadline, |newest, batch| {
@@ -77,6 +78,8 @@ impl Etcd {
             });
             match attempt.await {
                 Err(Error::ResponseTooLarge) if lacks_memory => answers.until_few().await,
+                // A new primary may not have applied an acknowledged revision yet. The refusal has waited for that.
+                Err(Error::FutureRevision) if may_be_behind => may_be_behind = false,
                 other => break other?,
             }
         };
