@@ -24,11 +24,11 @@ use crate::service::{ReadAt, blocking};
 /// Maximum number of keys that a call reads without a thread of its own.
 const SMALL_KEYS: usize = 128;
 /// Maximum size of its answer, in bytes.
-const SMALL_BYTES: usize = 64 << 10;
+pub(super) const SMALL_BYTES: usize = 64 << 10;
 /// Maximum number of answers of medium size that are built at the same time.
 const MEDIUM_MAX: usize = 8;
 /// Maximum size of such an answer, in bytes. Larger ones are built one at a time.
-const MEDIUM_BYTES: usize = 4 << 20;
+pub(super) const MEDIUM_BYTES: usize = 4 << 20;
 /// Number of unfinished lists whose count is remembered.
 const LISTS_MAX: usize = 64;
 

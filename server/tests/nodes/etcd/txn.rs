@@ -149,3 +149,17 @@ async fn a_range_that_a_writer_may_not_read_is_still_deleted_and_counted() {
         assert_eq!(done.header.unwrap().revision, before.header.unwrap().revision + 1);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_without_writes_returns_small_and_large_answers() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let native = cluster.client();
+    let mut kv = KvClient::new(channel(&cluster.nodes[0])).max_decoding_message_size(8 << 20);
+    for size in [5 << 10, 100 << 10, 5 << 20] {
+        let value = "v".repeat(size);
+        native.put("key", value.as_str()).await.unwrap();
+        let done = kv.txn(then([Request::RequestRange(prefix("key"))])).await.unwrap().into_inner();
+        assert_eq!(found(&done.responses[0])[0].value.len(), size);
+    }
+}

@@ -17,6 +17,7 @@ use prost::Message;
 
 use super::Etcd;
 use super::error::Error;
+use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
 use crate::service::{Abort, ReadAt, deadline};
@@ -24,8 +25,6 @@ use evaluate::{Budget, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
 const WRITER_READS_MAX: usize = 48 << 20;
-/// What a transaction without writes may cost without a thread of its own.
-const SMALL: Budget = Budget { read: Some(64 << 10), answer: ReplyBudget::SMALL };
 
 /// Returns a transaction with these operations and no comparison.
 pub(super) fn unconditional(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
@@ -96,7 +95,8 @@ impl Etcd {
     async fn read_only(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let (view, _) = self.service().view(ReadAt::default()).await?;
         let header = self.header(view.lsn());
-        let response = match self.respond(&view, &txn, SMALL) {
+        let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
+        let response = match self.respond(&view, &txn, Budget { read: Some(SMALL_BYTES), answer }) {
             Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(view, txn)).await?,
             other => other?,
         };
@@ -114,7 +114,15 @@ impl Etcd {
 
     /// The same without a limit for reads, on a thread of its own.
     async fn respond_in_turn(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        let budget = Budget { read: None, answer: self.ranges.bytes_max };
-        self.in_turn(&self.ranges.large, move |etcd| etcd.respond(&view, &txn, budget)).await
+        for (places, answer) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
+            let view = view.clone();
+            let txn = txn.clone();
+            let budget = Budget { read: None, answer };
+            let result = self.in_turn(places, move |etcd| etcd.respond(&view, &txn, budget)).await;
+            if !matches!(result, Err(Error::ResponseTooLarge)) {
+                return result;
+            }
+        }
+        Err(Error::ResponseTooLarge)
     }
 }
