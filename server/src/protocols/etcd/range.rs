@@ -132,10 +132,12 @@ impl Etcd {
             view = self.view_at(request.revision)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
+        let is_long_page = known_count.min(usize::try_from(request.limit).unwrap_or(0)) > SMALL_KEYS;
         let read = Read { request, view, known_count };
         let answers = self.service().answers();
+        let small = if answers.are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
         let mut result =
-            read.attempt(self, SMALL_KEYS, if answers.are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES });
+            if is_long_page { Err(Error::ResponseTooLarge) } else { read.attempt(self, SMALL_KEYS, small) };
         for (places, bytes_max) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
             if !matches!(result, Err(Error::ResponseTooLarge)) {
                 break;
