@@ -97,6 +97,7 @@ impl Service {
         let permit = self.reserve(bytes)?;
         let (store, epoch) = self.until_ready(bytes).await?;
         check_deadline(deadline, Instant::now())?;
+        // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
         let done = self
             .run(store, epoch, WriteId::default(), |newest, batch| Ok((decide(newest, batch)?, newest.view().lsn())))?;
         match done.position {
