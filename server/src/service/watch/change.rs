@@ -1,5 +1,7 @@
 //! The changes that a record makes to the keys of users, and the ranges that select among them.
 
+use std::sync::{Arc, OnceLock};
+
 use bytes::Bytes;
 use mainstay_engine::batch::{Keyspace, Op, ops};
 use mainstay_engine::record::{Kind, Record};
@@ -79,6 +81,9 @@ impl Stored {
     }
 }
 
+/// The value of a key before a change and its LSN, if there was one.
+pub(super) type Previous = Option<(Lsn, Stored)>;
+
 /// One operation of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Changed {
@@ -105,6 +110,8 @@ pub struct Change {
     pub follows_gap: bool,
     /// The memory that the change holds.
     pub(super) bytes: usize,
+    /// A key and its previous value, which one watch has read for all others. The value has at most `bytes`.
+    pub(super) shared: Arc<OnceLock<(Bytes, Previous)>>,
 }
 
 impl Change {
@@ -126,7 +133,8 @@ impl Change {
         operations.shrink_to_fit();
         let bytes = size_of::<Self>() + body.len() + size_of_val(operations.as_slice());
         let follows_gap = follows_gap(record);
-        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, bytes })
+        let shared = Arc::default();
+        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, bytes, shared })
     }
 
     /// Returns the part of the change that concerns a range, or `None` if there is none.
@@ -136,7 +144,8 @@ impl Change {
             Changed::DeleteRange(deleted) => range.intersection(deleted).map(Changed::DeleteRange),
         };
         let operations: Vec<_> = self.operations.iter().filter_map(select).collect();
-        (self.follows_gap || !operations.is_empty()).then_some(Self { operations, ..*self })
+        let is_wanted = self.follows_gap || !operations.is_empty();
+        is_wanted.then(|| Self { operations, shared: Arc::clone(&self.shared), ..*self })
     }
 }
 

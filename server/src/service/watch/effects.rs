@@ -11,7 +11,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::{Error, Lsn};
 
-use super::change::{Change, Changed, KeyRange, Stored, is_before};
+use super::change::{Change, Changed, KeyRange, Previous, Stored, is_before};
 use crate::service::{Failure, Service};
 
 /// The effects that a watch asks for.
@@ -41,16 +41,17 @@ pub struct Effect {
 impl Service {
     /// Returns the effects of a change. The iterator reads deleted keys and previous values as it advances, so it may block.
     /// It fails with `HistoryGone` if they are no longer stored.
-    pub fn effects(&self, change: Change, wanted: Wanted) -> impl Iterator<Item = Result<Effect, Failure>> {
-        let operations = last_for_each_key(change.operations).into_iter();
-        let mut effects = Effects { service: self, lsn: change.lsn, wanted, operations, before: None, deleted: None };
+    pub fn effects(&self, mut change: Change, wanted: Wanted) -> impl Iterator<Item = Result<Effect, Failure>> {
+        let operations = last_for_each_key(std::mem::take(&mut change.operations)).into_iter();
+        let mut effects = Effects { service: self, change, wanted, operations, before: None, deleted: None };
         std::iter::from_fn(move || effects.next().transpose())
     }
 }
 
 struct Effects<'a> {
     service: &'a Service,
-    lsn: Lsn,
+    /// Without its operations.
+    change: Change,
     wanted: Wanted,
     operations: std::vec::IntoIter<Changed>,
     /// The data before the record, once it is needed.
@@ -61,7 +62,8 @@ struct Effects<'a> {
 
 impl Effects<'_> {
     fn next(&mut self) -> Result<Option<Effect>, Failure> {
-        let Self { service, lsn, wanted, .. } = *self;
+        let Self { service, wanted, .. } = *self;
+        let lsn = self.change.lsn;
         let previous = |lsn, envelope: &[u8]| -> Result<_, Error> {
             Ok(if wanted.previous { Some((lsn, Stored::decode(&Bytes::copy_from_slice(envelope))?)) } else { None })
         };
@@ -82,20 +84,39 @@ impl Effects<'_> {
                 Some(_) => continue,
                 None => return Ok(None),
             };
-            if value.is_some() && !wanted.previous {
-                return Ok(Some(Effect { lsn, key, value, previous: None }));
+            if value.is_some() {
+                let previous = if wanted.previous { self.replaced(&key)? } else { None };
+                return Ok(Some(Effect { lsn, key, value, previous }));
             }
             let found = self.before()?.get_with(Keyspace::USER, &key, previous).map_err(|e| service.read_failed(e))?;
-            if value.is_some() || found.is_some() {
+            if found.is_some() {
                 return Ok(Some(Effect { lsn, key, value, previous: found.transpose()?.flatten() }));
             }
         }
     }
 
+    /// Returns the value that a put has replaced. Most records put one key, which all watches then read only once.
+    fn replaced(&mut self, key: &Bytes) -> Result<Previous, Failure> {
+        if let Some((_, previous)) = self.change.shared.get().filter(|shared| shared.0 == *key) {
+            return Ok(previous.clone());
+        }
+        let service = self.service;
+        let found = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
+        let is_small = found.as_ref().is_none_or(|found| found.envelope.len() <= self.change.bytes);
+        let previous = match found {
+            Some(found) => Some((found.lsn, Stored::decode(&Bytes::from(found.envelope))?)),
+            None => None,
+        };
+        if is_small {
+            self.change.shared.get_or_init(|| (key.clone(), previous.clone()));
+        }
+        Ok(previous)
+    }
+
     fn before(&mut self) -> Result<&View, Failure> {
         let view = match self.before.take() {
             Some(view) => view,
-            None => self.service.store()?.view_at(self.lsn.prev())?.with_expired(),
+            None => self.service.store()?.view_at(self.change.lsn.prev())?.with_expired(),
         };
         Ok(self.before.insert(view))
     }

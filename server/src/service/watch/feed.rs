@@ -22,7 +22,7 @@ use crate::service::{Class, Code, Failure};
 
 /// Maximum size of the records that are read at once, in bytes. A larger record is read on its own.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
-/// Maximum memory of the shared queue, in bytes.
+/// Maximum memory of the shared queue, in bytes. Previous values can add about as much.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Maximum memory of the watches themselves, in bytes. That is about 100,000 watches with short keys.
 const WATCHES_BYTES_MAX: usize = 64 << 20;

@@ -395,3 +395,20 @@ async fn a_user_watches_only_its_prefixes_and_only_while_it_may() {
     admin.put("a/key", "secret").await.unwrap();
     assert_eq!(watches.try_next().await.unwrap_err().message(), "etcdserver: invalid auth token");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_of_one_record_get_the_previous_values_of_their_own_keys() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let client = cluster.client();
+    let first = client.write(Write::new().put("a", "1").put("b", "2")).await.unwrap().lsn;
+    let mut watches = Watches::at(&cluster.nodes[0]).await;
+    for key in ["a", "a", "b", "c"] {
+        watches.create(watch(key, first + 1)).await;
+    }
+    watches.create(WatchCreateRequest { prev_kv: false, ..watch("a", first + 1) }).await;
+    client.write(Write::new().put("a", "3").put("b", "4").put("c", "5")).await.unwrap();
+    let mut events = watches.events_so_far().await;
+    events.sort();
+    assert_eq!(events, ["a: - > 3", "a: 1 > 3", "a: 1 > 3", "b: 2 > 4", "c: - > 5"]);
+}
