@@ -122,6 +122,12 @@ impl Parts {
                 }
                 continue;
             }
+            // For the decoder, a field belongs to the message in which its tag starts.
+            if matches!(self.next, Next::Tag) && self.number.1 == 0 {
+                while self.around.last().is_some_and(|(_, end)| self.at >= *end) {
+                    self.around.pop();
+                }
+            }
             data = rest;
             self.at += 1;
             let (value, bits) = self.number;
@@ -143,15 +149,16 @@ impl Parts {
     fn after(&mut self, value: u64) -> Next {
         match self.next {
             Next::Tag => {
-                while self.around.last().is_some_and(|(_, end)| self.at > *end) {
-                    self.around.pop();
-                }
                 match value & 7 {
                     0 => Next::Number,
                     1 => Next::Content(self.at + 8),
                     2 => Next::Length(self.around.last().and_then(|(fields, _)| fields.get(&(value >> 3))).copied()),
                     5 => Next::Content(self.at + 4),
-                    // The start and the end of a group. No message has one, so the decoder skips its fields.
+                    // No message has a group. The decoder skips its fields, so their content could mislead this count.
+                    3 => {
+                        self.memory = usize::MAX;
+                        Next::Tag
+                    }
                     _ => Next::Tag,
                 }
             }
@@ -231,6 +238,18 @@ mod tests {
                 let _ = memory(call, &[byte; 100], 3);
                 let _ = memory(call, &[0x0a, byte, 0xff, byte], 1);
             }
+        }
+    }
+
+    #[test]
+    fn unusual_encodings_hide_no_parts() {
+        let parts = [0x12_u8, 0].repeat(4 * mainstay_engine::limits::BATCH_OPS_MAX);
+        // A field in a group seems to reach beyond all parts.
+        let group: &[u8] = &[0x7b, 0x12, 5, 0x7a, 0xff, 0xff, 0xff, 0x7f, 0x7c];
+        // The tag of a write starts in the last byte of its request.
+        let long_tag: &[u8] = &[0x0a, 1, 0x9a, 0, 0xff, 0xff, 0xff, 0x7f];
+        for (call, start) in [(WRITE, group), (PIPELINE, long_tag)] {
+            assert!(!Parts::new(fields_of(call).unwrap()).receive(&[start, &parts[..]].concat()), "{call}");
         }
     }
 }
