@@ -1,7 +1,7 @@
 //! Checks who sends a call, and whether the role of this caller allows it. Handlers must also check the keys.
 
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, ORIGIN};
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -33,9 +33,13 @@ fn action(service: &str, method: &str) -> Action {
 
 /// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
 pub(super) async fn check(State(access): State<Access>, mut request: Request, next: Next) -> Response {
-    // gRPC would report an unknown path with status 200, which a probe takes for success.
-    if request.method() != Method::POST {
-        return (StatusCode::NOT_FOUND, "this port serves the etcd v3 API; metrics are on the HTTP port\n")
+    // gRPC would report an unknown path with status 200, which other clients take for success.
+    let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
+    if request.method() != Method::POST || !is_grpc {
+        return (
+            StatusCode::NOT_FOUND,
+            "this port serves the etcd v3 API, with JSON at /v3/; metrics are on the HTTP port\n",
+        )
             .into_response();
     }
     // A browser lets any page send a POST to this port, and always adds this header to it.

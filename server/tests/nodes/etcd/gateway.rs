@@ -90,6 +90,8 @@ fn bad_requests_and_web_pages_are_refused() {
         ("/v3/kv/put", None, r#"{"key": "YQ=="} {}"#, 400, "trailing"),
         ("/v3/kv/txn", None, &many, 400, "too large"),
         ("/v3/kv/txn", None, &deep, 400, "recursion"),
+        ("/v3alpha/kv/put", None, "", 404, "/v3/"),
+        ("/v2/keys/a", None, "", 404, "/v3/"),
         ("/v3/kv/nothing", None, "", 501, "supported"),
         ("/v3/kv/put", Some("origin: http://other.example"), r#"{"key": "YQ=="}"#, 403, "web page"),
     ] {
