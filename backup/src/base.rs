@@ -215,7 +215,7 @@ async fn upload_table(
     let mut parts = if table.bytes > SINGLE_PUT_BYTES { Some(access.put_content_parts(name).await?) } else { None };
     let result = send_parts(access, file, &path, name, table, parts.as_mut(), advance).await;
     if let (Err(_), Some(upload)) = (&result, &mut parts)
-        && let Err(e) = upload.abort().await
+        && let Err(e) = in_time(0, upload.abort()).await
     {
         tracing::debug!(object = %name, error = %redact(&e.to_string()), "cannot remove the parts of a failed upload");
     }

@@ -376,7 +376,7 @@ impl Access {
 
     /// Tries to delete a test object.
     pub(crate) async fn discard(&self, name: &ObjectName) {
-        if let Err(e) = self.store.delete(&name.path()).await {
+        if let Err(e) = in_time(0, self.store.delete(&name.path())).await {
             tracing::debug!(object = %name, error = %redact(&e.to_string()), "cannot delete a test object");
         }
     }
@@ -414,5 +414,15 @@ mod tests {
         assert!(in_time(12 << 20, take(200)).await.is_ok());
         let late = in_time(0, take(16)).await.unwrap_err();
         assert!(late.to_string().contains("no answer within 15 s") && kind_of(&late) == StoreKind::Transient, "{late}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_store_does_not_hold_up_the_removal_of_a_test_object() {
+        use object_store::throttle::{ThrottleConfig, ThrottledStore};
+        let config = ThrottleConfig { wait_delete_per_call: 100 * ANSWER_TIMEOUT, ..ThrottleConfig::default() };
+        let store = ThrottledStore::new(object_store::memory::InMemory::new(), config);
+        let access = Access::new(Arc::new(store), "memory".into(), RetryPolicy::default(), true);
+        let name = ObjectName::Probe(ulid::Ulid::nil());
+        assert!(tokio::time::timeout(2 * ANSWER_TIMEOUT, access.discard(&name)).await.is_ok());
     }
 }
