@@ -85,6 +85,7 @@ pub(super) fn gs(builder: GoogleCloudStorageBuilder) -> GoogleCloudStorageBuilde
     let is_configured = has(&Gs::ServiceAccount)
         || has(&Gs::ServiceAccountKey)
         || has(&Gs::ApplicationCredentials)
+        || has(&Gs::BearerToken)
         || ["GCE_METADATA_HOST", "GCE_METADATA_ROOT", "GCE_METADATA_IP"].into_iter().any(is_set)
         || has_file()
         || is_machine_of("google");
@@ -135,5 +136,11 @@ mod tests {
         std::fs::write(dir.path().join("bios_version"), "4.11.Amazon\n").unwrap();
         assert!(is_named(dir.path(), "amazon"));
         assert!(!is_named(dir.path(), "google"));
+    }
+
+    #[test]
+    fn a_bearer_token_counts_as_credentials() {
+        let builder = gs(GoogleCloudStorageBuilder::new().with_bearer_token("token"));
+        assert_eq!(builder.get_config_value(&Gs::BearerToken).as_deref(), Some("token"));
     }
 }
