@@ -87,7 +87,13 @@ impl Owner {
     fn receive(self, path: &Path) -> io::Result<()> {
         match self.0 {
             Some((user, group)) if user != 0 && path.symlink_metadata()?.uid() == 0 => {
-                lchown(path, Some(user), Some(group))
+                // In a container or on a network disk, root may lack this right. The node itself can be that root.
+                match lchown(path, Some(user), Some(group)) {
+                    Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
+                        Ok(())
+                    }
+                    changed => changed,
+                }
             }
             _ => Ok(()),
         }
