@@ -134,7 +134,8 @@ fn without_user(endpoint: &str) -> Option<String> {
     let mut url = Url::parse(endpoint).ok().filter(Url::has_host)?;
     url.set_password(None).ok()?;
     url.set_username("").ok()?;
-    Some(url.as_str().trim_end_matches('/').to_owned())
+    // A parser takes a password such as `12/ab` for a port and a path.
+    (!url.as_str().contains('@')).then(|| url.as_str().trim_end_matches('/').to_owned())
 }
 
 fn s3(builder: AmazonS3Builder, url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectStore>> {
@@ -238,6 +239,7 @@ mod tests {
             "s3://AKIA:12/secret@bucket/x",
             "gs://user:SECRET/secret@bucket/x",
             "s3://secret@bucket/x",
+            "s3://bucket/x?endpoint=http://user:/secret@host:9000",
             "s3://AKIA:sec/ret?secret@bucket/x",
             "s3://bucket/x?endpoint=http://user:SECRET/secret@host:9000",
         ] {
