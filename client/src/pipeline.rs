@@ -249,6 +249,8 @@ impl Pipeline {
         let addr = self.addr.clone();
         let cluster = self.cluster.clone();
         let timeline = Arc::clone(&self.timeline);
+        // Lock first. If this stream fails at once, its task must not replace, and so end, that of the next one.
+        let mut current = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
         let receiver = Task::spawn(async move {
             let mut ending = ending;
             let shared = Arc::clone(&ending.shared);
@@ -264,7 +266,7 @@ impl Pipeline {
                 },
             };
         });
-        *self.receiver.lock().unwrap_or_else(PoisonError::into_inner) = Some(receiver);
+        *current = Some(receiver);
     }
 }
 
