@@ -36,7 +36,8 @@ const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The only stream that everybody may open.
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// The calls whose results programs may process slowly.
-const STREAMS: [&str; 3] = ["/mainstay.v1.Kv/Scan", "/mainstay.v1.Kv/Watch", "/etcdserverpb.Watch/Watch"];
+const STREAMS: [&str; 4] =
+    ["/mainstay.v1.Kv/Scan", "/mainstay.v1.Kv/Watch", "/etcdserverpb.Watch/Watch", "/v3electionpb.Election/Observe"];
 
 const ARRIVED_TOO_SLOWLY: &str =
     "the request arrived too slowly, and the node needs its memory for others; send it again";

@@ -6,6 +6,7 @@ mod json;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use axum::body::Body;
@@ -65,6 +66,8 @@ const CALLS: &[(&str, &str)] = &[
 
 /// Maximum size of a login in bytes. Everybody may send one.
 const LOGIN_BYTES_MAX: usize = 4 << 10;
+/// Maximum time until it has arrived.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 const JSON: [(axum::http::HeaderName, &str); 1] = [(CONTENT_TYPE, "application/json")];
 
 /// A gRPC call behind a path.
@@ -138,7 +141,14 @@ impl Call {
             // The services refuse this caller, so do not spend memory on its body.
             return Ok(call);
         };
-        let json = receive(self.etcd.service().arrivals(), body, bytes_max).await.map_err(status)?;
+        let arriving = receive(self.etcd.service().arrivals(), body, bytes_max);
+        let json = if self.path == AUTHENTICATE {
+            let arrived = tokio::time::timeout(LOGIN_TIMEOUT, arriving).await;
+            arrived.map_err(|_| Status::resource_exhausted("mainstay: the login arrived too slowly"))?
+        } else {
+            arriving.await
+        };
+        let json = json.map_err(status)?;
         let messages = json::to_grpc(&self.method, &json)?;
         *call.body_mut() = match self.path {
             // The watches continue until the client closes the connection.
