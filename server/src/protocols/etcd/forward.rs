@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -52,7 +52,7 @@ const KEEP_ALIVE_PAUSE: Duration = Duration::from_millis(50);
 static KEEP_ALIVE_STREAMS: Semaphore = Semaphore::const_new(16_384);
 
 /// Lets the primary answer the calls that need it.
-pub(super) async fn to_primary(State(etcd): State<Etcd>, request: Request, next: Next) -> Response {
+pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Response {
     let effect = match request.uri().path() {
         WATCH => return next.run(request.map(|body| after_catching_up(etcd, body))).await,
         // Also on the primary, because the stream can outlast its role.

@@ -8,8 +8,8 @@ use axum::response::{IntoResponse, Response};
 use tonic::Status;
 
 use super::error::{Error, status, verbatim};
-use super::unsupported;
-use crate::access::{Access, Action, Caller, Login};
+use super::{Etcd, forward, unsupported};
+use crate::access::{Action, Caller, Login};
 use crate::net::Connection;
 use crate::protocols::guard::route;
 use crate::service::Code;
@@ -32,7 +32,7 @@ fn action(service: &str, method: &str) -> Action {
 }
 
 /// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
-pub(super) async fn check(State(access): State<Access>, mut request: Request, next: Next) -> Response {
+pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: Next) -> Response {
     // gRPC would report an unknown path with status 200, which other clients take for success.
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if request.method() != Method::POST || !is_grpc {
@@ -59,7 +59,7 @@ pub(super) async fn check(State(access): State<Access>, mut request: Request, ne
     let login = login(request.headers());
     let has_token = login != Login::None;
     let connection = request.extensions().get::<Connection>();
-    let caller = access.caller(login, connection, route(path));
+    let caller = etcd.access.caller(login, connection, route(path));
     if let Err(failure) = caller.check(action, []) {
         let refusal = if failure.code != Code::Unauthenticated || has_token {
             status(failure)
@@ -73,7 +73,8 @@ pub(super) async fn check(State(access): State<Access>, mut request: Request, ne
     }
     let audited = (action == Action::Administer).then(|| caller.clone());
     request.extensions_mut().insert(caller);
-    let response = next.run(request).await;
+    // Not a layer of its own, because each layer clones all below it twice for each call.
+    let response = forward::to_primary(etcd, request, next).await;
     if let Some(caller) = audited {
         caller.record(match Status::from_header_map(response.headers()).map(|s| s.code()) {
             None | Some(tonic::Code::Ok) => "ok",

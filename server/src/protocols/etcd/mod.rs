@@ -140,6 +140,5 @@ pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))
         .into_axum_router()
-        .layer(from_fn_with_state(etcd.clone(), forward::to_primary))
-        .layer(from_fn_with_state(etcd.access.clone(), guard::check))
+        .layer(from_fn_with_state(etcd.clone(), guard::check))
 }

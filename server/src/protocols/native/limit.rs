@@ -115,22 +115,12 @@ impl Limits {
 
     /// Applies all limits to a service.
     pub fn data<S>(&self, service: S) -> Limited<S> {
-        self.limited(service, Some(self.data.clone()))
+        Limited { service, limits: Arc::new(self.clone()), is_data: true }
     }
 
     /// Limits only unfinished messages, so that the service still works when too many other requests are in progress.
     pub fn administration<S>(&self, service: S) -> Limited<S> {
-        self.limited(service, None)
-    }
-
-    fn limited<S>(&self, service: S, data: Option<Data>) -> Limited<S> {
-        Limited {
-            service,
-            arrivals: self.arrivals.clone(),
-            data,
-            status: self.status,
-            strangers: self.strangers.clone(),
-        }
+        Limited { service, limits: Arc::new(self.clone()), is_data: false }
     }
 }
 
@@ -138,10 +128,9 @@ impl Limits {
 #[derive(Clone, Debug)]
 pub struct Limited<S> {
     service: S,
-    arrivals: Arrivals,
-    data: Option<Data>,
-    status: fn(Failure) -> Status,
-    strangers: Strangers,
+    /// One pointer, because the router clones a service several times for each request.
+    limits: Arc<Limits>,
+    is_data: bool,
 }
 
 impl<S: NamedService> NamedService for Limited<S> {
@@ -164,11 +153,12 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // `protocols::guard` adds the caller if it knows it.
         let is_known = request.extensions().get::<Caller>().is_some();
-        let status = self.status;
+        let status = self.limits.status;
+        let data = self.is_data.then_some(&self.limits.data);
         let is_stream = request.uri().path() == HEALTH_WATCH;
         let places = match is_known {
-            true => self.data.as_ref().map(|data| &data.requests),
-            false if is_stream => Some(&self.strangers.streams),
+            true => data.map(|data| &data.requests),
+            false if is_stream => Some(&self.limits.strangers.streams),
             false => None,
         };
         let place = places.map(|p| Arc::clone(p).try_acquire_owned()).transpose();
@@ -177,7 +167,7 @@ where
             return std::future::ready(Ok(status(overloaded(why)).into_http())).boxed();
         };
         let is_slow = STREAMS.contains(&request.uri().path());
-        let answers = self.data.as_ref().map(|data| if is_slow { &data.streams } else { &data.answers });
+        let answers = data.map(|data| if is_slow { &data.streams } else { &data.answers });
         let answers = answers.cloned().zip(request.extensions().get::<Connection>().cloned());
         let framing = Framing {
             bytes_max: if is_known { usize::MAX } else { STRANGER_BYTES_MAX },
@@ -185,14 +175,14 @@ where
             uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
             ..Framing::default()
         };
-        let arrival = self.arrivals.start();
+        let arrival = self.limits.arrivals.start();
         let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
         let response =
             response.map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));
         if is_known {
             return response.boxed();
         }
-        let call = if is_stream { AbortHandle::new_pair().1 } else { self.strangers.call() };
+        let call = if is_stream { AbortHandle::new_pair().1 } else { self.limits.strangers.call() };
         async move {
             match tokio::time::timeout(STRANGER_TIMEOUT, Abortable::new(response, call)).await {
                 Ok(Ok(response)) => response,
