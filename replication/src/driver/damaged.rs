@@ -21,6 +21,24 @@ pub fn readable_promise(env: &Env, dir: &Path) -> Option<Promise> {
     PromiseFile::read_any(env, dir).map(|file| file.promise)
 }
 
+/// Fails if a member of a cluster has lost a part of its directory. Without its vote, it would take its data for a restored
+/// one, and create a second cluster. Without its log, it would vote as if it had never acknowledged those records.
+pub(super) fn check_complete(env: &Env, dir: &Path) -> Result<()> {
+    let Some(promise) = readable_promise(env, dir) else { return Ok(()) };
+    let has_others = promise.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk != promise.disk);
+    let exists = |name: &str| env.fs.exists(&dir.join(name)).map_err(|e| Error::io("look for", &dir.join(name), e));
+    // A node without an identity gets a new disk id anyway. Parts are also missing while a copy is installed.
+    if !has_others || !exists("IDENTITY")? || StagedCopy::find(env, dir)?.is_some() {
+        return Ok(());
+    }
+    for name in ["PROMISE", "log"] {
+        if !exists(name)? {
+            return Err(Error::corruption(&dir.join(name), 0, None, "it is missing"));
+        }
+    }
+    Ok(())
+}
+
 /// Moves the data to a directory `replaced-*`, and forgets all votes. No driver may use the directory meanwhile.
 ///
 /// # Errors

@@ -130,10 +130,11 @@ impl Driver {
     /// Completes a replacement of the data that was interrupted, and reads the node's promise. Nothing runs yet.
     ///
     /// # Errors
-    /// A damaged promise, a copied data directory, or the operating system's.
+    /// A damaged promise, a missing file, a copied data directory, or the operating system's.
     pub fn new(env: Env, mut settings: Settings, transport: Arc<dyn Transport>) -> Result<Arc<Self>> {
         mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
         let mut file = PromiseFile::read(&env, &settings.dir)?.unwrap_or_default();
+        damaged::check_complete(&env, &settings.dir)?;
         if let Some(copy) = StagedCopy::find(&env, &settings.dir)? {
             file.promise.catch_up_to = file.promise.catch_up_to.max(copy.catch_up_to);
             file.write(&env, &settings.dir)?;

@@ -70,7 +70,8 @@ pub(super) async fn after(
     let Ok(primary) = found else {
         bail!(
             "{error:#}. The cluster has no primary without this node; start the other nodes, and then this one again. If \
-             their data is lost, use `mainstay restore`"
+             their data is lost, use `mainstay restore`. If they do have a primary, and this node was removed or declared \
+             destroyed, start it with an empty directory and --join"
         );
     };
     let part = promise.as_ref().and_then(Promise::part).unwrap_or(config.kind);

@@ -24,23 +24,29 @@ async fn healed(node: &Node) {
     let read = async || mainstay(&["get", "k", "--stale", "--endpoints", &node.client]);
     until(&format!("the data on node {}", node.id), read, |out| out.stdout == VALUE.as_bytes()).await;
     let kept = replaced(&node.data);
-    assert!(kept.len() == 1 && kept[0].join("log").exists(), "node {} kept {kept:?}", node.id);
+    assert!(
+        kept.len() == 1 && (kept[0].join("log").exists() || node.data.join("moved-log").exists()),
+        "node {} kept {kept:?}",
+        node.id
+    );
 }
 
 /// The damaged nodes are learners, so that all of them can heal at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_a_damaged_log_vote_identity_or_manifest_heal() {
-    let damages: [fn(&Path); 5] = [
+    let damages: [fn(&Path); 7] = [
         damage_log,
         |data| flip(&data.join("PROMISE"), 20),
         |data| flip(&data.join("IDENTITY"), 20),
         |data| fs::write(data.join("IDENTITY"), "").unwrap(),
         |data| fs::remove_file(data.join("manifest/CURRENT")).unwrap(),
+        |data| fs::remove_file(data.join("PROMISE")).unwrap(),
+        |data| fs::rename(data.join("log"), data.join("moved-log")).unwrap(),
     ];
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
     cluster.start();
-    (2..=6).for_each(|id| cluster.newcomer(&scratch, id, "learner").start());
+    (2..=8).for_each(|id| cluster.newcomer(&scratch, id, "learner").start());
     // The second write proves that the first one was on disk, so its damage does not look like an unfinished write.
     for (key, value) in [("k", VALUE), ("later", "1")] {
         cluster.settled().await;
@@ -58,7 +64,7 @@ async fn nodes_with_a_damaged_log_vote_identity_or_manifest_heal() {
         healed(node).await;
     }
     let lead = cluster.settled().await;
-    assert_eq!(lead.members.iter().filter(|m| m.part == "learner").count(), 5, "{lead:?}");
+    assert_eq!(lead.members.iter().filter(|m| m.part == "learner").count(), 7, "{lead:?}");
     let events = async || succeed(&["events", "--endpoints", &cluster.endpoint_list()]);
     until("an event", events, |text| text.contains("the damaged data moved")).await;
 }
