@@ -87,12 +87,18 @@ pub fn is_unfinished(fs: &dyn Fs, dir: &Path) -> bool {
     data_in(fs, dir).is_ok_and(|names| !names.is_empty() && foreign(&names).is_none())
 }
 
-/// Removes the restored data from `dir`, but not the directory.
+/// Removes the restored data from `dir`, but neither the directory nor what others have put there meanwhile.
 ///
 /// # Errors
 /// Those of the file system.
 pub fn clear(fs: &dyn Fs, dir: &Path) -> Result<()> {
-    data_in(fs, dir)?.iter().try_for_each(|name| remove(fs, &dir.join(name)))?;
+    let names = data_in(fs, dir)?;
+    // The identity comes first, so that no node opens what an interruption leaves.
+    for name in ["IDENTITY", "EVIDENCE", "EVIDENCE.tmp"].into_iter().chain(UNFINISHED) {
+        if names.iter().any(|n| n == name) {
+            remove(fs, &dir.join(name))?;
+        }
+    }
     for lock in ["LOCK", NODE_LOCK] {
         // These are empty, and may not exist.
         let _ = fs.remove_file(&dir.join(lock));

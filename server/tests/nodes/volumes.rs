@@ -71,6 +71,18 @@ async fn no_node_opens_an_unfinished_restore_but_a_standby_continues_it() {
     start_and_read(&mut node).await;
 }
 
+#[test]
+fn removing_restored_data_keeps_the_files_of_the_user() {
+    let scratch = Scratch::new();
+    back_up(&scratch);
+    let dir = scratch.join("restored");
+    assert!(restore(&scratch, &dir, &[]).status.success());
+    fs::write(dir.join("keys.jsonl"), "").unwrap();
+    mainstay_backup::destination::clear(&*mainstay_engine::Env::real().fs, &dir).unwrap();
+    let left: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(left, ["keys.jsonl"]);
+}
+
 /// Damages a file, or undoes that.
 fn flip(path: &Path) {
     fs::write(path, fs::read(path).unwrap().iter().map(|b| !b).collect::<Vec<_>>()).unwrap();
