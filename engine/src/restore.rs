@@ -64,8 +64,8 @@ impl Builder {
         Self::begin(env.clone(), dir, options, start).map_err(|e| final_if_sync(&env, e))
     }
 
-    /// Starts building a store without the data of the records up to `at`. Use it only to measure how fast the records
-    /// after `at` are replayed.
+    /// Starts building a store without the data of the records up to `at`: an empty store whose LSNs begin there, or one
+    /// that measures how fast the later records are replayed.
     ///
     /// # Errors
     /// As [`Builder::create`].

@@ -134,7 +134,8 @@ impl Driver {
     #[must_use]
     pub fn clock_difference(&self) -> Option<ClockDifference> {
         let all = self.clocks.lock().unwrap_or_else(PoisonError::into_inner).differences(self.me(), self.now());
-        let (behind, ahead) = (all.first()?, all.last()?);
+        let behind = all.first()?;
+        let ahead = all.last()?;
         let difference = Duration::from_micros(ahead.0.abs_diff(behind.0));
         (ahead.1 != behind.1).then_some(ClockDifference { ahead: ahead.1, behind: behind.1, difference })
     }
