@@ -29,8 +29,6 @@ use tokio::sync::OnceCell;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use access::{Access, Created, RetryPolicy};
-#[cfg(test)]
-pub(crate) use credentials::is_machine_of;
 use directory::Directory;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
 pub use encryption::Key;

@@ -108,12 +108,14 @@ pub(crate) fn parse(text: &str) -> Result<Address> {
         "s3" => Location::Store(s3(AmazonS3Builder::from_env(), &url, &options)?),
         "gs" => {
             let store = GoogleCloudStorageBuilder::from_env().with_url(bucket(&url));
-            let store = credentials::gs(store).with_client_options(client_options()).with_retry(retry()).build();
+            let store = store.with_client_options(client_options()).with_retry(retry());
+            let store = credentials::gs(store).and_then(GoogleCloudStorageBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
         }
         "az" => {
             let store = MicrosoftAzureBuilder::from_env().with_url(bucket(&url));
-            let store = credentials::az(store).with_client_options(client_options()).with_retry(retry()).build();
+            let store = store.with_client_options(client_options()).with_retry(retry());
+            let store = credentials::az(store).and_then(MicrosoftAzureBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
         }
         other => return Err(invalid(&url, format!("unknown scheme {other:?}; use file, s3, gs or az"))),
@@ -153,7 +155,8 @@ fn s3(builder: AmazonS3Builder, url: &Url, options: &[(String, String)]) -> Resu
         builder = builder.with_region(region);
     }
     let client = client_options().with_allow_http(allow_http);
-    let builder = credentials::s3(builder).with_client_options(client).with_retry(retry());
+    let builder = builder.with_client_options(client).with_retry(retry());
+    let builder = credentials::s3(builder).map_err(|e| invalid(url, redact(&e.to_string())))?;
     let build = |builder: AmazonS3Builder| -> Result<AmazonS3> {
         builder.build().map_err(|e| invalid(url, redact(&e.to_string())))
     };

@@ -3,14 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use async_trait::async_trait;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
-use object_store::ClientOptions;
 use object_store::aws::AmazonS3Builder;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-};
 use tokio::sync::watch;
 
 use super::options;
@@ -135,36 +130,23 @@ async fn a_number_sign_is_part_of_the_prefix() {
     assert_eq!(server.objects(), ["a#b/repo.json"]);
 }
 
-/// Counts requests and never sends one, so that this test cannot reach any address.
-#[derive(Clone, Debug, Default)]
-struct NoNetwork(Arc<AtomicUsize>);
-
-impl HttpConnector for NoNetwork {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.clone()))
-    }
-}
-
-#[async_trait]
-impl HttpService for NoNetwork {
-    async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Err(HttpError::new(HttpErrorKind::Unknown, std::io::Error::other("no network")))
-    }
-}
-
 #[tokio::test]
-async fn without_credentials_the_error_says_what_was_looked_for_and_nothing_is_asked() {
-    if crate::repository::is_machine_of("amazon") {
-        println!("skipped: this machine may have a role");
-        return;
-    }
+async fn missing_credentials_are_explained_and_a_role_is_used_once_it_exists() {
+    const ROLE: &str =
+        r#"{"AccessKeyId":"role","SecretAccessKey":"s","Token":"t","Expiration":"2100-01-01T00:00:00Z"}"#;
     let server = S3Server::start().await;
-    let network = NoNetwork::default();
-    let builder = AmazonS3Builder::new().with_http_connector(network.clone());
-    let error = server.repository_with("p", builder).claim(CLUSTER).await.unwrap_err();
-    let text = error.to_string();
-    assert!(matches!(error, Error::Store { kind: StoreKind::Denied, .. }), "{text}");
-    assert!(text.contains("AWS_ACCESS_KEY_ID") && text.contains("AWS_WEB_IDENTITY_TOKEN_FILE"), "{text}");
-    assert_eq!(network.0.load(Ordering::Relaxed), 0);
+    let repository = server.repository_with("p", AmazonS3Builder::new());
+    for status in ["403 Forbidden", "404 Not Found"] {
+        server.answer(move |request| request.target.starts_with("/latest/").then_some((status, Vec::new())));
+        let error = repository.claim(CLUSTER).await.unwrap_err();
+        let text = error.to_string();
+        assert!(matches!(error, Error::Store { kind: StoreKind::Transient, .. }), "{text}");
+        assert!(text.contains("AWS_ACCESS_KEY_ID") && text.contains(status), "{text}");
+    }
+    server.answer(|request| {
+        let body = if request.target.ends_with("/name") { ROLE } else { "name" };
+        request.target.starts_with("/latest/").then(|| ("200 OK", body.as_bytes().to_vec()))
+    });
+    repository.claim(CLUSTER).await.unwrap();
+    assert!(server.requests().last().unwrap().headers["authorization"].contains("Credential=role/"));
 }

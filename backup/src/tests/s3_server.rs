@@ -85,10 +85,11 @@ impl S3Server {
         self.repository_with(path, AmazonS3Builder::new().with_access_key_id("id").with_secret_access_key("secret"))
     }
 
-    /// As [`S3Server::repository`], with the credentials of `builder`.
+    /// As [`S3Server::repository`], with the credentials of `builder`. This server is also its metadata service.
     pub(super) fn repository_with(&self, path: &str, builder: AmazonS3Builder) -> Repository {
         let url = format!("s3://bucket/{path}");
-        let store = s3_with(builder, &format!("{url}?endpoint=http://127.0.0.1:{}", self.port));
+        let endpoint = format!("http://127.0.0.1:{}", self.port);
+        let store = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
         let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
         Repository::in_store(store, &url, mainstay_engine::Env::real(), policy, None)
     }

@@ -9,12 +9,16 @@ use super::Scratch;
 
 /// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
 /// a process without credentials would otherwise get those of the machine.
-pub fn no_cloud() -> [(&'static str, String); 4] {
+pub fn no_cloud() -> [(&'static str, String); 6] {
     static ADDRESS: LazyLock<String> = LazyLock::new(forbidding);
     let url = format!("http://{}", *ADDRESS);
+    let inherited = |name: &'static str| (name, std::env::var(name).unwrap_or_else(|_| "not-a-key".to_owned()));
     [
+        // Only a key takes precedence over the role of a container, which has another address.
+        inherited("AWS_ACCESS_KEY_ID"),
+        inherited("AWS_SECRET_ACCESS_KEY"),
         ("AWS_METADATA_ENDPOINT", url.clone()),
-        ("AZURE_MSI_ENDPOINT", url),
+        ("IDENTITY_ENDPOINT", url),
         ("GCE_METADATA_HOST", ADDRESS.clone()),
         ("GCE_METADATA_IP", ADDRESS.clone()),
     ]
