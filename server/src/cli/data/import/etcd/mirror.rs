@@ -189,8 +189,10 @@ impl<'a> Mirror<'a> {
             let changes = message.events.iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?)));
             let changes: Vec<_> = changes.filter(|(_, kv)| kv.mod_revision > complete).collect();
             for revision in changes.chunk_by(|(_, a), (_, b)| a.mod_revision == b.mod_revision) {
-                if revision.iter().any(|(_, kv)| is_lock(kv)) {
+                if let Some((_, lock)) = revision.iter().find(|(_, kv)| is_lock(kv)) {
                     self.target.write().await?;
+                    // Repeating earlier revisions after an error could create an older lock again, behind this one.
+                    self.revision = lock.mod_revision - 1;
                 }
                 for (kind, kv) in revision {
                     match kind {
