@@ -582,6 +582,7 @@ mod tests {
             "archive.timeline",
             "listen.advertise",
             "listen.http",
+            "listen.etcd",
             "replication.mode",
         ];
         let c = Config { tls: Some(TlsFiles::new("n.crt".into(), None, None)), ..c };
