@@ -137,6 +137,16 @@ fn tables_dir(dir: &Path) -> PathBuf {
     dir.join("tables")
 }
 
+fn check_readable(asked: Lsn, floor: Lsn, applied: Lsn) -> Result<()> {
+    if asked > applied {
+        return Err(Error::NotApplied { asked, applied });
+    }
+    if asked < floor {
+        return Err(Error::HistoryGone { asked, floor });
+    }
+    Ok(())
+}
+
 impl Tree {
     /// Returns whether `dir` contains a tree.
     ///
@@ -429,14 +439,20 @@ impl Tree {
         if lsn == Lsn::MAX || lsn == applied {
             return Ok(View::new(Guard::into_inner(version), applied, ts));
         }
-        if lsn > applied {
-            return Err(Error::NotApplied { asked: lsn, applied });
-        }
-        if lsn < version.floor.0 {
-            return Err(Error::HistoryGone { asked: lsn, floor: version.floor.0 });
-        }
+        check_readable(lsn, version.floor.0, applied)?;
         let ts = version.time_at(lsn)?;
         Ok(View::new(Guard::into_inner(version), lsn, ts))
+    }
+
+    /// Returns a view at an LSN that also shows the values that have expired, but that no record had deleted yet. It is much
+    /// cheaper than [`Tree::view_at`], which searches for the time of the LSN.
+    ///
+    /// # Errors
+    /// `HistoryGone` below the history floor, `NotApplied` above the last added record.
+    pub fn view_with_expired(&self, lsn: Lsn) -> Result<View> {
+        let (version, applied, _) = self.published.now();
+        check_readable(lsn, version.floor.0, applied)?;
+        Ok(View::new(Guard::into_inner(version), lsn, CommitTs(0)))
     }
 
     /// Returns a view of the data at an older time, which includes all records committed by then. May read commit

@@ -65,12 +65,6 @@ impl View {
         self.ts
     }
 
-    /// Returns a view that also shows the values that have expired, but that no record has deleted yet.
-    #[must_use]
-    pub fn with_expired(self) -> Self {
-        Self { ts: CommitTs(0), ..self }
-    }
-
     /// Returns the value of a key, or `None` if it does not exist, was deleted or has expired.
     ///
     /// # Errors

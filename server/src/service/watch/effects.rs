@@ -116,7 +116,7 @@ impl Effects<'_> {
     fn before(&mut self) -> Result<&View, Failure> {
         let view = match self.before.take() {
             Some(view) => view,
-            None => self.service.store()?.view_at(self.change.lsn.prev())?.with_expired(),
+            None => self.service.store()?.tree().view_with_expired(self.change.lsn.prev())?,
         };
         Ok(self.before.insert(view))
     }
