@@ -76,7 +76,9 @@ pub struct Global {
     )]
     #[arg(value_name = "HOST:PORT", help_heading = "Global options")]
     pub endpoints: Vec<String>,
-    /// Output format; JSON documents carry "schema":1
+    /// Output format
+    ///
+    /// JSON documents carry "schema":1
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, help_heading = "Global options")]
     pub output: Format,
     /// Maximum time for one operation, such as 500ms, 10s, 2m
