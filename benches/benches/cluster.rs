@@ -15,6 +15,7 @@ use hdrhistogram::Histogram;
 use mainstay_benches::{Nodes, binary, compare, figure};
 use mainstay_client::{Client, Condition, Scan, Write};
 
+#[derive(Clone)]
 struct Plan {
     seconds: Duration,
     keys: u64,
@@ -96,13 +97,22 @@ async fn measure(plan: &Plan, nodes: &Nodes, name: &str) -> anyhow::Result<()> {
 /// Compares transactions on one key with plain puts to different keys. All values are short, like a number.
 async fn hot_key(plan: &Plan) -> anyhow::Result<()> {
     let file = plan.json.as_deref();
+    let turn = Plan { seconds: plan.seconds / 4, rounds: 1, ..plan.clone() };
+    let mut kinds = [(Kind::ShortPut, "short-put"), (Kind::Increment, "increment"), (Kind::PutIf, "put-if")]
+        .map(|(kind, name)| (kind, name, Vec::new()));
+    // They take short turns, because the speed of a machine changes within a minute.
+    for _ in 0..5 * plan.rounds {
+        for (kind, _, rates) in &mut kinds {
+            // Each gets a new node, so that none pays for the compactions of another.
+            let nodes = Nodes::start(&plan.binary, 1, "async")?;
+            let client = Client::connect(&nodes.endpoints)?;
+            client.put(key(0), "0").await?;
+            rates.push(rounds(&turn, &client, 256, *kind).await?.0);
+        }
+    }
     let mut plain = None;
-    for (kind, name) in [(Kind::ShortPut, "short-put"), (Kind::Increment, "increment"), (Kind::PutIf, "put-if")] {
-        // Each gets a new node, so that none pays for the compactions of another.
-        let nodes = Nodes::start(&plan.binary, 1, "async")?;
-        let client = Client::connect(&nodes.endpoints)?;
-        client.put(key(0), "0").await?;
-        let (rate, _, _) = rounds(plan, &client, 256, kind).await?;
+    for (_, name, rates) in kinds {
+        let rate = median(rates);
         figure(file, &format!("{name}-256"), "one node", rate, "op/s", None)?;
         match plain {
             Some(plain) => figure(file, &format!("{name}-share"), "one node", 100.0 * rate / plain, "% of puts", None)?,
@@ -110,6 +120,11 @@ async fn hot_key(plan: &Plan) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+fn median(mut rates: Vec<f64>) -> f64 {
+    rates.sort_by(f64::total_cmp);
+    rates.get(rates.len() / 2).copied().unwrap_or_default()
 }
 
 #[derive(Clone, Copy)]
@@ -136,9 +151,7 @@ async fn rounds(plan: &Plan, client: &Client, clients: u64, kind: Kind) -> anyho
         }
         rates.push(next.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64());
     }
-    rates.sort_by(f64::total_cmp);
-    let median = rates.get(rates.len() / 2).copied().unwrap_or_default();
-    Ok((median, latencies.value_at_quantile(0.5) as f64, latencies.value_at_quantile(0.99) as f64))
+    Ok((median(rates), latencies.value_at_quantile(0.5) as f64, latencies.value_at_quantile(0.99) as f64))
 }
 
 async fn one(
