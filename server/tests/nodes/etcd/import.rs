@@ -13,7 +13,7 @@ use mainstay_proto::etcd::{
 };
 use tonic::transport::Channel;
 
-use super::{RealEtcd, bytes, channel, cluster, enable, prefix};
+use super::{RealEtcd, bytes, channel, cluster, enable, prefix, url};
 use crate::support::{
     BINARY, Cluster, Node, PATIENCE, Scratch, check_refusal, free_port, json, mainstay, succeed, until,
 };
@@ -269,6 +269,18 @@ async fn undo_and_import_write_as_a_client_of_etcd_would() {
     }
     client.revoke_id(i64::MAX.unsigned_abs()).await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_does_not_import_itself() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let node = &cluster.nodes[0];
+    let from = url(node);
+    // On a slow machine, the status with the ID of the cluster can arrive too late.
+    let import = async || mainstay(&["import", "--from", &from, "--once", "--endpoints", &node.client]);
+    let out = until("the refusal", import, |out| out.status.code() == Some(1)).await;
+    check_refusal(&out, "its own etcd port", 1, &["the same cluster"]);
 }
 
 #[test]

@@ -68,6 +68,7 @@ pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack) -> anyhow::Re
         return prepare::run(global, dir, revision);
     }
     let client = connect::client(global)?;
+    check_distinct(&client, &source).await?;
     if !args.replace {
         check_empty(&client).await?;
     }
@@ -102,6 +103,17 @@ pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack) -> anyhow::Re
     };
     output::print(global.output, &summary, || text(&summary))?;
     Ok(if summary.later_revisions > 0 || summary.degraded { Exit::Warnings } else { Exit::Ok })
+}
+
+/// Rejects the etcd port of the target as the source. The import would copy its own writes without end.
+async fn check_distinct(client: &Client, source: &Source) -> anyhow::Result<()> {
+    let nodes = client.status_all().await;
+    if !nodes.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| source.is_port_of(&status.cluster_id))) {
+        return Ok(());
+    }
+    let what = "--from and --endpoints name the same cluster".to_owned();
+    let next = "pass the address of the old etcd with --from".to_owned();
+    Err(Hint { what, next, exit: Exit::Failed }.into())
 }
 
 /// Rejects a cluster with keys. After the switch, another import would undo the writes of the programs.

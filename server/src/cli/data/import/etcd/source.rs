@@ -145,6 +145,11 @@ impl Source {
         Ok(header.revision)
     }
 
+    /// Whether this is the etcd port of the Mainstay cluster with this ID. That port reports the first half of the ID.
+    pub(super) fn is_port_of(&self, cluster_id: &str) -> bool {
+        self.seen.is_some_and(|(cluster, _)| cluster_id.starts_with(&format!("{cluster:016x}")))
+    }
+
     /// Returns the next keys from `start` on.
     pub(super) async fn page(&mut self, start: &[u8], revision: i64) -> anyhow::Result<RangeResponse> {
         loop {
