@@ -112,17 +112,20 @@ impl<'a> NewCluster<'a> {
 
     fn reason(&self, is_owned: bool) -> Option<String> {
         let data = self.config.data.display();
+        let has_files = self.config.data.join("manifest").exists();
+        let state = if has_files { "has files of a store without their IDENTITY" } else { "is empty" };
+        let target = if has_files { "NEW_DIR".to_owned() } else { data.to_string() };
         if let Some(addr) = self.driver.missed_by() {
             return Some(format!(
-                "{data} is empty, but the node at {addr} expects data of its cluster here. To copy the data from there, start \
+                "{data} {state}, but the node at {addr} expects data of its cluster here. To copy the data from there, start \
                  this node with --join {addr}. If all other data is lost, use `mainstay restore`. For a new cluster, choose \
                  another port with --peer-listen"
             ));
         }
         let url = self.repository.filter(|_| is_owned)?.url();
         Some(format!(
-            "{data} is empty, but {url} belongs to a cluster. If nodes of that cluster are running, start this one with --join \
-             HOST:PORT. If not, run `mainstay restore --repository {url} --data {data} --to-latest` first. For a new cluster, \
+            "{data} {state}, but {url} belongs to a cluster. If nodes of that cluster are running, start this one with --join \
+             HOST:PORT. If not, run `mainstay restore --repository {url} --data {target} --to-latest` first. For a new cluster, \
              choose another repository"
         ))
     }

@@ -44,6 +44,8 @@ async fn an_empty_node_does_not_create_a_cluster_if_its_repository_belongs_to_on
     succeed(&["put", "k", "1", "--ack", "archived", "--endpoints", &node.client]);
     succeed(&["backup", "create", "--endpoints", &node.client]);
     node.kill();
+    std::fs::remove_file(node.data.join("IDENTITY")).unwrap();
+    refused(&node, "a node without IDENTITY", &["without their IDENTITY", "--data NEW_DIR"]);
     std::fs::remove_dir_all(&node.data).unwrap();
     let says = [&bucket[..], "--join", "mainstay restore", "another repository"];
     refused(&node, "an emptied node", &says);
