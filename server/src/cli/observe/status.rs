@@ -17,7 +17,7 @@ Examples:
   mainstay status --endpoints 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
   mainstay status -o json | jq .survives_node_failures
 
-Exit code 3 if a node, a connection or the archive needs attention; 1 if no node answers.")]
+Exit code 3 if a node, a connection or the archive needs attention; 8 if no node answers.")]
 pub struct StatusArgs {}
 
 pub(in crate::cli) async fn run(global: &Global, _: StatusArgs) -> anyhow::Result<Exit> {
