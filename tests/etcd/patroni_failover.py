@@ -88,6 +88,8 @@ def main():
         second = Server("second", directory, nodes)
         cleanup.callback(second.kill)
         until("a PostgreSQL replica", lambda: second.sql("select count(*) from orders") == "1")
+        # PostgreSQL answers before Patroni knows that it runs. Until then, Patroni does not apply changed settings.
+        until("the end of the start", lambda: fetch(second.api, "/replica"))
         passed("Patroni has started a primary and a replica")
 
         before = leader_key(nodes)
