@@ -6,11 +6,12 @@
 use mainstay_engine::Epoch;
 use mainstay_engine::codec::{Cursor, Malformed, put_slice, put_varint};
 
+use crate::policy::Policy;
 use crate::rule::{DiskId, MEMBERS_MAX, Member, MemberKind, Mode, NodeId, Rule};
 
 /// The newest format of a cluster that this release reads. Whatever the release before cannot read belongs to a new format, and
 /// may be written only when [`Configuration::format`] has reached it.
-pub const NEWEST_FORMAT: u32 = 1;
+pub const NEWEST_FORMAT: u32 = 2;
 /// Maximum size of an encoded configuration in bytes.
 pub const CONFIGURATION_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of predecessors.
@@ -44,7 +45,13 @@ impl Configuration {
     /// The first configuration of a new cluster. Epoch 0 has no primary: the first election follows.
     #[must_use]
     pub fn first(rule: Rule) -> Self {
-        Self { number: Number::default(), format: 1, rule, predecessors: Vec::new(), confirmed: true }
+        Self {
+            number: Number::default(),
+            format: rule.needed_format(),
+            rule,
+            predecessors: Vec::new(),
+            confirmed: true,
+        }
     }
 
     /// The rules that an election has to satisfy.
@@ -76,9 +83,9 @@ impl Configuration {
         if names_format {
             put_varint(out, self.format.into());
         }
-        encode_rule(&self.rule, out);
+        encode_rule(&self.rule, self.format, out);
         put_varint(out, self.predecessors.len() as u64);
-        self.predecessors.iter().for_each(|rule| encode_rule(rule, out));
+        self.predecessors.iter().for_each(|rule| encode_rule(rule, self.format, out));
     }
 
     /// Reads a configuration.
@@ -102,9 +109,9 @@ impl Configuration {
         if format > newest {
             return Err(Malformed("configuration, written by a newer version"));
         }
-        let rule = decode_rule(c)?;
+        let rule = decode_rule(c, format)?;
         let count = usize::try_from(c.varint()?).ok().filter(|n| *n <= PREDECESSORS_MAX).ok_or(bad)?;
-        let predecessors = (0..count).map(|_| decode_rule(c)).collect::<Result<_, _>>()?;
+        let predecessors = (0..count).map(|_| decode_rule(c, format)).collect::<Result<_, _>>()?;
         Ok(Self { number, format, rule, predecessors, confirmed })
     }
 }
@@ -125,7 +132,7 @@ pub(crate) fn add_predecessor(rules: &mut Vec<Rule>, rule: &Rule) -> bool {
     rules.len() <= PREDECESSORS_MAX
 }
 
-fn flag(c: &mut Cursor<'_>) -> Result<bool, Malformed> {
+pub(crate) fn flag(c: &mut Cursor<'_>) -> Result<bool, Malformed> {
     match c.u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -133,7 +140,7 @@ fn flag(c: &mut Cursor<'_>) -> Result<bool, Malformed> {
     }
 }
 
-fn encode_rule(rule: &Rule, out: &mut Vec<u8>) {
+fn encode_rule(rule: &Rule, format: u32, out: &mut Vec<u8>) {
     let (mode, k) = match rule.mode {
         Mode::Sync => (0, 0),
         Mode::Quorum => (1, 0),
@@ -155,10 +162,16 @@ fn encode_rule(rule: &Rule, out: &mut Vec<u8>) {
         out.extend([kind, m.in_sync.into()]);
         put_slice(out, m.addr.as_bytes());
         put_slice(out, m.client_addr.as_bytes());
+        if format > 1 {
+            put_slice(out, m.zone.as_bytes());
+        }
+    }
+    if format > 1 {
+        rule.policy.encode(out);
     }
 }
 
-fn decode_rule(c: &mut Cursor<'_>) -> Result<Rule, Malformed> {
+fn decode_rule(c: &mut Cursor<'_>, format: u32) -> Result<Rule, Malformed> {
     let mode = match (c.u8()?, c.u8()?) {
         (0, 0) => Mode::Sync,
         (1, 0) => Mode::Quorum,
@@ -169,12 +182,13 @@ fn decode_rule(c: &mut Cursor<'_>) -> Result<Rule, Malformed> {
     let min_in_sync = c.u8()?;
     let primary = DiskId(c.u64()?);
     let count = usize::try_from(c.varint()?).ok().filter(|n| *n <= MEMBERS_MAX).ok_or(Malformed("members"))?;
-    let members = (0..count).map(|_| decode_member(c)).collect::<Result<_, _>>()?;
-    let rule = Rule { mode, min_in_sync, primary, members };
+    let members = (0..count).map(|_| decode_member(c, format)).collect::<Result<_, _>>()?;
+    let policy = if format > 1 { Policy::decode(c)? } else { Policy::default() };
+    let rule = Rule { mode, min_in_sync, primary, members, policy };
     rule.check().map(|()| rule).map_err(|_| Malformed("commit rule"))
 }
 
-fn decode_member(c: &mut Cursor<'_>) -> Result<Member, Malformed> {
+fn decode_member(c: &mut Cursor<'_>, format: u32) -> Result<Member, Malformed> {
     let node = NodeId(c.varint()?);
     let disk = DiskId(c.u64()?);
     let kind = match c.u8()? {
@@ -185,13 +199,14 @@ fn decode_member(c: &mut Cursor<'_>) -> Result<Member, Malformed> {
         _ => return Err(Malformed("part of a member")),
     };
     let in_sync = flag(c)?;
-    let addr = address(c)?;
-    let client_addr = address(c)?;
-    Ok(Member { node, disk, kind, in_sync, addr, client_addr })
+    let addr = text(c)?;
+    let client_addr = text(c)?;
+    let zone = if format > 1 { text(c)? } else { String::new() };
+    Ok(Member { node, disk, kind, in_sync, addr, client_addr, zone })
 }
 
-fn address(c: &mut Cursor<'_>) -> Result<String, Malformed> {
-    String::from_utf8(c.slice(256)?.to_vec()).map_err(|_| Malformed("address"))
+pub(crate) fn text(c: &mut Cursor<'_>) -> Result<String, Malformed> {
+    String::from_utf8(c.slice(256)?.to_vec()).map_err(|_| Malformed("address or zone"))
 }
 
 #[cfg(test)]
@@ -207,13 +222,14 @@ mod tests {
             in_sync: n == 1,
             addr: format!("host-{n}:7401"),
             client_addr: format!("host-{n}:7400"),
+            zone: format!("zone-{n}"),
         };
         let members =
             vec![member(1, MemberKind::Voter), member(2, MemberKind::Witness), member(7, MemberKind::Joining)];
-        let rule = Rule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members };
+        let rule = Rule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members, policy: Policy::default() };
         let number = Number { epoch: Epoch(9), version: 3 };
         let mut configuration =
-            Configuration { number, format: 1, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
+            Configuration { number, format: 2, rule: rule.clone(), predecessors: Vec::new(), confirmed: false };
         let others = [rule.clone(), Rule { primary: DiskId(5), ..rule.clone() }, Rule { mode: Mode::Async, ..rule }];
         assert!(others.iter().all(|rule| add_predecessor(&mut configuration.predecessors, rule)));
         assert_eq!(configuration.predecessors.len(), 2, "mode sync does not depend on the primary");
@@ -238,8 +254,15 @@ mod tests {
             in_sync: true,
             addr: "a".into(),
             client_addr: "b".into(),
+            zone: String::new(),
         };
-        let rule = Rule { mode: Mode::Quorum, min_in_sync: 1, primary: DiskId(2), members: vec![member] };
+        let rule = Rule {
+            mode: Mode::Quorum,
+            min_in_sync: 1,
+            primary: DiskId(2),
+            members: vec![member],
+            policy: Policy::default(),
+        };
         let mut configuration = Configuration::first(rule);
         let encoded = |c: &Configuration| {
             let mut bytes = Vec::new();

@@ -8,4 +8,5 @@ pub mod core;
 pub mod decoders;
 pub mod driver;
 pub mod lineage;
+pub mod policy;
 pub mod rule;

@@ -7,6 +7,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::policy::Policy;
+
 /// Number of a node in its cluster. The operator chooses it; it is unique and above 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
@@ -127,6 +129,8 @@ pub struct Member {
     pub addr: String,
     /// Address at which it answers clients.
     pub client_addr: String,
+    /// The building or region that it shares with others, or empty if it is not known.
+    pub zone: String,
 }
 
 /// A set of members, as bits over their index in [`Rule::members`].
@@ -166,6 +170,8 @@ pub struct Rule {
     pub primary: DiskId,
     /// All members, by node id.
     pub members: Vec<Member>,
+    /// What the cluster may decide without an operator.
+    pub policy: Policy,
 }
 
 /// A rule that cannot work.
@@ -204,6 +210,13 @@ impl Rule {
         };
         let has = self.data().len();
         if needs > has { Err(RuleError::TooFew { mode: self.mode, needs, has }) } else { Ok(()) }
+    }
+
+    /// The oldest format of a cluster that can store this rule.
+    #[must_use]
+    pub fn needed_format(&self) -> u32 {
+        let is_new = |m: &Member| !m.zone.is_empty();
+        if self.policy != Policy::default() || self.members.iter().any(is_new) { 2 } else { 1 }
     }
 
     /// The member on this disk.
@@ -332,8 +345,15 @@ mod tests {
             in_sync: true,
             addr: String::new(),
             client_addr: String::new(),
+            zone: String::new(),
         };
-        Rule { mode, min_in_sync: 1, primary: DiskId(1), members: (1..=data + witnesses).map(member).collect() }
+        Rule {
+            mode,
+            min_in_sync: 1,
+            primary: DiskId(1),
+            members: (1..=data + witnesses).map(member).collect(),
+            policy: Policy::default(),
+        }
     }
 
     fn modes(n: u8) -> Vec<Mode> {

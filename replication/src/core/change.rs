@@ -53,6 +53,11 @@ impl Core {
             return Ok(());
         }
         rule.check().map_err(|e| Refused(e.to_string()))?;
+        if rule.needed_format() > format {
+            return Err(Refused(
+                "this needs the new release on all nodes; upgrade them, and start those that are down".into(),
+            ));
+        }
         let mut predecessors = if old.confirmed { Vec::new() } else { old.predecessors.clone() };
         if old.confirmed && !add_predecessor(&mut predecessors, &old.rule) {
             return Err(Refused("too many unconfirmed configurations".into()));
@@ -171,12 +176,20 @@ impl Core {
                         in_sync,
                         addr: addr.clone(),
                         client_addr: client_addr.clone(),
+                        zone: String::new(),
                     };
                 }
             })
         } else {
-            let member =
-                Member { node: from.node, disk: from.disk, kind, in_sync: false, addr: addr.clone(), client_addr };
+            let member = Member {
+                node: from.node,
+                disk: from.disk,
+                kind,
+                in_sync: false,
+                addr: addr.clone(),
+                client_addr,
+                zone: String::new(),
+            };
             self.propose(|rule| {
                 rule.members.push(member);
                 rule.members.sort_by_key(|m| m.node);

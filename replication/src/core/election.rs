@@ -14,6 +14,7 @@ use super::{
     TIMEOUT, omits,
 };
 use crate::configuration::{Configuration, Number, add_predecessor};
+use crate::policy::Policy;
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
 /// Maximum number of nodes whose answers are remembered: more than a cluster has members.
@@ -550,7 +551,7 @@ impl Core {
             let disk = disk(*node)?;
             let node = *node;
             let addr = addr.clone();
-            Some(Member { node, disk, kind, in_sync: true, addr, client_addr })
+            Some(Member { node, disk, kind, in_sync: true, addr, client_addr, zone: String::new() })
         };
         let Some(mut members) = founders.iter().map(member).collect::<Option<Vec<_>>>() else { return };
         // Only now, because a node that has not answered yet may know the cluster.
@@ -560,7 +561,7 @@ impl Core {
         members.sort_by_key(|m| m.node);
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;
-        let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members };
+        let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members, policy: Policy::default() };
         if self.start.mode.is_none() && (rule.data().len(), rule.voters().len()) == (2, 3) {
             // With two copies and a witness, writes go on with one copy while the other node is away.
             rule.mode = Mode::Sync;

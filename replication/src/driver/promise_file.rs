@@ -223,8 +223,15 @@ pub(crate) fn promise_seeds() -> Vec<Vec<u8>> {
         in_sync: true,
         addr: "a:7401".into(),
         client_addr: "a:7400".into(),
+        zone: String::new(),
     };
-    let rule = Rule { mode: Mode::Quorum, min_in_sync: 1, primary: disk, members: vec![member] };
+    let rule = Rule {
+        mode: Mode::Quorum,
+        min_in_sync: 1,
+        primary: disk,
+        members: vec![member],
+        policy: crate::policy::Policy::default(),
+    };
     let promise = Promise {
         disk,
         epoch: Epoch(7),
