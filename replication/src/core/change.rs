@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_engine::Lsn;
 
 use super::primary::{HandOver, PeerState};
-use super::{Core, Effect, LEASE, Message, Peer, REPLACE_AFTER, Role, TIMEOUT};
+use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
 use crate::configuration::{Configuration, Number, add_predecessor};
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
@@ -44,6 +44,7 @@ impl Core {
 
     /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
     pub(super) fn propose_in(&mut self, format: u32, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+        let keeps_leases = omits!(self, OldLeases);
         let (Role::Primary(state), Some(old)) = (&mut self.role, &self.promise.configuration) else {
             return Err(Refused("this node is not the primary".into()));
         };
@@ -63,6 +64,9 @@ impl Core {
             return Err(Refused("too many unconfirmed configurations".into()));
         }
         let number = Number { epoch: state.epoch, version: old.number.version + 1 };
+        if rule.policy.distance != old.rule.policy.distance {
+            state.change_times(number, keeps_leases);
+        }
         self.promise.configuration = Some(Configuration { number, format, rule, predecessors, confirmed: false });
         state.heartbeat_at = self.facts.now;
         self.save();
@@ -82,6 +86,7 @@ impl Core {
     }
 
     pub(super) fn on_change(&mut self, change: Change) {
+        let times = self.times();
         let changed = self.may_change().and_then(|()| match change {
             Change::Mode { mode, min_in_sync } => {
                 let now = self.facts.now;
@@ -92,7 +97,7 @@ impl Core {
                 self.propose(|rule| {
                     (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
                     let keeps_up = |d| {
-                        let there = |p: &PeerState| p.heard.is_some_and(|at| now.saturating_sub(at) < TIMEOUT);
+                        let there = |p: &PeerState| p.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
                         peers.get(&d).is_some_and(|p| there(p) && p.durable >= commit)
                     };
                     rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || keeps_up(m.disk));
@@ -129,11 +134,12 @@ impl Core {
 
     /// Asks the members of a cluster to take this node in. Only their primary can do that.
     pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool) {
+        let times = self.times();
         let kind = if self.start.kind == MemberKind::Voter { MemberKind::Joining } else { self.start.kind };
         for (addr, disk) in members {
             self.send(addr, Some(disk), Message::Join { kind });
         }
-        if !has_primary && self.search.lasts(self.facts.now) >= 2 * TIMEOUT {
+        if !has_primary && self.search.lasts(self.facts.now) >= 2 * times.timeout {
             self.refuse(
                 "this node is empty, and cannot vote before a primary has taken it in, but there is none; start the nodes \
                  that have data. If too many disks are gone forever, name their nodes in `mainstay cluster promote \
@@ -221,18 +227,19 @@ impl Core {
 
     /// Records which nodes have kept up with the commit LSN, and since when.
     fn note_who_keeps_up(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         let Role::Primary(state) = &mut self.role else { return };
         let own = state.durable;
         let since = state.since();
         let is_settled = state.is_settled;
         let (_, next, noted) = state.earlier_commit;
-        if now.saturating_sub(noted) >= LEASE {
+        if now.saturating_sub(noted) >= times.lease {
             state.earlier_commit = (next, state.commit, now);
         }
         let needed = state.earlier_commit.0.max(state.start);
         for peer in state.peers.values_mut() {
-            let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < TIMEOUT);
+            let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
             if peer.durable >= own {
                 // No record waits for it.
                 peer.advanced = now;
@@ -246,6 +253,7 @@ impl Core {
     /// Decides to run with fewer copies, or with all again \[I7\]: removes silent and stuck nodes from the in-sync set, and
     /// takes them back when they have kept up again.
     fn adjust_in_sync_set(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         let me = self.me.disk;
         let Role::Primary(state) = &mut self.role else { return };
@@ -260,7 +268,7 @@ impl Core {
         };
         let is_gone = |m: &&Member| {
             let peer = peers.get(&m.disk).copied().unwrap_or_default();
-            let silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= TIMEOUT;
+            let silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= times.timeout;
             let is_stuck = peer.is_stuck(own, state.since(), now);
             m.disk != me && m.in_sync && m.kind == MemberKind::Voter && (silent || is_stuck)
         };
@@ -276,7 +284,7 @@ impl Core {
         }
         let waits_for = |disk| {
             let count = departures.iter().filter(|(d, _)| *d == disk).count().saturating_sub(1).min(10);
-            (TIMEOUT * (1 << count)).min(RETURN_MAX)
+            (times.timeout * (1 << count)).min(RETURN_MAX)
         };
         let is_back =
             |m: &&Member| m.kind == MemberKind::Voter && !m.in_sync && kept_up_for(m.disk) >= waits_for(m.disk);
@@ -309,13 +317,14 @@ impl Core {
 
     /// The replica that should lead next: the wanted one, or the best.
     pub(super) fn successor(&self, wanted: Option<NodeId>) -> Option<DiskId> {
+        let times = self.times();
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let now = self.facts.now;
         let me = self.me.disk;
         let durable = |m: &Member| state.peers.get(&m.disk).map_or(Lsn::ZERO, |p| p.durable);
         let is_here = |m: &Member| {
             let heard = state.peers.get(&m.disk).and_then(|p| p.heard);
-            heard.is_some_and(|at| now.saturating_sub(at) < LEASE)
+            heard.is_some_and(|at| now.saturating_sub(at) < times.lease)
         };
         let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node);
         let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != me && is_here(m);
@@ -332,12 +341,13 @@ impl Core {
 
     /// Asks the next primary to take over once it has everything (R25).
     pub(super) fn continue_hand_over(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         let last = self.facts.last.lsn;
         let Role::Primary(state) = &mut self.role else { return };
         let Some(hand_over) = &mut state.hand_over else { return };
         if let Some(sent) = hand_over.sent {
-            if now.saturating_sub(sent) > 2 * LEASE {
+            if now.saturating_sub(sent) > 2 * times.lease {
                 self.step_down();
             }
             return;
@@ -347,7 +357,7 @@ impl Core {
             hand_over.sent = Some(now);
             let disk = hand_over.to;
             self.ask_to_take_over(disk);
-        } else if now.saturating_sub(hand_over.since) > TIMEOUT {
+        } else if now.saturating_sub(hand_over.since) > times.timeout {
             state.hand_over = None;
             self.refuse("the next primary did not catch up in time");
         }

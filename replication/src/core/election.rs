@@ -10,8 +10,7 @@ use std::time::Duration;
 use mainstay_engine::Epoch;
 
 use super::{
-    Claim, Core, Effect, HEARTBEAT, LEASE, LogEnd, Message, Peer, PrimaryState, Promise, Refused, Report, Role, STALL,
-    TIMEOUT, omits,
+    Claim, Core, Effect, LogEnd, Message, Peer, PrimaryState, Promise, Refused, Report, Role, STALL, Times, omits,
 };
 use crate::configuration::{Configuration, Number, add_predecessor};
 use crate::policy::Policy;
@@ -73,8 +72,8 @@ impl Search {
     }
 
     /// A vote was given: its candidate gets the time to win.
-    pub(super) fn restart(&mut self, now: Duration) {
-        self.wait_until = now + 2 * LEASE;
+    pub(super) fn restart(&mut self, now: Duration, times: Times) {
+        self.wait_until = now + 2 * times.lease;
     }
 
     /// For how long this node has had no primary.
@@ -83,8 +82,8 @@ impl Search {
     }
 
     /// The answers of the last probes, by disk.
-    fn fresh(&self, now: Duration) -> BTreeMap<DiskId, &Report> {
-        let is_fresh = |at: Duration| now.saturating_sub(at) < 2 * LEASE;
+    fn fresh(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
+        let is_fresh = |at: Duration| now.saturating_sub(at) < 2 * times.lease;
         self.replies.iter().filter(|(_, (at, _))| is_fresh(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
     }
 }
@@ -170,12 +169,13 @@ impl Core {
 
     /// Looks for a primary, and stands for election if there is none.
     pub(super) fn search_primary(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         if let Role::Candidate(c) = &mut self.role {
-            if now.saturating_sub(c.since) > 2 * LEASE {
+            if now.saturating_sub(c.since) > 2 * times.lease {
                 self.give_up("too few voters answered");
             } else if now >= c.ask_at {
-                c.ask_at = now + 2 * HEARTBEAT;
+                c.ask_at = now + 2 * times.heartbeat;
                 self.ask_for_votes();
             }
             return;
@@ -188,7 +188,8 @@ impl Core {
             return self.consider_standing();
         }
         // After a while without any primary, the nodes that are needed are down and there is no hurry.
-        self.search.probe_at = now + if now.saturating_sub(since) < 5 * TIMEOUT { HEARTBEAT } else { LEASE };
+        self.search.probe_at =
+            now + if now.saturating_sub(since) < 5 * times.timeout { times.heartbeat } else { Times::SITE.lease };
         let Some(configuration) = &self.promise.configuration else { return self.seek_cluster() };
         if configuration.number == Number::default()
             && configuration.rule.primary == self.me.disk
@@ -197,7 +198,7 @@ impl Core {
             // The node was stopped while it created the cluster.
             return self.out.push(Effect::CreateLog);
         }
-        let replies = self.search.fresh(now);
+        let replies = self.search.fresh(now, times);
         let is_removed = self.newest(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
         for (addr, disk) in self.others(&replies, |_| true) {
             self.send(addr, Some(disk), Message::Probe);
@@ -246,6 +247,7 @@ impl Core {
 
     /// Stands if this node would win and is the best candidate, or if better ones have had their time (R18, R19).
     fn consider_standing(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         let is_able = self.facts.has_data && self.facts.sync_age < STALL && self.lease_has_ended();
         let alone = self.rule().is_some_and(|r| r.voters() == r.set(|d| d == self.me.disk));
@@ -259,7 +261,7 @@ impl Core {
             return;
         }
         let own = self.facts.last;
-        let replies = self.search.fresh(now);
+        let replies = self.search.fresh(now, times);
         if !matches!(self.judge(own, &replies, &Force::default()), Verdict::Leads { .. }) {
             return;
         }
@@ -278,7 +280,7 @@ impl Core {
         // all stand at once.
         let since = self.search.since.unwrap_or(now).max(self.lease_until).max(self.may_vote_from);
         let waited = now.saturating_sub(since);
-        if waited >= LEASE * u32::try_from(better).unwrap_or(u32::MAX) {
+        if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) {
             self.stand(None, Force::default());
         }
     }
@@ -308,7 +310,7 @@ impl Core {
         if !self.lease_has_ended() {
             return refuse(self, "the old primary may answer reads for another moment; try again".into());
         }
-        let verdict = self.judge(self.facts.last, &self.search.fresh(self.facts.now), &force);
+        let verdict = self.judge(self.facts.last, &self.search.fresh(self.facts.now, self.times()), &force);
         match self.explain(&verdict) {
             None => self.stand(None, force),
             Some(why) => refuse(self, why),
@@ -317,7 +319,7 @@ impl Core {
 
     /// Why a verdict does not allow to lead.
     fn explain(&self, verdict: &Verdict) -> Option<String> {
-        let fresh = self.search.fresh(self.facts.now);
+        let fresh = self.search.fresh(self.facts.now, self.times());
         let members = || self.newest(&fresh).into_iter().flat_map(Configuration::everybody);
         let voters = || {
             members().filter(|m| m.disk != self.me.disk && matches!(m.kind, MemberKind::Voter | MemberKind::Witness))
@@ -356,6 +358,7 @@ impl Core {
 
     /// Votes for itself in a new epoch, and asks the others.
     fn stand(&mut self, take_over: Option<Epoch>, force: Force) {
+        let times = self.times();
         let now = self.facts.now;
         let known = self.search.replies.values().map(|(_, r)| r.epoch);
         let highest = known.chain([self.promise.epoch, self.facts.last.epoch]).max().unwrap_or_default();
@@ -365,7 +368,7 @@ impl Core {
         if !omits!(self, StoredVote) {
             self.save();
         }
-        let ask_at = now + 2 * HEARTBEAT;
+        let ask_at = now + 2 * times.heartbeat;
         let votes = BTreeMap::new();
         let refusals = BTreeSet::new();
         let candidate = Candidate { epoch, since: now, ask_at, own: None, votes, refusals, take_over, force };
@@ -438,13 +441,14 @@ impl Core {
     }
 
     fn give_up(&mut self, why: &str) {
+        let times = self.times();
         let Role::Candidate(c) = &self.role else { return };
         if c.force != Force::default() {
             self.out.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
         }
         self.step_down();
         self.search.failures += 1;
-        let longest = (LEASE * (1 << self.search.failures.min(4))).min(TIMEOUT);
+        let longest = (times.lease * (1 << self.search.failures.min(4))).min(times.timeout);
         self.search.wait_until = self.facts.now + self.random_below(longest);
     }
 
@@ -458,7 +462,7 @@ impl Core {
         let mut rule = Rule { primary: me, ..newest.rule.clone() };
         if rule.mode == Mode::Sync {
             // The nodes that answered a moment ago will vote, too. A primary that hands over is there as well.
-            let fresh = self.search.fresh(self.facts.now);
+            let fresh = self.search.fresh(self.facts.now, self.times());
             let answers = |d: DiskId| votes.get(&d).or(fresh.get(&d)).is_some_and(|r| r.can_vouch);
             let is_here = |d: DiskId| c.take_over.is_some() || answers(d);
             rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || m.in_sync && is_here(m.disk));
@@ -506,9 +510,10 @@ impl Core {
 
     /// A node without a configuration creates a cluster, or asks to join one (R0).
     fn seek_cluster(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         self.probe_known_nodes();
-        let recent = |at: &Duration| now.saturating_sub(*at) < TIMEOUT;
+        let recent = |at: &Duration| now.saturating_sub(*at) < times.timeout;
         let replies = || self.search.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
         if let Some(configuration) = known {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Core, Envelope, Message, Role, TIMEOUT, omits};
+use super::{Core, Envelope, Message, Role, omits};
 use crate::rule::DiskId;
 
 /// The format that the releases read which do not report one.
@@ -38,13 +38,15 @@ impl Core {
     /// The newest format that every member is known to read. A primary knows it.
     #[must_use]
     pub fn members_read(&self) -> u32 {
+        let times = self.times();
         let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return FIRST };
         let now = self.facts.now;
         let reads = |disk| {
             let peer = state.peers.get(&disk).copied().unwrap_or_default();
             let (format, since) = peer.reads;
             // A message of the release that ran there before may arrive late, so the node has to say it for a while.
-            let is_sure = |at: Duration| now.saturating_sub(at) < TIMEOUT && at.saturating_sub(since) >= TIMEOUT;
+            let is_sure =
+                |at: Duration| now.saturating_sub(at) < times.timeout && at.saturating_sub(since) >= times.timeout;
             if peer.heard.is_some_and(is_sure) { format.max(FIRST) } else { FIRST }
         };
         let others = configuration.everybody().filter(|m| m.disk != self.me.disk);

@@ -12,6 +12,7 @@ mod message;
 mod primary;
 #[cfg(test)]
 mod sim;
+mod times;
 mod voter;
 
 use std::collections::BTreeMap;
@@ -24,16 +25,11 @@ pub use claim::Claim;
 pub use election::{Candidate, Force};
 pub use message::{Envelope, LogEnd, Message, Peer, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
+pub use times::Times;
 
 use crate::configuration::{Configuration, NEWEST_FORMAT};
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
-/// Interval between the messages of an idle primary.
-pub const HEARTBEAT: Duration = Duration::from_millis(50);
-/// How long a voter promises not to vote for another candidate; also the unit of waiting in elections.
-pub const LEASE: Duration = Duration::from_millis(250);
-/// Time without messages after which a node counts as gone.
-pub const TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without progress after which a disk counts as stuck.
 pub const STALL: Duration = Duration::from_secs(3);
 /// How long a disk must be silent before a new disk of the same node can take its place.
@@ -276,6 +272,10 @@ pub enum Omitted {
     Lease,
     /// R23: a restarted voter waits.
     RestartWait,
+    /// A lease is as long as the times of the configuration only if the voter holds these times.
+    HeldTimes,
+    /// When the times change, the primary no longer counts on the long leases that it has.
+    OldLeases,
     /// Nobody writes what a member cannot read.
     Format,
 }
@@ -306,7 +306,7 @@ impl Core {
             facts: Facts { now, ..Facts::default() },
             out: Vec::new(),
             lease_until: Duration::ZERO,
-            may_vote_from: now + LEASE,
+            may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
             heard: None,
             moved: BTreeMap::new(),
             request: None,
@@ -419,7 +419,7 @@ impl Core {
         (core.random, core.reads) = (self.random, self.reads);
         core.claim = self.claim.clone();
         // The next attempt may fail as well.
-        core.search.restart(now);
+        core.search.restart(now, core.times());
         #[cfg(any(test, feature = "sim"))]
         core.omit(self.omitted);
         *self = core;
@@ -540,7 +540,7 @@ impl Core {
     fn step_down(&mut self) {
         self.role = Role::Following;
         self.heard = None;
-        self.search.restart(self.facts.now);
+        self.search.restart(self.facts.now, self.times());
     }
 
     /// A random duration below `bound`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use super::{Core, Effect, HEARTBEAT, LEASE, Message, Role, STALL, TIMEOUT, omits};
+use super::{Core, Effect, Message, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
 use crate::rule::{DiskId, MemberKind, Rule};
 
@@ -24,8 +24,10 @@ pub struct PeerState {
     held: Option<(Number, bool)>,
     /// Send time of the newest heartbeat that the node answered.
     answered: Option<Duration>,
-    /// Send time of the newest heartbeat that was answered with a lease.
+    /// Send time of the newest heartbeat that was answered with a lease. Every lease lasts at least as long as the shortest.
     leased: Option<Duration>,
+    /// The same, for a lease by the times of the present configuration.
+    leased_fully: Option<Duration>,
     /// The newest format that the node reads, and since when it says so.
     pub(super) reads: (u32, Duration),
     /// Since when the node has kept up.
@@ -72,6 +74,8 @@ pub struct PrimaryState {
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
     destroyed: BTreeSet<DiskId>,
     since: Duration,
+    /// The first configuration since which the times are the same.
+    times_since: Number,
     pub(super) heartbeat_at: Duration,
     pub(super) hand_over: Option<HandOver>,
     /// When members last left the in-sync set (R13).
@@ -87,6 +91,7 @@ impl PrimaryState {
             in_force,
             destroyed,
             since: now,
+            times_since: Number { epoch, version: 0 },
             heartbeat_at: now,
             start: Lsn::ZERO,
             commit: Lsn::ZERO,
@@ -134,6 +139,15 @@ impl PrimaryState {
         self.hand_over.is_some()
     }
 
+    /// Notes that the configuration with this number has other times. A voter that stores it and restarts waits only for
+    /// the new lease, so the leases that it has granted before count as the shortest.
+    pub(super) fn change_times(&mut self, number: Number, keeps_leases: bool) {
+        self.times_since = number;
+        if !keeps_leases {
+            self.peers.values_mut().for_each(|peer| peer.leased_fully = None);
+        }
+    }
+
     fn durable_on(&self, disk: DiskId, me: DiskId) -> Lsn {
         if disk == me { self.durable } else { self.peers.get(&disk).map_or(Lsn::ZERO, |p| p.durable) }
     }
@@ -173,14 +187,17 @@ impl Core {
             return Leadership::default();
         }
         let leased = state.latest(self.me.disk, rule, |p| p.leased);
+        let leased_fully = state.latest(self.me.disk, rule, |p| p.leased_fully);
         let proved = state.latest(self.me.disk, rule, |p| p.answered);
         // Clocks may run at slightly different speeds.
-        let until = leased.map_or(Duration::ZERO, |sent| sent.saturating_add(LEASE * 9 / 10));
+        let end = |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.lease * 9 / 10));
+        let until = end(leased, Times::SITE).max(end(leased_fully, self.times())).unwrap_or_default();
         Leadership { until, proved: proved.unwrap_or_default() }
     }
 
     /// What a primary does from time to time.
     pub(super) fn lead(&mut self) {
+        let times = self.times();
         let now = self.facts.now;
         let me = self.me.disk;
         let (Role::Primary(state), Some(rule)) = (&mut self.role, self.promise.configuration.as_ref().map(|c| &c.rule))
@@ -190,7 +207,7 @@ impl Core {
         // Without enough nodes, or with a stuck disk, it would only keep others from leading (R17).
         let is_here = |d| {
             let heard = state.peers.get(&d).and_then(|p| p.heard).unwrap_or(state.since);
-            d == me || now.saturating_sub(heard) < TIMEOUT
+            d == me || now.saturating_sub(heard) < times.timeout
         };
         let is_followed = state.in_force.iter().chain([rule]).all(|rule| rule.proves_leadership(rule.set(is_here)));
         let has_replica = rule.members.iter().any(|m| m.disk != me && m.kind == MemberKind::Voter && is_here(m.disk));
@@ -205,7 +222,7 @@ impl Core {
         let gave_up_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
         if !gave_up_leases {
             if now >= state.heartbeat_at {
-                state.heartbeat_at = now + HEARTBEAT;
+                state.heartbeat_at = now + times.heartbeat;
                 self.send_heartbeats();
             }
             self.adjust_members();
@@ -241,6 +258,7 @@ impl Core {
     /// answered lately and, if they hold data, keep up.
     #[must_use]
     pub fn tolerated_failures(&self) -> usize {
+        let times = self.times();
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return 0 };
         if !state.is_settled {
             return 0;
@@ -249,7 +267,7 @@ impl Core {
         let tolerated = |rule: &Rule| {
             let is_up = |disk| {
                 let peer = state.peers.get(&disk).copied().unwrap_or_default();
-                let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < TIMEOUT);
+                let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
                 let has_data = rule.member(disk).is_some_and(|m| m.kind.has_data());
                 disk == self.me.disk || is_here && (!has_data || peer.kept_up_since.is_some())
             };
@@ -288,6 +306,7 @@ impl Core {
     ) {
         let now = self.facts.now;
         let is_member = self.promise.configuration.as_ref().is_some_and(|c| c.everybody().any(|m| m.disk == disk));
+        let omits_held_times = omits!(self, HeldTimes);
         let Role::Primary(state) = &mut self.role else { return };
         if state.epoch != epoch || !is_member {
             return;
@@ -299,6 +318,9 @@ impl Core {
         peer.answered = peer.answered.max(Some(sent));
         if lease {
             peer.leased = peer.leased.max(Some(sent));
+            if held.is_some_and(|(number, _)| number >= state.times_since) || omits_held_times {
+                peer.leased_fully = peer.leased_fully.max(Some(sent));
+            }
         }
         let is_news = held > peer.held;
         peer.held = peer.held.max(held);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
-use super::{Core, Effect, LEASE, LogEnd, Message, Peer, Role, STALL, TIMEOUT, omits};
+use super::{Core, Effect, LogEnd, Message, Peer, Role, STALL, omits};
 use crate::configuration::Configuration;
 
 /// A candidate that waits for this node's vote.
@@ -20,10 +20,11 @@ pub(super) struct Request {
 impl Core {
     /// Whether this node considers the primary of its epoch alive (R16).
     pub(crate) fn primary_is_alive(&self) -> bool {
+        let times = self.times();
         match self.role {
             Role::Primary(_) => true,
             Role::Candidate(_) => false,
-            Role::Following => self.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < TIMEOUT),
+            Role::Following => self.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < times.timeout),
         }
     }
 
@@ -65,7 +66,8 @@ impl Core {
         // A voter that was asked for its vote lets its lease run out (R22).
         let lease = self.request.is_none();
         if lease {
-            self.lease_until = now + LEASE;
+            // By the configuration that the reply names.
+            self.lease_until = now + self.times().lease;
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;

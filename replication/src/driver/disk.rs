@@ -10,7 +10,7 @@ use mainstay_engine::Lsn;
 use mainstay_engine::fs::write_atomic;
 
 use super::{Driver, blocking};
-use crate::core::TIMEOUT;
+use crate::core::Times;
 
 /// The file that the test writes.
 const NAME: &str = "DISKTEST";
@@ -29,7 +29,7 @@ impl Driver {
     pub(super) async fn test_disk(self: Arc<Self>) {
         let mut before = Lsn::MAX;
         loop {
-            tokio::time::sleep(TIMEOUT).await;
+            tokio::time::sleep(Times::SITE.timeout).await;
             let last = self.last().lsn;
             if std::mem::replace(&mut before, last) != last {
                 continue;

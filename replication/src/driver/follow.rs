@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::staged_copy::StagedCopy;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{AbortOnDrop, Driver, RETRY, blocking};
-use crate::core::{Event, HEARTBEAT, Peer, TIMEOUT};
+use crate::core::{Event, Peer, Times};
 
 /// Maximum size of a few records, in bytes.
 const SMALL_BYTES: usize = 64 << 10;
@@ -62,7 +62,7 @@ impl Driver {
             () = self.until_not_accepted(epoch, primary) => return Ok(None),
         };
         if matches!(outcome, Outcome::TryAgain) {
-            if self.transport.is_refused(addr).await {
+            if self.transport.is_refused(addr, self.times().lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }
             tokio::time::sleep(RETRY).await;
@@ -91,6 +91,7 @@ impl Driver {
         addr: &str,
         epoch: Epoch,
     ) -> Result<Outcome> {
+        let times = self.times();
         let identity = store.identity();
         let last = store.log().last();
         let hello = Hello {
@@ -104,14 +105,14 @@ impl Driver {
             last,
             commit: store.committed().get(),
         };
-        let opened = tokio::time::timeout(TIMEOUT, self.transport.replicate(addr, hello)).await;
+        let opened = tokio::time::timeout(times.timeout, self.transport.replicate(addr, hello)).await;
         let Ok(Ok((acks, mut messages))) = opened else { return Ok(Outcome::TryAgain) };
         let received = watch::Sender::new(Received::default());
         let acking = Arc::clone(self).acknowledge(Arc::clone(store), epoch, primary, received.subscribe(), acks);
         let acking = tokio::spawn(acking);
         let _acking = AbortOnDrop(acking.abort_handle());
         let mut matched = Lsn::ZERO;
-        let mut patience = TIMEOUT;
+        let mut patience = times.timeout;
         loop {
             let message = tokio::time::timeout(patience, messages.recv()).await;
             let Ok(Some(Ok(message))) = message else { return Ok(Outcome::TryAgain) };
@@ -280,7 +281,7 @@ impl Driver {
                 if acks.send(ack).await.is_err() {
                     return;
                 }
-                (acked, answered, late_at) = (durable, r.messages, Instant::now() + 2 * HEARTBEAT);
+                (acked, answered, late_at) = (durable, r.messages, Instant::now() + 2 * Times::SITE.heartbeat);
                 continue;
             }
             let goes_on = tokio::select! {

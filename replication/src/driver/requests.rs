@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Driver;
 use super::status::RoleName;
-use crate::core::{Change, Claim, Event, Force, HEARTBEAT, Refused, TIMEOUT};
+use crate::core::{Change, Claim, Event, Force, Refused, Times};
 use crate::rule::NodeId;
 
 /// Why an operator's request was not confirmed.
@@ -30,13 +30,14 @@ impl Driver {
     /// # Errors
     /// Why it was refused, or that the outcome is not known.
     pub async fn change(self: &Arc<Self>, change: Change) -> Result<(), NotDone> {
+        let times = self.times();
         self.step(Event::Change(change))?;
         let confirmed = async {
             while !self.inner().core.is_settled() {
-                tokio::time::sleep(HEARTBEAT).await;
+                tokio::time::sleep(Times::SITE.heartbeat).await;
             }
         };
-        let waited = tokio::time::timeout(10 * TIMEOUT, confirmed).await;
+        let waited = tokio::time::timeout(10 * times.timeout, confirmed).await;
         waited.map_err(|_| NotDone::Unknown("too few nodes have stored the change; it may still come into force"))
     }
 
@@ -45,6 +46,7 @@ impl Driver {
     /// # Errors
     /// Why that did not happen.
     pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, NotDone> {
+        let times = self.times();
         let mut role = self.role();
         self.step(Event::HandOver { to })?;
         let me = self.me();
@@ -52,7 +54,7 @@ impl Driver {
             r.role != RoleName::Primary && r.primary.is_some_and(|p| p != me)
                 || r.role == RoleName::Primary && !r.is_handing_over
         });
-        match tokio::time::timeout(5 * TIMEOUT, done).await {
+        match tokio::time::timeout(5 * times.timeout, done).await {
             Ok(Ok(view)) if view.role != RoleName::Primary => Ok(view.primary.unwrap_or_default()),
             Ok(_) => {
                 let why = "the other node did not catch up in time; this node goes on as primary";
@@ -67,16 +69,17 @@ impl Driver {
     /// # Errors
     /// Why it cannot lead, or that the outcome is not known.
     pub async fn force(self: &Arc<Self>, force: Force) -> Result<(), NotDone> {
+        let times = self.times();
         let mut role = self.role();
-        let end = tokio::time::Instant::now() + 2 * TIMEOUT;
+        let end = tokio::time::Instant::now() + 2 * times.timeout;
         // The node may not have noticed yet that the others are gone, or which of them are back.
         while let Err(refused) = self.step(Event::Force(force.clone())) {
             if tokio::time::Instant::now() >= end {
                 return Err(refused.into());
             }
-            tokio::time::sleep(2 * HEARTBEAT).await;
+            tokio::time::sleep(2 * times.heartbeat).await;
         }
-        let leads = tokio::time::timeout(5 * TIMEOUT, role.wait_for(|r| r.role == RoleName::Primary));
+        let leads = tokio::time::timeout(5 * times.timeout, role.wait_for(|r| r.role == RoleName::Primary));
         match leads.await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(NotDone::Unknown("too few voters answered in time; the cluster goes on looking for a primary")),

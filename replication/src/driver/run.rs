@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::staged_copy::StagedCopy;
 use super::status::RoleName;
 use super::{AbortOnDrop, Driver, SCRATCH_DIR, blocking};
-use crate::core::{Event, HEARTBEAT, Refused, TIMEOUT};
+use crate::core::{Event, Refused, Times};
 use crate::rule::MemberKind;
 
 /// Interval of the core's clock ticks.
@@ -108,7 +108,7 @@ impl Driver {
                         () = self.hand_over_if_damaged(store.as_ref()) => {}
                         _ = role.changed() => {}
                         _ = wants_log.changed() => {}
-                        () = tokio::time::sleep(10 * TIMEOUT) => {}
+                        () = tokio::time::sleep(10 * Times::SITE.timeout) => {}
                     }
                 }
             }
@@ -210,7 +210,7 @@ impl Driver {
             if let Err(Refused(why)) = self.step(Event::HandOver { to: None }) {
                 tracing::debug!(why, "cannot hand over although the data is damaged or the disk is full");
             }
-            tokio::time::sleep(10 * TIMEOUT).await;
+            tokio::time::sleep(10 * Times::SITE.timeout).await;
         }
     }
 
@@ -219,7 +219,7 @@ impl Driver {
         let mut seen = Lsn::ZERO;
         loop {
             // A cut lowers the watermark; looking again from time to time finds that.
-            let moved = tokio::time::timeout(2 * HEARTBEAT, store.durable().reached(seen.next())).await;
+            let moved = tokio::time::timeout(2 * Times::SITE.heartbeat, store.durable().reached(seen.next())).await;
             if matches!(moved, Ok(Err(_))) {
                 return;
             }

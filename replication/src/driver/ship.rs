@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::status::PeerProgress;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{Driver, blocking};
-use crate::core::{Event, HEARTBEAT};
+use crate::core::{Event, Times};
 use crate::lineage::{Join, LogFacts, join};
 use crate::rule::NodeId;
 
@@ -248,7 +248,7 @@ impl Driver {
             tokio::select! {
                 at = store.appended().reached(sent.next()) => { at.map_err(stopped)?; }
                 () = tell_commit(store, told) => {}
-                () = tokio::time::sleep(2 * HEARTBEAT) => {}
+                () = tokio::time::sleep(2 * Times::SITE.heartbeat) => {}
                 () = tx.closed() => return Ok(()),
             }
         }

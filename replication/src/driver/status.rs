@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::freshness::Freshness;
 use super::{Driver, Inner};
 use crate::configuration::Configuration;
-use crate::core::Role;
+use crate::core::{Role, Times};
 use crate::rule::{MemberKind, NodeId, Rule};
 
 /// What a node is, for clients and `status`.
@@ -102,6 +102,11 @@ impl Driver {
     #[must_use]
     pub fn cluster(&self) -> Arc<ClusterView> {
         Arc::clone(&self.cluster.borrow())
+    }
+
+    /// The times of the configuration that this node holds.
+    pub(super) fn times(&self) -> Times {
+        Times::of(self.cluster.borrow().configuration.as_ref())
     }
 
     /// Address of a node that expects another disk at the address of this one. This node belongs to no cluster yet, so its
@@ -216,6 +221,14 @@ impl Driver {
     pub fn is_fresh(&self, arrived: Duration) -> bool {
         let leadership = *self.leadership.borrow();
         leadership.proved >= arrived || self.is_leased(leadership.until)
+    }
+
+    /// Whether this node is a primary that can answer reads, and enough nodes have answered a heartbeat that is younger than
+    /// `age`. Leases do not count.
+    #[must_use]
+    pub fn was_followed_within(&self, age: Duration) -> bool {
+        let proved = self.leadership.borrow().proved;
+        !proved.is_zero() && self.now().saturating_sub(proved) < age && self.data_age().is_some()
     }
 
     /// Whether the other nodes still keep their promise not to vote, which ends at `until`.

@@ -47,7 +47,7 @@ impl Transport for Sent {
         Err(TransportError { addr: addr.to_owned(), what: "nobody is there".into() })
     }
 
-    async fn is_refused(&self, _: &str) -> bool {
+    async fn is_refused(&self, _: &str, _: std::time::Duration) -> bool {
         false
     }
 }

@@ -163,6 +163,6 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         cluster: ClusterId,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError>;
 
-    /// Whether the machine answers, but no process listens at this address.
-    async fn is_refused(&self, addr: &str) -> bool;
+    /// Whether the machine answers, but no process listens at this address. Waits at most for `patience`.
+    async fn is_refused(&self, addr: &str, patience: Duration) -> bool;
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
-use mainstay_replication::core::{Promise, TIMEOUT};
+use mainstay_replication::core::{Promise, Times};
 use mainstay_replication::driver::{Ended, give_up_disk, readable_promise};
 use mainstay_replication::rule::MemberKind;
 use tokio::sync::watch;
@@ -114,8 +114,9 @@ async fn primary(
 ) -> Identified {
     loop {
         // Also before the first question: the primary must no longer count what this node said before it stopped.
-        tokio::time::sleep(TIMEOUT).await;
-        let answers = futures::future::join_all(addrs.iter().map(|addr| transport.identify(addr, TIMEOUT))).await;
+        tokio::time::sleep(Times::SITE.timeout).await;
+        let answers =
+            futures::future::join_all(addrs.iter().map(|addr| transport.identify(addr, Times::SITE.timeout))).await;
         if let Some(primary) = answers.into_iter().flatten().find(|s| s.leads && is_own(s)) {
             return primary;
         }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 use mainstay_backup::{Error, Repository};
-use mainstay_replication::core::{Claim, LEASE};
+use mainstay_replication::core::{Claim, Times};
 use mainstay_replication::driver::{Driver, Ended};
 
 use crate::config::Config;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
-const LISTEN_TIME: Duration = LEASE.saturating_mul(2);
+const LISTEN_TIME: Duration = Times::SITE.lease.saturating_mul(2);
 /// Pause before the repository is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -58,7 +58,7 @@ impl<'a> NewCluster<'a> {
     /// Waits until the node belongs to a cluster.
     async fn has_joined(&self) {
         while self.driver.cluster().configuration.is_none() {
-            tokio::time::sleep(LEASE).await;
+            tokio::time::sleep(Times::SITE.lease).await;
         }
     }
 

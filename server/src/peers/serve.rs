@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
-use mainstay_replication::core::LEASE;
+use mainstay_replication::core::Times;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -45,7 +45,7 @@ impl Peer for PeerApi {
             process: *super::PROCESS,
             timeline: identity.map_or(0, |i| i.timeline.0),
             disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
-            leads: is_primary && self.0.data_age().is_some_and(|age| age < 2 * LEASE),
+            leads: is_primary && self.0.was_followed_within(2 * Times::SITE.lease),
         }))
     }
 

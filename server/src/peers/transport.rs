@@ -9,7 +9,7 @@ use mainstay_client::tls_failure;
 use mainstay_engine::{ClusterId, TimelineId};
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_client::PeerClient;
-use mainstay_replication::core::{Envelope, LEASE};
+use mainstay_replication::core::{Envelope, Times};
 use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
 use mainstay_replication::rule::{DiskId, NodeId};
 use tokio::net::TcpStream;
@@ -193,7 +193,8 @@ impl Transport for GrpcTransport {
         let addr = addr.to_owned();
         tokio::spawn(async move {
             // Do not retry: the next message has newer information.
-            let delivered = tokio::time::timeout(2 * LEASE, client.deliver(wire::from_letter(&letter, sender))).await;
+            let delivered =
+                tokio::time::timeout(2 * Times::SITE.lease, client.deliver(wire::from_letter(&letter, sender))).await;
             if let Ok(delivered) = delivered {
                 if let Err(status) = &delivered {
                     check_connection(&channels, &addr, status);
@@ -234,8 +235,8 @@ impl Transport for GrpcTransport {
         Ok(pump(&self.channels, addr, stream, wire::part))
     }
 
-    async fn is_refused(&self, addr: &str) -> bool {
-        let connected = tokio::time::timeout(LEASE, TcpStream::connect(addr)).await;
+    async fn is_refused(&self, addr: &str, patience: Duration) -> bool {
+        let connected = tokio::time::timeout(patience, TcpStream::connect(addr)).await;
         matches!(connected, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
     }
 }

@@ -1,0 +1,56 @@
+//! The times of the protocol. The configuration chooses one of three sets, by the distance between the voters.
+//!
+//! While the set changes, nodes hold different ones. A voter grants a lease, and waits after a restart, by the configuration on
+//! its disk. So a primary may count on a long lease only if the voter has no other set on its disk until the lease ends.
+
+use std::time::Duration;
+
+use super::Core;
+use crate::configuration::Configuration;
+use crate::policy::Distance;
+
+/// The times that depend on the distance between the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Times {
+    /// Interval between the messages of an idle primary.
+    pub heartbeat: Duration,
+    /// How long a voter promises not to vote for another candidate; also the unit of waiting in elections.
+    pub lease: Duration,
+    /// Time without messages after which a node counts as gone.
+    pub timeout: Duration,
+}
+
+impl Times {
+    /// The shortest times. Every cluster starts with them.
+    pub const SITE: Self = Self::millis(50, 250, 1000);
+    /// The times for one continent.
+    pub const CONTINENT: Self = Self::millis(100, 600, 2000);
+    /// The longest times.
+    pub const WORLD: Self = Self::millis(150, 1500, 3000);
+
+    const fn millis(heartbeat: u64, lease: u64, timeout: u64) -> Self {
+        Self {
+            heartbeat: Duration::from_millis(heartbeat),
+            lease: Duration::from_millis(lease),
+            timeout: Duration::from_millis(timeout),
+        }
+    }
+
+    /// The times of a node that holds this configuration.
+    #[must_use]
+    pub fn of(configuration: Option<&Configuration>) -> Self {
+        match configuration.map(|c| c.rule.policy.distance) {
+            None | Some(Distance::Site) => Self::SITE,
+            Some(Distance::Continent) => Self::CONTINENT,
+            Some(Distance::World) => Self::WORLD,
+        }
+    }
+}
+
+impl Core {
+    /// The times of the configuration that this node holds.
+    #[must_use]
+    pub fn times(&self) -> Times {
+        Times::of(self.configuration())
+    }
+}
