@@ -2,6 +2,7 @@
 //! long recovery took. A drill observes the cluster only from outside: through the client library,
 //! signals and the command line. It trusts only its own ledger, and never touches a live cluster.
 
+mod catalog;
 mod cluster;
 mod compare;
 mod console;
@@ -29,6 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::output::{self, Format};
 use crate::codes::Exit;
 
+pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;
 pub use report::DrillOutcome;
 pub use verdict::Verdict;
@@ -46,62 +48,6 @@ pub enum DrillCommand {
     /// List the scenarios
     #[command(after_help = "Examples:\n  mainstay drill list\n  mainstay drill list -o json")]
     List,
-}
-
-/// The scenarios to run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Choice {
-    /// The primary is killed under load; another node takes over
-    PrimaryCrash,
-    /// The primary is paused, and resumes after another node has taken over
-    PrimaryPause,
-    /// The primary is disconnected from the other nodes, but not from its clients
-    Partition,
-    /// Each node in turn is restarted under load
-    RollingRestart,
-    /// A tenth of the data is deleted by mistake; the state before it is restored exactly
-    FatFinger,
-    /// All nodes and disks are lost; the cluster is restored from the bucket
-    RegionLoss,
-    /// All scenarios, one after the other
-    All,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Scenario {
-    PrimaryCrash,
-    PrimaryPause,
-    Partition,
-    RollingRestart,
-    FatFinger,
-    RegionLoss,
-}
-
-impl Scenario {
-    const ALL: [Scenario; 6] = [
-        Scenario::PrimaryCrash,
-        Scenario::PrimaryPause,
-        Scenario::Partition,
-        Scenario::RollingRestart,
-        Scenario::FatFinger,
-        Scenario::RegionLoss,
-    ];
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Scenario::PrimaryCrash => "primary-crash",
-            Scenario::PrimaryPause => "primary-pause",
-            Scenario::Partition => "partition",
-            Scenario::RollingRestart => "rolling-restart",
-            Scenario::FatFinger => "fat-finger",
-            Scenario::RegionLoss => "region-loss",
-        }
-    }
-
-    /// Whether the same cluster can be used for another fault.
-    const fn keeps_cluster(self) -> bool {
-        !matches!(self, Scenario::FatFinger | Scenario::RegionLoss)
-    }
 }
 
 /// Whether the network can be cut. The proxies need Linux to find out which node connects.
@@ -183,13 +129,8 @@ fn seconds(text: &str) -> Result<f64, String> {
 impl DrillArgs {
     fn scenarios(&self) -> Vec<Scenario> {
         match self.scenario {
-            Choice::PrimaryCrash => vec![Scenario::PrimaryCrash],
-            Choice::PrimaryPause => vec![Scenario::PrimaryPause],
-            Choice::Partition => vec![Scenario::Partition],
-            Choice::RollingRestart => vec![Scenario::RollingRestart],
-            Choice::FatFinger => vec![Scenario::FatFinger],
-            Choice::RegionLoss => vec![Scenario::RegionLoss],
-            Choice::All => Scenario::ALL.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
+            Choice::One(scenario) => vec![scenario],
+            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
         }
     }
 
@@ -220,34 +161,7 @@ impl DrillArgs {
 
 /// The scenarios: name, fault, and what must hold.
 fn list() -> Vec<[&'static str; 3]> {
-    vec![
-        [
-            "primary-crash",
-            "SIGKILL to the primary under load",
-            "another node takes over and no acknowledged write is lost (async: the primary restarts)",
-        ],
-        [
-            "primary-pause",
-            "SIGSTOP to the primary under load, SIGCONT after another node has taken over",
-            "the old primary serves no stale read, its writes are not lost, and it rejoins",
-        ],
-        [
-            "partition",
-            "the primary is cut off from the other nodes in one or both directions, but not from its clients",
-            "the old primary serves no stale read, its writes are not lost, and it rejoins",
-        ],
-        [
-            "rolling-restart",
-            "SIGTERM to each node in turn under load, and its restart",
-            "no acknowledged write is lost",
-        ],
-        ["fat-finger", "a range delete of a tenth of the data", "the state before it is restored exactly, to the LSN"],
-        [
-            "region-loss",
-            "all nodes and their disks are gone",
-            "the cluster is restored from the bucket, except for writes not yet archived",
-        ],
-    ]
+    Scenario::value_variants().iter().map(|s| s.about()).map(|s| [s.name, s.fault, s.must_hold]).collect()
 }
 
 /// Runs the command and prints its outcome.

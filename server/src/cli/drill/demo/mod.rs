@@ -13,7 +13,7 @@ use tokio::signal::unix::SignalKind;
 
 use super::console::Console;
 use super::scenario::live::{Accident, Live, Outcome};
-use super::{CAN_CUT, Choice, DrillArgs, signaled};
+use super::{CAN_CUT, Choice, DrillArgs, Scenario, signaled};
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
@@ -45,7 +45,7 @@ struct Report<'a> {
 
 fn settings() -> DrillArgs {
     DrillArgs {
-        scenario: Choice::PrimaryCrash,
+        scenario: Choice::One(Scenario::PrimaryCrash),
         mode: vec!["quorum".to_owned()],
         nodes: 3,
         clients: 4,

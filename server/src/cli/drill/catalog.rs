@@ -1,0 +1,127 @@
+//! The list of scenarios. To add one, add it to [`Scenario`] and [`Scenario::about`], and call its steps in
+//! `scenario::run_once`.
+
+use std::sync::LazyLock;
+
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+
+/// A scenario on a scratch cluster. Its name on the command line comes from the variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// The primary is killed under load; another node takes over
+    PrimaryCrash,
+    /// The primary is paused, and resumes after another node has taken over
+    PrimaryPause,
+    /// The primary is disconnected from the other nodes, but not from its clients
+    Partition,
+    /// Each node in turn is restarted under load
+    RollingRestart,
+    /// A tenth of the data is deleted by mistake; the state before it is restored exactly
+    FatFinger,
+    /// All nodes and disks are lost; the cluster is restored from the bucket
+    RegionLoss,
+}
+
+/// The description of a scenario.
+pub(super) struct About {
+    pub(super) name: &'static str,
+    pub(super) fault: &'static str,
+    pub(super) must_hold: &'static str,
+}
+
+impl Scenario {
+    /// The scenarios of `all`. They need no privilege, and take about a minute together.
+    pub(super) const QUICK: [Scenario; 6] = [
+        Scenario::PrimaryCrash,
+        Scenario::PrimaryPause,
+        Scenario::Partition,
+        Scenario::RollingRestart,
+        Scenario::FatFinger,
+        Scenario::RegionLoss,
+    ];
+
+    pub(super) const fn about(self) -> About {
+        let [name, fault, must_hold] = match self {
+            Scenario::PrimaryCrash => PRIMARY_CRASH,
+            Scenario::PrimaryPause => PRIMARY_PAUSE,
+            Scenario::Partition => PARTITION,
+            Scenario::RollingRestart => ROLLING_RESTART,
+            Scenario::FatFinger => FAT_FINGER,
+            Scenario::RegionLoss => REGION_LOSS,
+        };
+        About { name, fault, must_hold }
+    }
+
+    pub(super) const fn as_str(self) -> &'static str {
+        self.about().name
+    }
+
+    /// Whether the same cluster can be used for another fault.
+    pub(super) const fn keeps_cluster(self) -> bool {
+        !matches!(self, Scenario::FatFinger | Scenario::RegionLoss)
+    }
+}
+
+const PRIMARY_CRASH: [&str; 3] = [
+    "primary-crash",
+    "SIGKILL to the primary under load",
+    "another node takes over and no acknowledged write is lost (async: the primary restarts)",
+];
+const PRIMARY_PAUSE: [&str; 3] = [
+    "primary-pause",
+    "SIGSTOP to the primary under load, SIGCONT after another node has taken over",
+    "the old primary serves no stale read, its writes are not lost, and it rejoins",
+];
+const PARTITION: [&str; 3] = [
+    "partition",
+    "the primary is cut off from the other nodes in one or both directions, but not from its clients",
+    "the old primary serves no stale read, its writes are not lost, and it rejoins",
+];
+const ROLLING_RESTART: [&str; 3] =
+    ["rolling-restart", "SIGTERM to each node in turn under load, and its restart", "no acknowledged write is lost"];
+const FAT_FINGER: [&str; 3] =
+    ["fat-finger", "a range delete of a tenth of the data", "the state before it is restored exactly, to the LSN"];
+const REGION_LOSS: [&str; 3] = [
+    "region-loss",
+    "all nodes and their disks are gone",
+    "the cluster is restored from the bucket, except for writes not yet archived",
+];
+
+/// What `drill run` runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Choice {
+    /// A single scenario.
+    One(Scenario),
+    /// The scenarios that are quick and need no privilege.
+    All,
+}
+
+impl ValueEnum for Choice {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
+            Scenario::value_variants().iter().copied().map(Choice::One).chain([Choice::All]).collect()
+        });
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        match self {
+            Choice::One(scenario) => scenario.to_possible_value(),
+            Choice::All => Some(PossibleValue::new("all").help("The first six scenarios, one after the other")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_name_a_scenario_as_the_command_line_does() {
+        for scenario in Scenario::value_variants() {
+            assert_eq!(scenario.to_possible_value().unwrap().get_name(), scenario.as_str());
+        }
+        assert_eq!(Scenario::QUICK, Scenario::value_variants()[..6]);
+    }
+}
