@@ -488,7 +488,8 @@ impl Archiver {
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
         let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };
-        if let Some(prev) = self.options.epoch_start
+        // An epoch that starts a timeline begins before its `EpochStart` record. Its first object writes its document.
+        if let Some(prev) = self.options.epoch_start.filter(|prev| prev.epoch < self.writer.epoch)
             && self.committed.get() > prev.lsn
         {
             // The `EpochStart` record must be committed first: if it were truncated, its document would cut off records

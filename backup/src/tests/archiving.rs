@@ -172,6 +172,18 @@ async fn a_new_epoch_cuts_off_what_a_deposed_primary_archived_before() {
     assert_eq!(contiguous(&store, 35).await, [(1, 20), (21, 35)]);
 }
 
+/// The first record of a timeline comes before the `EpochStart` record, but has the same epoch.
+#[tokio::test]
+async fn an_epoch_that_starts_a_timeline_includes_the_first_record() {
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, 20);
+    let log = MemoryLog::new(&history);
+    let start = ArchiverOptions { epoch_start: Some(history.position(1)), ..options(1 << 20) };
+    let mut primary = archiver(&store, &log, primary(1), Lsn(20), start);
+    drain(&mut primary.archiver).await.unwrap();
+    assert_eq!(contiguous(&store, 20).await, [(1, 20)]);
+}
+
 #[tokio::test]
 async fn nodes_can_archive_the_same_records_but_not_different_ones() {
     let store = FaultStore::new(1);

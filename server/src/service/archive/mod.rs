@@ -46,6 +46,8 @@ const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time until the archiver has uploaded its first object after an accepted gap.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time that a base backup waits for the first record of a new cluster.
+const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is known about the base backups in the repository.
 #[derive(Clone, Debug, Default)]
@@ -590,6 +592,9 @@ async fn run_base(
     if !restore_point.is_empty() {
         repository.check_new_restore_point(restore_point).await?;
     }
+    // Before the first record there is no timeline, and no moment that the backup could restore.
+    let first = tokio::time::timeout(FIRST_RECORD_TIMEOUT, store.applied().reached(Lsn(1))).await;
+    anyhow::ensure!(matches!(first, Ok(Ok(_))), "this node has no committed record yet; try again");
     let dir = store.dir().join(SCRATCH_DIR).join(format!("base-{:016x}", store.env().rng.next_u64()));
     let from = Arc::clone(&store);
     let at = dir.clone();
