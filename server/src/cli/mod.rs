@@ -44,7 +44,6 @@ use server::{config, generate};
 Examples:
   mainstay demo                          try a cluster on this machine, and break it
   mainstay server --data ./data          run one node, no configuration needed
-  mainstay put greeting hello            write a key, and read it with `get`
   mainstay status                        show the nodes, and what a failure would lose now")]
 #[command(long_about = "\
 A replicated key-value store that proves what it loses and how fast it recovers
@@ -143,6 +142,8 @@ pub enum Command {
     /// Break a scratch cluster and measure RPO and RTO
     #[command(subcommand, after_help = "Examples:\n  mainstay drill run all\n  mainstay drill list")]
     Drill(drill::DrillCommand),
+    /// Measure throughput, latency and lost writes of a running cluster
+    Bench(drill::own::bench::BenchArgs),
     /// List, add, remove and promote nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -207,9 +208,11 @@ fn wants_json() -> bool {
 async fn run(cli: Cli) -> anyhow::Result<Exit> {
     let global = one_cluster::choose(cli.global, &cli.command).await?;
     match cli.command {
-        // These two handle Ctrl-C themselves, to stop cleanly.
+        // These handle Ctrl-C themselves, to stop cleanly.
         Command::Server(args) => server::run(&global, *args).await,
         Command::Import(args) => import::run(&global, args).await,
+        Command::Bench(args) => drill::own::bench::run(&global, args).await,
+        Command::Drill(command) if command.is_chaos() => drill::run(&global, command).await,
         command => tokio::select! {
             biased;
             result = run_interruptible(&global, command) => result,
@@ -220,7 +223,7 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
 
 async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<Exit> {
     match command {
-        Command::Server(_) | Command::Import(_) => Err(anyhow::anyhow!("dispatched before")),
+        Command::Server(_) | Command::Import(_) | Command::Bench(_) => Err(anyhow::anyhow!("dispatched before")),
         Command::Put(args) => put::run(global, args).await,
         Command::Get(args) => get::run(global, args).await,
         Command::Incr(args) => incr::run(global, args).await,
@@ -248,7 +251,7 @@ async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<
         Command::Generate(command) => generate::run(command),
         Command::Inspect(command) => inspect::run(global, command),
         Command::Demo(args) => drill::demo::run(global.output, args).await,
-        Command::Drill(command) => drill::run(global.output, command).await,
+        Command::Drill(command) => drill::run(global, command).await,
     }
 }
 

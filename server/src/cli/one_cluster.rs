@@ -6,7 +6,10 @@ use super::cluster::ClusterCommand;
 use super::{Command, Format, Global, connect, output};
 
 /// Whether a command reads or changes the cluster. The others need no node, or help an operator to sort out two clusters.
-const fn needs_one_cluster(command: &Command) -> bool {
+fn needs_one_cluster(command: &Command) -> bool {
+    if let Command::Drill(drill) = command {
+        return drill.is_chaos();
+    }
     matches!(
         command,
         Command::Put(_)
@@ -19,6 +22,7 @@ const fn needs_one_cluster(command: &Command) -> bool {
             | Command::Undo(_)
             | Command::Import(_)
             | Command::Export(_)
+            | Command::Bench(_)
             | Command::User(_)
             | Command::Backup(BackupCommand::Create(_))
             | Command::Cluster(ClusterCommand::Mode(_) | ClusterCommand::Remove(_) | ClusterCommand::Switchover(_))

@@ -14,5 +14,6 @@ mod drill;
 mod hostile;
 mod kill;
 mod memory;
+mod own_cluster;
 #[path = "../support/mod.rs"]
 mod support;

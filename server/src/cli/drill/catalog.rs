@@ -95,12 +95,14 @@ pub enum Choice {
     One(Scenario),
     /// The scenarios that are quick and need no privilege.
     All,
+    /// Faults on the user's own cluster.
+    Chaos,
 }
 
 impl ValueEnum for Choice {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
-            Scenario::value_variants().iter().copied().map(Choice::One).chain([Choice::All]).collect()
+            Scenario::value_variants().iter().copied().map(Choice::One).chain([Choice::All, Choice::Chaos]).collect()
         });
         &ALL
     }
@@ -109,6 +111,7 @@ impl ValueEnum for Choice {
         match self {
             Choice::One(scenario) => scenario.to_possible_value(),
             Choice::All => Some(PossibleValue::new("all").help("The first six scenarios, one after the other")),
+            Choice::Chaos => Some(PossibleValue::new("chaos").help("Random faults on your own cluster at --endpoints")),
         }
     }
 }

@@ -59,6 +59,15 @@ impl Scratch {
         &self.path
     }
 
+    /// Keeps the directory when the drill ends.
+    pub(super) const fn keep(&mut self) {
+        self.keep = true;
+    }
+
+    pub(super) const fn is_kept(&self) -> bool {
+        self.keep
+    }
+
     pub(super) fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }

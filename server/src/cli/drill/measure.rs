@@ -48,6 +48,8 @@ pub(super) struct Sample {
     pub(super) intended_us: u64,
     pub(super) sent_us: u64,
     pub(super) done_us: u64,
+    /// The part of the time that the call waited for the ledger.
+    pub(super) ledger_us: u64,
     /// Epoch of a successful write, or 0 for a successful read; `None` if the call failed.
     pub(super) epoch: Option<u64>,
 }
@@ -188,7 +190,7 @@ mod tests {
 
     fn at(kind: Kind, done_ms: u64, epoch: Option<u64>) -> Sample {
         let done_us = done_ms * 1000;
-        Sample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, epoch }
+        Sample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, ledger_us: 0, epoch }
     }
 
     /// 100 writes and 100 reads per second, which all fail between 1000 and 2000 ms.

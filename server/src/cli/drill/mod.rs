@@ -1,6 +1,6 @@
 //! `mainstay drill`: breaks a scratch cluster, lets it recover, and measures what was lost and how
 //! long recovery took. A drill observes the cluster only from outside: through the client library,
-//! signals and the command line. It trusts only its own ledger, and never touches a live cluster.
+//! signals and the command line. It trusts only its own ledger, and only `own` touches a live cluster.
 
 mod catalog;
 mod cluster;
@@ -11,6 +11,7 @@ mod fault;
 mod ledger;
 mod measure;
 mod network;
+pub mod own;
 pub mod ports;
 mod report;
 mod scenario;
@@ -27,11 +28,13 @@ use mainstay_replication::rule::Mode;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::output::{self, Format};
+use super::failure::usage;
+use super::{Global, output};
 use crate::codes::Exit;
 
 pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;
+pub use own::chaos::ChaosArgs;
 pub use report::DrillOutcome;
 pub use verdict::Verdict;
 
@@ -53,7 +56,7 @@ pub enum DrillCommand {
 /// Whether the network can be cut. The proxies need Linux to find out which node connects.
 const CAN_CUT: bool = cfg!(target_os = "linux");
 
-/// Run scenarios on a scratch cluster on this machine
+/// Run scenarios on a scratch cluster on this machine, or chaos on your own cluster
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -61,8 +64,9 @@ Examples:
   mainstay drill run partition --mode sync --repeat 5
   mainstay drill run all --mode quorum --report ./report
   mainstay drill run region-loss --archive-interval-ms 250 --rpo-seconds 1 -o json
+  mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo systemctl kill -s KILL mainstay'
 
-A drill runs in a new directory, which it deletes at the end. It never touches a live cluster.
+A drill runs in a new directory, which it deletes at the end. Only chaos touches a live cluster, and it asks first.
 Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check failed.")]
 pub struct DrillArgs {
     /// Scenario to run
@@ -113,6 +117,9 @@ pub struct DrillArgs {
     /// Negative control: make the run fail in a known way
     #[arg(long, value_enum, hide = true, value_name = "WAY")]
     pub sabotage: Option<Sabotage>,
+    /// Options of `chaos`.
+    #[command(flatten)]
+    pub chaos: ChaosArgs,
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -131,12 +138,20 @@ impl DrillArgs {
         match self.scenario {
             Choice::One(scenario) => vec![scenario],
             Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
+            Choice::Chaos => Vec::new(),
         }
     }
 
     /// Rejects flags that would make the run fail later, or prove nothing.
     fn check(&self) -> anyhow::Result<()> {
         let scenarios = self.scenarios();
+        if self.scenario == Choice::Chaos {
+            if self.sabotage.is_some() || self.mode != ["quorum"] || self.nodes != 3 {
+                return Err(usage("chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"));
+            }
+        } else if self.chaos != ChaosArgs::default() {
+            return Err(usage("--for, --faults and the other options of chaos do not apply to a scratch cluster"));
+        }
         for mode in &self.mode {
             mode.parse::<Mode>().map_err(|e| anyhow::anyhow!("--mode {mode}: {e}"))?;
             if self.nodes == 1 && mode != "async" {
@@ -161,14 +176,33 @@ impl DrillArgs {
 
 /// The scenarios: name, fault, and what must hold.
 fn list() -> Vec<[&'static str; 3]> {
-    Scenario::value_variants().iter().map(|s| s.about()).map(|s| [s.name, s.fault, s.must_hold]).collect()
+    let chaos = [
+        "chaos",
+        "switchovers and your own commands, on your own cluster",
+        "no acknowledged write is lost, no read is stale, and all nodes return",
+    ];
+    Scenario::value_variants()
+        .iter()
+        .map(|s| s.about())
+        .map(|s| [s.name, s.fault, s.must_hold])
+        .chain([chaos])
+        .collect()
+}
+
+impl DrillCommand {
+    /// Whether the command works on the cluster at `--endpoints`.
+    #[must_use]
+    pub fn is_chaos(&self) -> bool {
+        matches!(self, DrillCommand::Run(args) if args.scenario == Choice::Chaos)
+    }
 }
 
 /// Runs the command and prints its outcome.
 ///
 /// # Errors
 /// The errors of [`drill`].
-pub async fn run(format: Format, command: DrillCommand) -> anyhow::Result<Exit> {
+pub async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit> {
+    let format = global.output;
     let DrillCommand::Run(args) = command else {
         let rows = list();
         let body: Vec<_> = rows
@@ -181,13 +215,13 @@ pub async fn run(format: Format, command: DrillCommand) -> anyhow::Result<Exit> 
         })?;
         return Ok(Exit::Ok);
     };
+    if args.scenario == Choice::Chaos {
+        args.check()?;
+        return own::chaos::run(global, &args).await;
+    }
     let outcome = drill(*args).await?;
     output::print(format, &outcome, || outcome.table())?;
-    Ok(match outcome.verdict {
-        Verdict::Pass => Exit::Ok,
-        Verdict::Partial => Exit::Warnings,
-        Verdict::Fail => Exit::NegativeVerdict,
-    })
+    Ok(outcome.verdict.exit())
 }
 
 /// Runs the scenarios that the flags select.
@@ -230,7 +264,7 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
         report: None,
     };
     if let Some(dir) = &args.report {
-        outcome.write(dir)?;
+        outcome.report = Some(report::write_json(dir, &outcome)?);
     }
     Ok(outcome)
 }
@@ -272,6 +306,10 @@ mod tests {
             &["fat-finger", "--duration", "1s"],
             &["all", "--sabotage", "drop-archive-object"],
             &["fat-finger", "--rpo-seconds", "-1"],
+            &["primary-crash", "--for", "1h"],
+            &["chaos", "--mode", "async"],
+            &["chaos", "--faults", "true"],
+            &["chaos", "--heal", "echo {id}"],
             &["nothing"],
         ] {
             assert!(parse(bad).is_err(), "{bad:?}");

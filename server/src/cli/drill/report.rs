@@ -298,25 +298,24 @@ impl DrillOutcome {
         }
         out.join("\n")
     }
+}
 
-    /// Writes `report.json` into a directory, and creates the directory if necessary.
-    pub(super) fn write(&mut self, dir: &Path) -> anyhow::Result<()> {
-        #[derive(Serialize)]
-        struct Versioned<'a> {
-            schema: u32,
-            #[serde(flatten)]
-            body: &'a DrillOutcome,
-        }
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let path = dir.join("report.json");
-        let text = serde_json::to_vec_pretty(&Versioned { schema: SCHEMA, body: self })?;
-        // Rename, so that other programs never see an incomplete report.
-        let partial = dir.join("report.json.partial");
-        std::fs::write(&partial, text).with_context(|| format!("cannot write {}", partial.display()))?;
-        std::fs::rename(&partial, &path)?;
-        self.report = Some(path);
-        Ok(())
+/// Writes `report.json` into a directory, and creates the directory if necessary. Returns the path of the file.
+pub(super) fn write_json(dir: &Path, body: &impl Serialize) -> anyhow::Result<PathBuf> {
+    #[derive(Serialize)]
+    struct Versioned<T> {
+        schema: u32,
+        #[serde(flatten)]
+        body: T,
     }
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let path = dir.join("report.json");
+    let text = serde_json::to_vec_pretty(&Versioned { schema: SCHEMA, body })?;
+    // Rename, so that other programs never see an incomplete report.
+    let partial = dir.join("report.json.partial");
+    std::fs::write(&partial, text).with_context(|| format!("cannot write {}", partial.display()))?;
+    std::fs::rename(&partial, &path)?;
+    Ok(path)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use serde::Serialize;
 
 use super::compare::{Counts, Rpo};
+use crate::codes::Exit;
 
 /// The result of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -25,6 +26,14 @@ impl Verdict {
             Verdict::Pass => "pass",
             Verdict::Partial => "partial",
             Verdict::Fail => "fail",
+        }
+    }
+
+    pub(super) const fn exit(self) -> Exit {
+        match self {
+            Verdict::Pass => Exit::Ok,
+            Verdict::Partial => Exit::Warnings,
+            Verdict::Fail => Exit::NegativeVerdict,
         }
     }
 }

@@ -93,11 +93,20 @@ impl Plan {
     }
 }
 
+/// The prefixes of all keys in the cluster. The ledger has the keys without them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Prefixes {
+    pub(super) writes: String,
+    /// The prefix of the data set, which another workload may have loaded.
+    pub(super) records: String,
+}
+
 /// State shared by all clients of a drill.
 #[derive(Debug)]
 pub(super) struct Workload {
     pub(super) clock: Clock,
     pub(super) ledger: Ledger,
+    prefixes: Prefixes,
     seed: u64,
     records: u64,
     next_id: AtomicU64,
@@ -113,9 +122,14 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn new(clock: Clock, ledger: Ledger, seed: u64, records: u64) -> Arc<Self> {
+        Self::under(Prefixes::default(), clock, ledger, seed, records)
+    }
+
+    pub(super) fn under(prefixes: Prefixes, clock: Clock, ledger: Ledger, seed: u64, records: u64) -> Arc<Self> {
         Arc::new(Self {
             clock,
             ledger,
+            prefixes,
             seed,
             records,
             next_id: AtomicU64::new(1),
@@ -164,17 +178,35 @@ impl Workload {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner).push(s);
     }
 
+    /// Returns the number of writes so far.
+    pub(super) fn sent(&self) -> u64 {
+        self.next_id.load(Relaxed) - 1
+    }
+
+    /// Returns a key of a write as the cluster knows it.
+    fn full(&self, key: &str) -> String {
+        format!("{}{key}", self.prefixes.writes)
+    }
+
     fn id(&self) -> u64 {
         self.next_id.fetch_add(1, Relaxed)
     }
 
-    /// Records and sends a write, then records the reply. Returns `None` if it was refused or its outcome is unknown.
-    async fn attempt(&self, client: &Client, number: u32, id: u64, plan: &[Plan]) -> anyhow::Result<Option<Written>> {
+    /// Records and sends a write, then records the reply. Returns the reply, and the time spent on the ledger.
+    async fn attempt(
+        &self,
+        client: &Client,
+        number: u32,
+        id: u64,
+        plan: &[Plan],
+    ) -> anyhow::Result<(mainstay_client::Result<Written>, u64)> {
         let (write, changes) = self.build(id, plan);
+        let begun_us = self.clock.us();
         let is_skipped = self.skip_ledger.load(Relaxed) && id.is_multiple_of(SKIP_EVERY);
         if !is_skipped {
-            self.ledger.record(&Entry::Intent { id, client: number, at_us: self.clock.us(), changes }).await?;
+            self.ledger.record(&Entry::Intent { id, client: number, at_us: begun_us, changes }).await?;
         }
+        let sent_us = self.clock.us();
         let result = client.write(write).await;
         let at_us = self.clock.us();
         if let Ok(w) = &result {
@@ -191,7 +223,7 @@ impl Workload {
         if !is_skipped {
             self.ledger.record(&Entry::Outcome { id, at_us, outcome }).await?;
         }
-        Ok(result.ok())
+        Ok((result, (sent_us - begun_us) + (self.clock.us() - at_us)))
     }
 
     fn build(&self, id: u64, plan: &[Plan]) -> (Write, Vec<Change>) {
@@ -202,19 +234,19 @@ impl Workload {
                 Plan::Put(key) => {
                     let value = content(self.seed, id, &key);
                     changes.push(Change::Put { key: key.clone(), hash: fnv(&value), bytes: value.len() as u64 });
-                    write = write.put(key, value);
+                    write = write.put(self.full(&key), value);
                 }
                 Plan::PutBack(key, value) => {
                     changes.push(Change::Put { key: key.clone(), hash: fnv(&value), bytes: value.len() as u64 });
-                    write = write.put(key, value);
+                    write = write.put(self.full(&key), value);
                 }
                 Plan::Delete(key) => {
                     changes.push(Change::Delete { key: key.clone() });
-                    write = write.delete(key);
+                    write = write.delete(self.full(&key));
                 }
                 Plan::DeleteRange(start, end) => {
                     changes.push(Change::DeleteRange { start: start.clone(), end: end.clone() });
-                    write = write.delete_range(start, end);
+                    write = write.delete_range(self.full(&start), self.full(&end));
                 }
             }
         }
@@ -230,7 +262,7 @@ impl Workload {
         while from < self.records {
             let to = (from + PRELOAD_BATCH).min(self.records);
             let plan: Vec<Plan> = (from..to).map(|n| Plan::Put(preload_key(n))).collect();
-            let written = self.once(client, &plan).await?;
+            let (written, _) = self.attempt(client, 0, self.id(), &plan).await?;
             written.context("the cluster rejects the data set; see the nodes' logs")?;
             from = to;
         }
@@ -242,7 +274,7 @@ impl Workload {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(super) async fn once(&self, client: &Client, plan: &[Plan]) -> anyhow::Result<Option<Written>> {
-        self.attempt(client, 0, self.id(), plan).await
+        Ok(self.attempt(client, 0, self.id(), plan).await?.0.ok())
     }
 
     /// Chooses the changes of a write: new keys, hot keys, batches, or a delete of an older key.
@@ -279,12 +311,13 @@ impl Workload {
         let plan = self.plan(id);
         let sent_us = self.clock.us();
         match self.attempt(client, number, id, &plan).await {
-            Ok(written) => {
-                let epoch = written.as_ref().map(|w| w.epoch);
+            Ok((written, ledger_us)) => {
+                let epoch = written.ok().map(|w| w.epoch);
                 if epoch.is_some() {
                     self.acknowledged(id, &plan);
                 }
-                self.sample(Sample { kind: Kind::Write, intended_us, sent_us, done_us: self.clock.us(), epoch });
+                let done_us = self.clock.us();
+                self.sample(Sample { kind: Kind::Write, intended_us, sent_us, done_us, ledger_us, epoch });
             }
             Err(e) => self.fail(&e),
         }
@@ -293,15 +326,17 @@ impl Workload {
     async fn probe(&self, client: &Client, n: u64, intended_us: u64) {
         let sent_us = self.clock.us();
         let epoch = self.read(client, n).await.then_some(0);
-        self.sample(Sample { kind: Kind::Read, intended_us, sent_us, done_us: self.clock.us(), epoch });
+        self.sample(Sample { kind: Kind::Read, intended_us, sent_us, done_us: self.clock.us(), ledger_us: 0, epoch });
     }
 
     /// Reads a record that does not change, and all hot keys. Returns whether the record was correct.
     async fn read(&self, client: &Client, n: u64) -> bool {
         // Read from the end of the data set: `fat-finger` deletes the beginning.
         let key = preload_key(self.records.saturating_sub(1 + n % 100));
-        let acknowledged = self.hot.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let keys = std::iter::once(key.clone()).chain((0..HOT_KEYS).map(hot_key));
+        let full_key = format!("{}{key}", self.prefixes.records);
+        let hot = self.hot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let acknowledged = hot.into_iter().map(|(key, lsn)| (self.full(&key), lsn)).collect();
+        let keys = std::iter::once(full_key.clone()).chain((0..HOT_KEYS).map(|n| self.full(&hot_key(n))));
         let sent_us = self.clock.us();
         let Ok(read) = client.get_many(keys, ReadOptions::default()).await else { return false };
         for (hot, lsn, seen) in stale(&acknowledged, &read) {
@@ -311,7 +346,7 @@ impl Workload {
             self.stale_reads.lock().unwrap_or_else(PoisonError::into_inner).push(text);
         }
         let is_right = |value: &[u8]| writer_of(value).is_some_and(|id| content(self.seed, id, &key) == value);
-        read.iter().any(|e| e.key == key.as_bytes() && is_right(&e.value))
+        read.iter().any(|e| e.key == full_key.as_bytes() && is_right(&e.value))
     }
 
     /// Sends a write and a read to one node only.
@@ -341,14 +376,19 @@ impl Load {
         clients: u32,
         per_second: u32,
     ) -> anyhow::Result<Self> {
+        let writers: Vec<Client> = (0..clients.max(1)).map(|_| connect(endpoints)).collect::<Result<_, _>>()?;
+        Ok(Self::with_clients(work, &writers, connect(endpoints)?, per_second))
+    }
+
+    /// The same as [`Load::start`], with clients that exist already.
+    pub(super) fn with_clients(work: &Arc<Workload>, writers: &[Client], reader: Client, per_second: u32) -> Self {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        let clients = clients.max(1);
+        let clients = u32::try_from(writers.len()).unwrap_or(u32::MAX);
         let every = Duration::from_secs_f64(f64::from(clients) / f64::from(per_second.max(1)));
-        for number in 0..clients {
-            let client = connect(endpoints)?;
+        for (number, client) in (0..clients).zip(writers.iter().cloned()) {
             let first = every.mul_f64(f64::from(number) / f64::from(clients));
-            let schedule = Schedule { first, every, stopped: stopped.clone() };
+            let schedule = Schedule { first, every, shed: Kind::Shed, stopped: stopped.clone() };
             let caller = Arc::clone(work);
             tasks.spawn(schedule.run(Arc::clone(work), move |_, intended_us| {
                 let work = Arc::clone(&caller);
@@ -356,22 +396,21 @@ impl Load {
                 async move { work.planned(&client, number + 1, intended_us).await }
             }));
         }
-        let client = connect(endpoints)?;
-        let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, stopped };
+        let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, shed: Kind::Read, stopped };
         let caller = Arc::clone(work);
         tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
             let work = Arc::clone(&caller);
-            let client = client.clone();
+            let client = reader.clone();
             async move { work.probe(&client, n, intended_us).await }
         }));
-        Ok(Self { stop, tasks })
+        Self { stop, tasks }
     }
 
     /// Starts clients that use only one node, which may be an old primary. Their writes and reads
     /// are checked, but do not count as load.
     pub(super) fn call_old_primary(work: &Arc<Workload>, endpoint: String) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, stopped };
+        let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, shed: Kind::Shed, stopped };
         let caller = Arc::clone(work);
         let mut tasks = JoinSet::new();
         tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
@@ -404,6 +443,8 @@ pub(super) fn connect(endpoints: &[String]) -> anyhow::Result<Client> {
 struct Schedule {
     first: Duration,
     every: Duration,
+    /// How a call counts that is not sent, because too many are in flight.
+    shed: Kind,
     stopped: watch::Receiver<bool>,
 }
 
@@ -433,7 +474,14 @@ impl Schedule {
                 });
             } else {
                 let now = work.clock.us();
-                work.sample(Sample { kind: Kind::Shed, intended_us, sent_us: now, done_us: now, epoch: None });
+                work.sample(Sample {
+                    kind: self.shed,
+                    intended_us,
+                    sent_us: now,
+                    done_us: now,
+                    ledger_us: 0,
+                    epoch: None,
+                });
             }
         }
         while in_flight.join_next().await.is_some() {}

@@ -13,7 +13,7 @@ use tokio::signal::unix::SignalKind;
 
 use super::console::Console;
 use super::scenario::live::{Accident, Live, Outcome};
-use super::{CAN_CUT, Choice, DrillArgs, Scenario, signaled};
+use super::{CAN_CUT, ChaosArgs, Choice, DrillArgs, Scenario, signaled};
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
@@ -61,6 +61,7 @@ fn settings() -> DrillArgs {
         rto_seconds: 60.0,
         archive_interval_ms: 1000,
         sabotage: None,
+        chaos: ChaosArgs::default(),
     }
 }
 

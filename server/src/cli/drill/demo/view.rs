@@ -242,7 +242,14 @@ mod tests {
         let write = |ms: u64| {
             let done_us = ms * 1000;
             let ok = !(2000..3000).contains(&ms);
-            Sample { kind: Kind::Write, intended_us: done_us, sent_us: done_us, done_us, epoch: ok.then_some(1) }
+            Sample {
+                kind: Kind::Write,
+                intended_us: done_us,
+                sent_us: done_us,
+                done_us,
+                ledger_us: 0,
+                epoch: ok.then_some(1),
+            }
         };
         let samples: Vec<_> = (0..5000).step_by(10).map(write).collect();
         let [chart, rate] = load(&samples, 0, 5_000_000);
