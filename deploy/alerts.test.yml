@@ -176,6 +176,19 @@ tests:
           - { labels: '{alertname="MainstayDegraded"}', value: 1 }
           - { labels: '{alertname="MainstaySurvivesNoFailure"}', value: 1 }
 
+  - name: Two of three nodes share a zone
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_tolerated_failures{job="db", instance="a"}', values: 1x60 }
+      - { series: 'mainstay_survives_zone_loss{job="db", instance="a"}', values: 1x5 0x5 1x10 0x40 }
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m }
+      - <<: *firing
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="MainstayZoneCritical"}', value: 1 }
+
   - name: The bucket cannot be reached, and then has disappeared
     interval: 1m
     input_series:

@@ -44,6 +44,16 @@ groups:
           description: Primary {{ $labels.instance }} has had too few up-to-date nodes for 15 minutes to survive a failure.
           runbook: mainstay runbook survives-no-failure
 
+      - alert: MainstayZoneCritical
+        # If no node may fail at all, the alert above says so, or the cluster is not meant to survive a failure.
+        expr: mainstay_survives_zone_loss == 0 and mainstay_tolerated_failures > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The loss of one zone stops the cluster
+          description: For 15 minutes, too many of the nodes that primary {{ $labels.instance }} needs have shared a zone.
+          runbook: mainstay runbook zone-critical
+
       - alert: MainstayNodeLost
         expr: mainstay_replica_connected == 0
         for: 2m

@@ -125,6 +125,15 @@ impl Client {
         self.change_cluster(change_cluster_request::Change::Remove(node)).await
     }
 
+    /// Sets the zones in which the primary should run. Without zones, it may run in any.
+    ///
+    /// # Errors
+    /// `REFUSED` if one of the zones has no voter with data.
+    pub async fn prefer_zones(&self, zones: &[String]) -> Result<()> {
+        let zones = mainstay_proto::v1::PreferredZones { zones: zones.to_vec() };
+        self.change_cluster(change_cluster_request::Change::PreferZones(zones)).await
+    }
+
     async fn change_cluster(&self, change: change_cluster_request::Change) -> Result<()> {
         let request = ChangeClusterRequest { change: Some(change) };
         let call = |a: Attempt| {

@@ -11,6 +11,7 @@ use crate::breaker::Breaker;
 use crate::error::{Error, ErrorClass, Result};
 use crate::latency::Percentile;
 use crate::leases::Leases;
+use crate::nearest::Nearest;
 use crate::nodes::{Limits, Nodes};
 use crate::outcomes::Outcomes;
 use crate::retry::{Budget, Retry, random};
@@ -131,6 +132,7 @@ impl Builder {
             leases: Leases::default(),
             budget: Budget::new(),
             read_latency: Percentile::new(SILENCE),
+            nearest: Nearest::default(),
             next_node: AtomicUsize::new(random() as usize),
             counters: Counters::default(),
         };
@@ -151,6 +153,7 @@ struct Inner {
     budget: Budget,
     /// 95th percentile of the time that reads from any node take.
     read_latency: Percentile,
+    nearest: Nearest,
     /// Number of the node where the next read from any node starts.
     next_node: AtomicUsize,
     counters: Counters,
@@ -228,6 +231,10 @@ impl Client {
 
     pub(crate) fn read_latency(&self) -> &Percentile {
         &self.inner.read_latency
+    }
+
+    pub(crate) fn nearest(&self) -> &Nearest {
+        &self.inner.nearest
     }
 
     pub(crate) fn next_node(&self) -> usize {

@@ -68,6 +68,7 @@ mod increment;
 mod latency;
 mod lease;
 mod leases;
+mod nearest;
 mod nodes;
 mod outcomes;
 mod pipeline;

@@ -1,6 +1,6 @@
-//! Spreads reads that may be stale over all nodes.
+//! Spreads reads that may be stale over the nearest nodes.
 //!
-//! Each read starts at another node. If that node fails, the read moves on to the next one. If it takes longer than 95 % of
+//! Each read starts at another one of them. If that node fails, the read moves on to the next one. If it takes longer than 95 % of
 //! the recent reads, the read is also sent to a second node. The retry budget limits such hedged reads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,10 +122,14 @@ impl Client {
 
     /// Returns the nodes in the order in which the next read asks them. Nodes that failed lately come last.
     fn addrs_to_ask(&self, kind: Kind) -> Vec<String> {
-        let mut addrs: Vec<String> = self.endpoints().iter().map(|e| plain(e)).collect();
-        let first = self.next_node() % addrs.len();
-        addrs.rotate_left(first);
-        addrs.sort_by_key(|addr| !self.nodes().would_admit(addr, kind, 0));
-        addrs
+        let addrs: Vec<String> = self.endpoints().iter().map(|e| plain(e)).collect();
+        self.nearest().refresh(self.route(), &addrs);
+        let (mut working, mut failing): (Vec<_>, Vec<_>) =
+            addrs.into_iter().partition(|addr| self.nodes().would_admit(addr, kind, 0));
+        let turn = self.next_node();
+        self.nearest().order(&mut working, turn);
+        self.nearest().order(&mut failing, turn);
+        working.append(&mut failing);
+        working
     }
 }

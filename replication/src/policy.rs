@@ -44,6 +44,18 @@ pub enum Distance {
     World,
 }
 
+impl Distance {
+    /// The name that `status` shows.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Distance::Site => "site",
+            Distance::Continent => "continent",
+            Distance::World => "world",
+        }
+    }
+}
+
 impl Policy {
     /// Layout: `kind of max_lag u8 | its value | accepts_loss u8 | spare_after | count | count × zone | distance u8`. Numbers
     /// without a size are varints, times are milliseconds, and 0 means none.

@@ -317,6 +317,23 @@ impl Rule {
             .saturating_sub(1)
     }
 
+    /// The zones of the voters, sorted.
+    #[must_use]
+    pub fn zones(&self) -> Vec<&str> {
+        let voters = self.members.iter().filter(|m| matches!(m.kind, MemberKind::Voter | MemberKind::Witness));
+        let mut zones: Vec<_> = voters.map(|m| m.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
+        zones.sort_unstable();
+        zones.dedup();
+        zones
+    }
+
+    /// Whether the cluster goes on by itself, and loses no committed record, if all nodes of a zone fail. A node without a zone
+    /// may be one of them. `up` is the set of nodes that are up and have everything that is committed.
+    #[must_use]
+    pub fn survives_loss_of(&self, zone: &str, up: Set) -> bool {
+        self.survives(up.and(self.select(|m| !m.zone.is_empty() && m.zone != zone)))
+    }
+
     /// Whether the cluster goes on by itself with just these nodes.
     fn survives(&self, left: Set) -> bool {
         let data = left.and(self.data()).len();

@@ -3,6 +3,8 @@
 //! `mainstay status`, the console and the metrics all use these answers. Every figure comes from a node; nothing is
 //! estimated here, and no sentence promises more than the figures prove \[I13\].
 
+mod zones;
+
 use mainstay_client::Client;
 use mainstay_engine::Env;
 use mainstay_engine::limits::records_between;
@@ -10,6 +12,7 @@ use mainstay_proto::v1::{ArchiveStatus, PeerStatus, RemoteData, StandbyStatus, S
 use serde::Serialize;
 
 use crate::format::size;
+pub use zones::survives_zone_loss;
 
 /// An endpoint and its answer.
 pub type Answer = (String, Result<StatusResponse, String>);
@@ -32,6 +35,8 @@ pub struct Overview {
     /// Predicted time to restore everything from the repository. Only known with an objective.
     pub(crate) predicted_restore_ms: Option<u64>,
     pub(crate) sentences: [String; 2],
+    #[serde(flatten)]
+    pub(crate) zones: zones::Zones,
     /// While the nodes run different versions: until when the older one can return.
     pub(crate) upgrade: Option<String>,
     pub(crate) attention: Vec<String>,
@@ -127,6 +132,7 @@ impl Overview {
             test_restore: test_restore(lead),
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
             sentences: [survival(lead), loss(lead)],
+            zones: lead.map(zones::Zones::new).unwrap_or_default(),
             upgrade: upgrade(answers, lead),
             attention: attention(answers, lead),
             cluster: lead.or(first).map(|s| s.cluster_id.clone()).unwrap_or_default(),

@@ -1483,6 +1483,15 @@ pub struct StatusResponse {
     /// Number of nodes that can fail now without loss of data or service.
     #[prost(uint32, tag = "23")]
     pub tolerated_failures: u32,
+    /// On the primary: the zones of the voters. Empty if none of them has a zone.
+    #[prost(message, repeated, tag = "80")]
+    pub zones: ::prost::alloc::vec::Vec<Zone>,
+    /// The zones in which the primary should run. Empty means any.
+    #[prost(string, repeated, tag = "81")]
+    pub preferred_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The distance that leases and timeouts are chosen for: "site", "continent", "world".
+    #[prost(string, tag = "82")]
+    pub times: ::prost::alloc::string::String,
     /// Tables and log files that are known to be damaged.
     #[prost(uint64, tag = "24")]
     pub damaged_files: u64,
@@ -1521,6 +1530,14 @@ pub struct ClockDifference {
     /// The node whose clock is behind.
     #[prost(uint64, tag = "3")]
     pub behind: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Zone {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether all nodes of the zone can fail now without loss of data or service.
+    #[prost(bool, tag = "2")]
+    pub can_fail: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyStatus {
@@ -1567,6 +1584,12 @@ pub struct Member {
     /// Address for other nodes.
     #[prost(string, tag = "4")]
     pub peer_addr: ::prost::alloc::string::String,
+    /// The node's setting `node.zone`, or empty.
+    #[prost(string, tag = "80")]
+    pub zone: ::prost::alloc::string::String,
+    /// On the primary: the shortest recent round trip to this node. Absent until it is measured.
+    #[prost(uint64, optional, tag = "81")]
+    pub round_trip_us: ::core::option::Option<u64>,
     #[prost(bool, tag = "5")]
     pub is_primary: bool,
     /// In mode sync, whether writes wait for this node.
@@ -1700,7 +1723,7 @@ pub struct SwitchOverResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeClusterRequest {
-    #[prost(oneof = "change_cluster_request::Change", tags = "1, 2")]
+    #[prost(oneof = "change_cluster_request::Change", tags = "1, 80, 2")]
     pub change: ::core::option::Option<change_cluster_request::Change>,
 }
 /// Nested message and enum types in `ChangeClusterRequest`.
@@ -1709,10 +1732,18 @@ pub mod change_cluster_request {
     pub enum Change {
         #[prost(message, tag = "1")]
         Mode(super::ModeChange),
+        #[prost(message, tag = "80")]
+        PreferZones(super::PreferredZones),
         /// ID of a node to remove from the cluster.
         #[prost(uint64, tag = "2")]
         Remove(u64),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreferredZones {
+    /// The zones in which the primary should run. Empty means any.
+    #[prost(string, repeated, tag = "1")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ModeChange {
@@ -3887,6 +3918,9 @@ pub struct Letter {
     pub from_addr: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub client_addr: ::prost::alloc::string::String,
+    /// The zone of the sender, or empty.
+    #[prost(string, tag = "80")]
+    pub zone: ::prost::alloc::string::String,
     /// The disk that the message is meant for, or 0 for any.
     #[prost(uint64, tag = "4")]
     pub to_disk: u64,

@@ -24,6 +24,8 @@ pub enum Change {
         /// Mode `sync`: minimum number of copies.
         min_in_sync: u8,
     },
+    /// The zones in which the primary should run. Empty means any.
+    PreferZones(Vec<String>),
     /// A member leaves.
     Remove(NodeId),
 }
@@ -38,7 +40,7 @@ impl Core {
         self.out.push(Effect::Refused(Refused(why.into())));
     }
 
-    fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+    pub(super) fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
         self.propose_in(self.configuration().map_or(1, |c| c.format), change)
     }
 
@@ -103,6 +105,7 @@ impl Core {
                     rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || keeps_up(m.disk));
                 })
             }
+            Change::PreferZones(zones) => self.prefer_zones(zones),
             Change::Remove(node) if node == self.me.node => {
                 Err(Refused("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
             }
@@ -329,7 +332,9 @@ impl Core {
         let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node);
         let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != me && is_here(m);
         let candidates = rule.members.iter().filter(is_wanted).filter(is_able);
-        candidates.max_by_key(|m| (m.in_sync, durable(m), std::cmp::Reverse(m.node))).map(|m| m.disk)
+        let keeps_up = |m: &Member| state.peers.get(&m.disk).is_some_and(|p| p.kept_up_since.is_some());
+        let goes_first = |m: &Member| self.is_preferred(rule, m) && keeps_up(m);
+        candidates.max_by_key(|m| (m.in_sync, goes_first(m), durable(m), std::cmp::Reverse(m.node))).map(|m| m.disk)
     }
 
     /// Asks a replica to lead. From now on this node must not use its leases.

@@ -45,6 +45,7 @@ mod tests {
             node: NodeId(1),
             addr: "a:1".into(),
             client_addr: "a:2".into(),
+            zone: String::new(),
             contacts: Vec::new(),
             kind: MemberKind::Voter,
             join: false,

@@ -271,9 +271,10 @@ impl Core {
             return;
         }
         let Some(me) = configuration.rule.member(self.me.disk) else { return };
+        let rank = |m: &Member| (!m.in_sync, !self.is_preferred(&configuration.rule, m), m.node);
         let is_better = |m: &&Member| {
             let able = replies.get(&m.disk).is_some_and(|r| r.has_data && r.can_vouch && r.last == own);
-            able && m.kind == MemberKind::Voter && (!m.in_sync, m.node) < (!me.in_sync, me.node)
+            able && m.kind == MemberKind::Voter && rank(m) < rank(me)
         };
         let better = configuration.rule.members.iter().filter(is_better).count();
         // The lease of the old primary ends for all candidates at about the same time. Count from there, so that they do not

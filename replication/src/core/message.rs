@@ -131,6 +131,8 @@ pub struct Envelope {
     pub from_addr: String,
     /// Address at which the sender answers clients.
     pub client_addr: String,
+    /// The zone of the sender, or empty.
+    pub zone: String,
     /// The disk that the message is meant for. Any other disk ignores it (R2). `None`: any node at that address.
     pub to: Option<DiskId>,
     /// The message.

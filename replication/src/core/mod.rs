@@ -6,6 +6,7 @@
 
 mod change;
 mod claim;
+mod distance;
 mod election;
 mod format;
 mod message;
@@ -14,6 +15,7 @@ mod primary;
 mod sim;
 mod times;
 mod voter;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -194,6 +196,8 @@ pub struct Start {
     pub addr: String,
     /// Address at which it answers clients.
     pub client_addr: String,
+    /// The building or region that it shares with others, or empty.
+    pub zone: String,
     /// Nodes to ask for the cluster, this one included if it may create a cluster.
     pub contacts: Vec<(NodeId, String)>,
     /// What this node wants to be in the cluster.
@@ -225,6 +229,8 @@ pub struct Core {
     heard: Option<Duration>,
     /// Members that were moved: where they are now, and where they answer clients.
     moved: BTreeMap<DiskId, (String, String)>,
+    /// When this node tried to hand over to a preferred zone (R33).
+    returns: Vec<Duration>,
     /// A vote that waits for the lease to end.
     request: Option<voter::Request>,
     /// The voter whose vote is stored and waits for the log to be synced.
@@ -272,9 +278,21 @@ pub enum Omitted {
     Lease,
     /// R23: a restarted voter waits.
     RestartWait,
-    /// A lease is as long as the times of the configuration only if the voter holds these times.
+    /// R33: among equal candidates, one in a preferred zone goes first.
+    PreferredCandidate,
+    /// R33: each return to a preferred zone doubles the wait before the next one.
+    ReturnSlowly,
+    /// R34: the shortest of many round trips counts.
+    ShortestRoundTrip,
+    /// R34: the times get shorter only if all voters were measured.
+    AllRoundTrips,
+    /// R34: the times get shorter only clearly below the round trip at which they got longer.
+    SteadyTimes,
+    /// R34: a restarted voter waits for the lease of its configuration.
+    RestartTimes,
+    /// R34: a lease is as long as the times of the configuration only if the voter holds these times.
     HeldTimes,
-    /// When the times change, the primary no longer counts on the long leases that it has.
+    /// R34: when the times change, the primary no longer counts on the long leases that it has.
     OldLeases,
     /// Nobody writes what a member cannot read.
     Format,
@@ -309,6 +327,7 @@ impl Core {
             may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
             heard: None,
             moved: BTreeMap::new(),
+            returns: Vec::new(),
             request: None,
             voting_for: None,
             search: election::Search::default(),
@@ -328,6 +347,8 @@ impl Core {
         self.omitted = rule;
         if rule == Some(Omitted::RestartWait) {
             self.may_vote_from = Duration::ZERO;
+        } else if rule == Some(Omitted::RestartTimes) {
+            self.may_vote_from = self.facts.now + Times::SITE.lease;
         }
     }
 
@@ -469,7 +490,8 @@ impl Core {
         if envelope.from == self.me || self.refuses_format(&envelope, reads) {
             return;
         }
-        let Envelope { from, from_addr, client_addr, message, .. } = envelope;
+        let Envelope { from, from_addr, client_addr, zone, message, .. } = envelope;
+        self.note_zone(from.disk, zone);
         self.note_format(from.disk, reads);
         // The configuration may have an old address. Without a primary, nothing can change that.
         let known = self.configuration().and_then(|c| c.everybody().find(|m| m.disk == from.disk));
@@ -514,7 +536,7 @@ impl Core {
         let addr = to.and_then(|disk| self.moved.get(&disk)).map_or(addr, |(moved, _)| moved.clone());
         let from_addr = self.start.addr.clone();
         let client_addr = self.start.client_addr.clone();
-        let envelope = Envelope { from: self.me, from_addr, client_addr, to, message };
+        let envelope = Envelope { from: self.me, from_addr, client_addr, zone: self.start.zone.clone(), to, message };
         self.out.push(Effect::Send { addr, envelope });
     }
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
 
+use super::distance::RoundTrips;
 use super::{Core, Effect, Message, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
-use crate::rule::{DiskId, MemberKind, Rule};
+use crate::rule::{DiskId, MemberKind, Rule, Set};
 
 /// What a primary knows about another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,7 @@ pub struct PeerState {
     leased: Option<Duration>,
     /// The same, for a lease by the times of the present configuration.
     leased_fully: Option<Duration>,
+    pub(super) round_trips: RoundTrips,
     /// The newest format that the node reads, and since when it says so.
     pub(super) reads: (u32, Duration),
     /// Since when the node has kept up.
@@ -67,8 +69,10 @@ pub struct PrimaryState {
     pub(super) commit: Lsn,
     pub(super) durable: Lsn,
     pub(super) peers: BTreeMap<DiskId, PeerState>,
+    /// The zones that the members report.
+    pub(super) zones: BTreeMap<DiskId, String>,
     /// Rules that a record must satisfy, besides that of a pending configuration.
-    in_force: Vec<Rule>,
+    pub(super) in_force: Vec<Rule>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(super) is_settled: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
@@ -97,6 +101,7 @@ impl PrimaryState {
             commit: Lsn::ZERO,
             durable: Lsn::ZERO,
             peers: BTreeMap::new(),
+            zones: BTreeMap::new(),
             is_settled: false,
             hand_over: None,
             departures: Vec::new(),
@@ -227,6 +232,9 @@ impl Core {
             }
             self.adjust_members();
             self.raise_format();
+            self.adjust_zones();
+            self.adjust_times();
+            self.return_to_preferred_zone();
         }
         self.continue_hand_over();
     }
@@ -258,23 +266,24 @@ impl Core {
     /// answered lately and, if they hold data, keep up.
     #[must_use]
     pub fn tolerated_failures(&self) -> usize {
-        let times = self.times();
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return 0 };
         if !state.is_settled {
             return 0;
         }
-        let now = self.facts.now;
-        let tolerated = |rule: &Rule| {
-            let is_up = |disk| {
-                let peer = state.peers.get(&disk).copied().unwrap_or_default();
-                let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
-                let has_data = rule.member(disk).is_some_and(|m| m.kind.has_data());
-                disk == self.me.disk || is_here && (!has_data || peer.kept_up_since.is_some())
-            };
-            rule.tolerated_failures(rule.set(is_up))
-        };
+        let tolerated = |rule: &Rule| rule.tolerated_failures(self.up_to_date(rule));
         // While a change is pending, an election has to satisfy the old rule, too.
         state.in_force.iter().chain([rule]).map(tolerated).min().unwrap_or(0)
+    }
+
+    /// The members that have answered this primary lately and, if they hold data, keep up.
+    pub(super) fn up_to_date(&self, rule: &Rule) -> Set {
+        let Role::Primary(state) = &self.role else { return Set::default() };
+        rule.set(|disk| {
+            let peer = state.peers.get(&disk).copied().unwrap_or_default();
+            let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
+            let has_data = rule.member(disk).is_some_and(|m| m.kind.has_data());
+            disk == self.me.disk || is_here && (!has_data || peer.kept_up_since.is_some())
+        })
     }
 
     /// Sends a heartbeat to every member, with the configuration where it is not known yet.
@@ -324,6 +333,7 @@ impl Core {
         }
         let is_news = held > peer.held;
         peer.held = peer.held.max(held);
+        self.note_round_trip(disk, sent);
         if is_news {
             self.advance();
         }

@@ -267,7 +267,7 @@ mod tests {
         let promise = Promise { epoch: Epoch(7), catch_up_to: Lsn(900), ..Promise::default() };
         let expected = PromiseFile { promise, directory: 0, starts: 5, had_data: true };
         assert_eq!(read(&first_release()).unwrap(), Some(expected));
-        assert!(matches!(read(b"mspromi\x04 unknown"), Err(Error::Format { found: 4, known: 3, .. })));
+        assert!(matches!(read(b"mspromi\x05 unknown"), Err(Error::Format { found: 5, known: 4, .. })));
         assert!(matches!(read(b"mspromi\x03 damaged"), Err(Error::Corruption { .. })));
         assert!(matches!(read(b""), Err(Error::Corruption { .. })));
     }

@@ -74,6 +74,10 @@ pub struct ClusterView {
     pub is_degraded: bool,
     /// On a primary: how many more nodes can fail, whichever they are, without loss and without an operator.
     pub tolerated_failures: usize,
+    /// On a primary: the zones whose loss the cluster would not survive in the same way.
+    pub critical_zones: Vec<String>,
+    /// On a primary: the shortest recent round trip to each member that was measured.
+    pub round_trips: Vec<(NodeId, Duration)>,
     /// Whether the primary is alive, as far as this node can tell. [`RoleView::primary`] names it until another one is elected.
     pub has_live_primary: bool,
 }
@@ -133,10 +137,12 @@ impl Driver {
         let core = &inner.core;
         let held = core.configuration().map(Configuration::held);
         let tolerated_failures = core.tolerated_failures();
+        let (critical_zones, round_trips) = (core.critical_zones(), core.round_trips());
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
         self.cluster.send_if_modified(|view| {
             let is_same = view.configuration.as_ref().map(Configuration::held) == held
+                && (&view.critical_zones, &view.round_trips) == (&critical_zones, &round_trips)
                 && view.has_live_primary == has_live_primary;
             if is_same && (view.tolerated_failures, view.members_read) == (tolerated_failures, members_read) {
                 return false;
@@ -148,6 +154,8 @@ impl Driver {
                 members_read,
                 is_degraded,
                 tolerated_failures,
+                critical_zones,
+                round_trips,
                 has_live_primary,
             });
             true

@@ -71,6 +71,7 @@ fn node(peers: &[u64]) -> Node {
         node: NodeId(1),
         addr: "host-1".into(),
         client_addr: String::new(),
+        zone: String::new(),
         contacts: peers.iter().map(|n| (NodeId(*n), format!("host-{n}"))).collect(),
         kind: MemberKind::Voter,
         join: false,
@@ -141,6 +142,7 @@ async fn vote(node: &mut Node, epoch: Epoch) {
         from: OTHER,
         from_addr: "host-2".into(),
         client_addr: String::new(),
+        zone: String::new(),
         to: None,
         message: Message::RequestVote { epoch, take_over: None },
     };

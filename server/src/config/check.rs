@@ -37,6 +37,8 @@ pub struct Config {
     pub join: Vec<String>,
     /// Role of this node in its cluster.
     pub kind: MemberKind,
+    /// The building or region that this node shares with others.
+    pub zone: Option<String>,
     /// Whether the data directory was moved here and the original no longer exists.
     pub moved: bool,
     /// Timeline of a restored cluster for which this node may set its own data aside.
@@ -169,6 +171,7 @@ impl Config {
             etcd_listen: etcd_listen(l, insecure || tls.is_some())?,
             join,
             kind: kind(l)?,
+            zone: zone(l)?,
             moved: parse(l, "node.moved")?,
             replace_data: timeline(l, "node.replace_data")?,
             standby: standby(l)?,
@@ -229,6 +232,7 @@ impl Config {
             "node.join" if self.join.is_empty() => return None,
             "node.join" => self.join.join(","),
             "node.part" => self.kind.as_str().to_owned(),
+            "node.zone" => self.zone.clone()?,
             "node.moved" => self.moved.to_string(),
             "node.replace_data" => self.replace_data?.to_string(),
             "archive.standby" => self.standby.to_string(),
@@ -426,6 +430,14 @@ fn peers(l: &Layers, node_id: u64) -> Result<BTreeMap<u64, String>, ConfigError>
     Ok(all)
 }
 
+fn zone(l: &Layers) -> Result<Option<String>, ConfigError> {
+    let Some(zone) = text(l, "node.zone") else { return Ok(None) };
+    if zone.len() > 63 || !zone.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b)) {
+        return Err(invalid(l, "node.zone", "expected at most 63 letters, digits, '-', '_' or '.', like eu-west-1b"));
+    }
+    Ok(Some(zone.to_owned()))
+}
+
 fn kind(l: &Layers) -> Result<MemberKind, ConfigError> {
     match text(l, "node.part") {
         Some("voter") => Ok(MemberKind::Voter),
@@ -528,6 +540,7 @@ mod tests {
             ("[node]\npeers = '1=a'", "node.peers", "ID=HOST:PORT"),
             ("[node]\npeers = '1=a:0'", "node.peers", "ID=HOST:PORT"),
             ("[node]\npart = 'boss'", "node.part", "witness"),
+            ("[node]\nzone = 'a,b'", "node.zone", "eu-west-1b"),
             ("[node]\njoin = 'a'", "node.join", "HOST:PORT"),
             ("[node]\njoin = 'a:1'\npeers = '1=a:1'", "node.join", "only one of them"),
             ("[replication]\nmode = 'raft'", "replication.mode", "semi-sync:K"),
@@ -578,6 +591,7 @@ mod tests {
             "node.data",
             "node.peers",
             "node.join",
+            "node.zone",
             "node.replace_data",
             "archive.timeline",
             "listen.advertise",

@@ -195,6 +195,8 @@ mod tests {
         let status = StatusResponse {
             role: "primary".into(),
             mode: "quorum".into(),
+            zones: vec![mainstay_proto::v1::Zone::default()],
+            members: vec![mainstay_proto::v1::Member { round_trip_us: Some(1), ..Default::default() }],
             archived_lsn: 1,
             peers: vec![PeerStatus { node_id: 2, ..PeerStatus::default() }],
             clocks: Some(ClockDifference::default()),

@@ -4,7 +4,7 @@ use mainstay_engine::limits::records_between;
 use mainstay_proto::v1::{ArchiveStatus, PeerStatus, StatusResponse};
 
 use super::samples::Samples;
-use crate::overview::{Loss, primary_loss, site_loss};
+use crate::overview::{Loss, primary_loss, site_loss, survives_zone_loss};
 
 const ROLES: [&str; 6] = ["primary", "replica", "candidate", "joining", "witness", "standby"];
 
@@ -48,6 +48,17 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "tolerated_failures",
         "Number of nodes that can fail now without loss and without an operator",
         f64::from(s.tolerated_failures),
+    );
+    m.gauge(
+        "survives_zone_loss",
+        "1 if any one zone can fail now without loss and without an operator",
+        survives_zone_loss(s).map(f64::from),
+    );
+    let measured = s.members.iter().filter_map(|member| Some((member.node_id, member.round_trip_us?)));
+    m.gauges(
+        "round_trip_seconds",
+        "Shortest recent round trip from this primary to the node",
+        measured.map(|(node, us)| (vec![("node", node.to_string())], us as f64 / 1e6)),
     );
     m.gauge(
         "degraded",

@@ -248,6 +248,7 @@ fn start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) ->
         node: NodeId(config.node_id),
         addr: config.peers.get(&config.node_id).cloned().unwrap_or_else(|| host(listeners.peer_addr)),
         client_addr: host(listeners.client_addr),
+        zone: config.zone.clone().unwrap_or_default(),
         contacts: config.peers.iter().map(|(id, addr)| (NodeId(*id), addr.clone())).chain(join).collect(),
         kind: config.kind,
         // A standby must never create a cluster.

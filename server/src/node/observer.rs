@@ -229,6 +229,12 @@ fn cluster_changes(before: &StatusResponse, now: &StatusResponse) -> Vec<String>
     if before.mode != now.mode {
         out.push(format!("the commit mode changed from {} to {}", before.mode, now.mode));
     }
+    if before.times != now.times {
+        out.push(format!("leases and timeouts changed from the set `{}` to `{}`", before.times, now.times));
+    }
+    if before.preferred_zones != now.preferred_zones {
+        out.push(format!("the preferred zones changed to [{}]", now.preferred_zones.join(", ")));
+    }
     let part = |s: &StatusResponse, id| s.members.iter().find(|m| m.node_id == id).map(|m| m.part.clone());
     for member in &now.members {
         match part(before, member.node_id) {

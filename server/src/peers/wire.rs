@@ -159,6 +159,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
         from: from_peer(letter.from),
         from_addr: letter.from_addr.clone(),
         client_addr: letter.client_addr.clone(),
+        zone: letter.zone.clone(),
         to_disk: letter.to.map_or(0, |d| d.0),
         message: Some(message),
         reads: sender.reads,
@@ -204,6 +205,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
         from: peer(letter.from)?,
         from_addr: address(letter.from_addr)?,
         client_addr: address(letter.client_addr)?,
+        zone: address(letter.zone)?,
         to: (letter.to_disk != 0).then_some(DiskId(letter.to_disk)),
         message,
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_engine::Epoch;
 use mainstay_replication::core::{Change, Force};
 use mainstay_replication::driver::{Driver, NotDone};
-use mainstay_replication::rule::NodeId;
+use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
 use super::{Class, Code, Failure};
 use crate::events;
@@ -71,6 +71,17 @@ impl Cluster {
         let min_in_sync =
             u8::try_from(min_in_sync).map_err(|_| Failure::bad("the minimum number of in-sync nodes is too high"))?;
         self.0.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(not_done)
+    }
+
+    /// Sets the zones in which the primary should run. Returns when the cluster has stored them.
+    ///
+    /// # Errors
+    /// The reason why the cluster rejected the change.
+    pub async fn prefer_zones(&self, zones: Vec<String>) -> Result<(), Failure> {
+        if zones.len() > MEMBERS_MAX {
+            return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
+        }
+        self.0.change(Change::PreferZones(zones)).await.map_err(not_done)
     }
 
     /// Removes a member. Returns when the node can be stopped.

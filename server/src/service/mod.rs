@@ -25,6 +25,7 @@ pub mod system_keys;
 mod transaction;
 pub mod watch;
 mod write;
+mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;

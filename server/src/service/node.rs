@@ -51,6 +51,7 @@ impl Node {
         let mut status = report(&self.service, &self.archive, &self.disk_query).await;
         if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
             status.tolerated_failures = 0;
+            status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
         status

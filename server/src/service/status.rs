@@ -77,6 +77,7 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
         clocks: driver.clock_difference().map(clocks),
         ..Default::default()
     };
+    super::zones::add(&cluster, leads, &mut out);
     let known = driver.peers();
     let archived = archive.status();
     let now_us = driver.store().map_or(0, |store| store.env().clock.wall().0);
@@ -245,6 +246,8 @@ fn members(rule: &Rule) -> Vec<v1::Member> {
         part: m.kind.as_str().to_owned(),
         client_addr: m.client_addr.clone(),
         peer_addr: m.addr.clone(),
+        zone: m.zone.clone(),
+        round_trip_us: None,
         is_primary: m.disk == rule.primary,
         in_sync: m.in_sync,
     };

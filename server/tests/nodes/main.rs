@@ -64,3 +64,4 @@ mod undo;
 mod undone;
 mod volumes;
 mod watches;
+mod zones;

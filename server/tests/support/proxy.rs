@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// What happens to the bytes between the clients and the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,26 +78,40 @@ async fn connect(near: TcpStream, node: String, mut faults: watch::Receiver<Faul
     }
 }
 
-async fn copy(
-    mut from: tokio::net::tcp::OwnedReadHalf,
-    mut to: tokio::net::tcp::OwnedWriteHalf,
+async fn copy(mut from: OwnedReadHalf, to: OwnedWriteHalf, faults: watch::Receiver<Fault>, hold: Fault) {
+    // As on a long cable, several pieces are on their way at the same time.
+    let (pieces, arriving) = mpsc::channel(16);
+    let read = async move {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(n @ 1..) = from.read(&mut buffer).await
+            && pieces.send((Instant::now(), buffer[..n].to_vec())).await.is_ok()
+        {}
+        drop(pieces);
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = read => {}
+        () = deliver(arriving, to, faults, hold) => {}
+    }
+}
+
+async fn deliver(
+    mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
+    mut to: OwnedWriteHalf,
     mut faults: watch::Receiver<Fault>,
     hold: Fault,
 ) {
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(n @ 1..) = from.read(&mut buffer).await {
+    while let Some((sent, piece)) = pieces.recv().await {
         let fault = *faults.borrow();
         match fault {
-            Fault::Delay(time) => tokio::time::sleep(time).await,
+            Fault::Delay(time) => tokio::time::sleep_until(sent + time).await,
             Fault::Drop => {
                 let _ = faults.wait_for(|f| *f != Fault::Drop).await;
                 return;
             }
             _ => {}
         }
-        if faults.wait_for(|f| *f != hold && *f != Fault::Reset).await.is_err()
-            || to.write_all(&buffer[..n]).await.is_err()
-        {
+        if faults.wait_for(|f| *f != hold && *f != Fault::Reset).await.is_err() || to.write_all(&piece).await.is_err() {
             return;
         }
     }

@@ -8,6 +8,7 @@ mod omissions;
 mod scenario;
 mod timing;
 mod world;
+mod zones;
 
 use std::time::Duration;
 

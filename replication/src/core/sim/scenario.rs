@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::world::{Disk, Node, World, ms};
+use super::zones::{self, ZoneFault};
 use crate::configuration::Number;
 use crate::core::election::Verdict;
 use crate::core::{Change, Core, Event, Force, Omitted, Promise, Role, Start};
@@ -18,6 +19,8 @@ pub(super) enum Fault {
     CutOff,
     CutOneWay,
     Partition,
+    /// With this in a mix, the nodes have zones and the new release.
+    Zones(ZoneFault),
     LoseMessages,
     SlowDisk,
     /// Records reach a node late; messages do not.
@@ -219,6 +222,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
     let modes = [Mode::Quorum, Mode::Quorum, Mode::Sync, Mode::Sync, Mode::SemiSync { k: 1 }, Mode::Async];
     let mode = mix.mode.unwrap_or_else(|| modes[usize::try_from(w.below(6)).unwrap()]);
     let min_in_sync = 1 + u8::from(mix.nodes.is_none() && w.chance(30));
+    let has_zones = mix.faults.iter().any(|(_, fault)| matches!(fault, Fault::Zones(_)));
     let addr = |n: u64| format!("host-{n}");
     let founders: Vec<_> = (1..=data + witnesses).map(|n| (NodeId(n), addr(n))).collect();
     for n in 1..=data + witnesses + spare {
@@ -226,6 +230,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             client_addr: String::new(),
             node: NodeId(n),
             addr: addr(n),
+            zone: if has_zones { zones::zone(n) } else { String::new() },
             contacts: founders.clone(),
             kind: if n > data && n <= data + witnesses { MemberKind::Witness } else { MemberKind::Voter },
             join: n > data + witnesses,
@@ -238,6 +243,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
         let disk = new_disk(w);
         // Releases are mixed at first.
         let reads = if mix.nodes.is_none() { 1 + u32::from(w.chance(50)) } else { 1 };
+        let reads = if has_zones { 2 } else { reads };
         w.nodes.push(Node { start, disk, clock, reads, life: 0, process: None });
     }
     (0..founders.len()).for_each(|i| w.start(i));
@@ -340,6 +346,7 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
             w.network.delay = ms(1) + some_time(w) / 10;
             w.after(time, |w| (w.network.loss, w.network.delay) = (0, ms(1)));
         }
+        Fault::Zones(fault) => zones::inject(w, fault, i, &primaries),
         Fault::SlowDisk => w.nodes[i].disk.slow = ms(300),
         Fault::SlowStream => w.nodes[i].disk.stream_gap = time,
         Fault::StuckDisk => w.nodes[i].disk.stuck_until = w.now + time * 2,

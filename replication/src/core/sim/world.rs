@@ -121,6 +121,8 @@ pub(super) struct Network {
     /// Messages lost, in percent.
     pub(super) loss: u64,
     pub(super) delay: Duration,
+    /// Added to every message from one zone to another.
+    pub(super) between_zones: Duration,
 }
 
 type Action = Box<dyn FnOnce(&mut World)>;
@@ -279,7 +281,8 @@ impl World {
             disk.commit = disk.commit.min(log.len());
         }
         for other in (0..self.nodes.len()).filter(|other| *other != i) {
-            let delay = ms(1) + self.time_below(ms(5));
+            // The connection is closed, and a new one is refused.
+            let delay = 3 * self.network.between_zones + ms(1) + self.time_below(ms(5));
             self.after(delay, move |w| {
                 let follows = |w: &World| w.core(other)?.follows().map(|(peer, _)| peer.node);
                 if w.nodes[i].process.is_none() && follows(w) == Some(w.nodes[i].start.node) {
@@ -348,7 +351,9 @@ impl World {
         if self.network.cuts.contains(&(from, to)) || self.chance(self.network.loss) {
             return;
         }
-        let delay = Duration::from_micros(100) + self.time_below(self.network.delay);
+        let is_far = self.nodes[from].start.zone != self.nodes[to].start.zone;
+        let distance = if is_far { self.network.between_zones } else { Duration::ZERO };
+        let delay = distance + Duration::from_micros(100) + self.time_below(self.network.delay);
         self.after(delay, move |w| w.input(to, input));
     }
 

@@ -2,6 +2,7 @@
 //! whether a change is safe. Recovery from a failure does not need these commands.
 
 mod lost_writes;
+mod prefer_zones;
 
 use clap::{Args, Subcommand};
 use mainstay_proto::v1::StatusResponse;
@@ -38,6 +39,8 @@ Examples:
     Remove(RemoveArgs),
     /// Move the primary's role to another node without losing a write
     Switchover(SwitchoverArgs),
+    /// Choose the zones in which the primary runs
+    PreferZones(prefer_zones::PreferZonesArgs),
     /// Make a node primary although acknowledged writes may be missing
     Promote(PromoteArgs),
     /// List or export writes that a failover lost
@@ -143,6 +146,8 @@ struct Member {
     primary: bool,
     addr: String,
     peer_addr: String,
+    zone: Option<String>,
+    round_trip_ms: Option<f64>,
 }
 
 #[derive(Serialize)]
@@ -193,6 +198,7 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
                 format!("node {primary} is primary")
             })
         }
+        ClusterCommand::PreferZones(args) => prefer_zones::run(global, args).await,
         ClusterCommand::Promote(args) => promote(global, args).await,
         ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
         ClusterCommand::Reseed(args) => {
@@ -221,14 +227,18 @@ async fn members(global: &Global) -> anyhow::Result<Exit> {
         primary: m.is_primary,
         addr: m.client_addr.clone(),
         peer_addr: m.peer_addr.clone(),
+        zone: Some(m.zone.clone()).filter(|zone| !zone.is_empty()),
+        round_trip_ms: m.round_trip_us.map(|us| us as f64 / 1000.0),
     };
     let members = Members { members: newest.into_iter().flat_map(|s| &s.members).map(member).collect() };
     output::print(global.output, &members, || {
         let row = |m: &Member| {
             let part = if m.primary { "primary".to_owned() } else { m.part.clone() };
-            vec![m.node.to_string(), part, m.addr.clone(), m.peer_addr.clone()]
+            let zone = m.zone.as_deref().unwrap_or("-").to_owned();
+            let round_trip = m.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
+            vec![m.node.to_string(), part, m.addr.clone(), m.peer_addr.clone(), zone, round_trip]
         };
-        output::table(&["node", "part", "addr", "peer addr"], members.members.iter().map(row))
+        output::table(&["node", "part", "addr", "peer addr", "zone", "round trip"], members.members.iter().map(row))
     })?;
     Ok(Exit::Ok)
 }

@@ -36,6 +36,7 @@ const PAGES: &[(&str, &str)] = pages![
     "test-restore",
     "two-clusters",
     "writes-slow",
+    "zone-critical",
 ];
 
 /// Print what to do about an alert

@@ -69,7 +69,8 @@ fn text(r: &Overview) -> String {
     });
     let head = ["node", "addr", "role", "epoch", "durable", "commit", "applied", "archived", "lag", "trouble"];
     let [survival, loss] = &r.sentences;
-    let more: String = r.test_restore.iter().chain(&r.upgrade).map(|text| format!("{text}\n")).collect();
+    let more: String =
+        r.zones.sentences.iter().chain(&r.test_restore).chain(&r.upgrade).map(|text| format!("{text}\n")).collect();
     let mut out = format!("{survival}\n{loss}\n{more}\n{}\n", output::table(&head, rows));
     for a in &r.attention {
         out.push_str(&format!("\nattention: {a}"));

@@ -70,6 +70,7 @@ impl Admin for AdminApi {
         use v1::change_cluster_request::Change;
         let describe = |r: &v1::ChangeClusterRequest| match &r.change {
             Some(Change::Mode(m)) => format!("mode {:?}, minimum in sync {}", m.mode, m.min_in_sync),
+            Some(Change::PreferZones(p)) => format!("prefer zones {:?}", p.zones),
             Some(Change::Remove(node)) => format!("remove node {node}"),
             None => String::new(),
         };
@@ -77,6 +78,7 @@ impl Admin for AdminApi {
         let change = request.change.ok_or_else(|| status(Failure::bad("the request contains no change")))?;
         match change {
             Change::Mode(m) => self.0.cluster.set_mode(&m.mode, m.min_in_sync).await,
+            Change::PreferZones(p) => self.0.cluster.prefer_zones(p.zones).await,
             Change::Remove(node) => self.0.cluster.remove(node).await,
         }
         .map_err(status)?;

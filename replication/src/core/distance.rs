@@ -1,0 +1,93 @@
+//! The primary measures how far the voters are, and chooses the times of the cluster (R34).
+//!
+//! A busy machine or a slow disk makes some round trips long; distance makes all of them long. So only the shortest of many
+//! round trips counts.
+
+use std::time::Duration;
+
+use super::{Core, Role, omits};
+use crate::policy::Distance;
+use crate::rule::{DiskId, MemberKind, NodeId};
+
+/// A measurement takes at least this long.
+const WINDOW: Duration = Duration::from_secs(5);
+/// A measurement has at least this many round trips.
+const SAMPLES: u32 = 20;
+/// Round trips from which the times of a continent, and of the world, are chosen.
+const LONGER_FROM: [Duration; 2] = [Duration::from_millis(40), Duration::from_millis(150)];
+/// Round trips below which they are given up again. The gap keeps the times steady for a network near a limit.
+const SHORTER_BELOW: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(110)];
+
+/// The round trips of the heartbeats to one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct RoundTrips {
+    /// The shortest one of the last complete measurement.
+    measured: Option<Duration>,
+    /// When the current measurement began, and its shortest round trip.
+    current: Option<(Duration, Duration)>,
+    samples: u32,
+    /// When the last reply arrived that counted as a sample.
+    counted_at: Duration,
+}
+
+impl RoundTrips {
+    fn note(&mut self, sent: Duration, now: Duration, omits_shortest: bool) {
+        let took = now.saturating_sub(sent);
+        let (began, shortest) = self.current.get_or_insert((now, took));
+        *shortest = if omits_shortest { took } else { took.min(*shortest) };
+        // A node that was paused answers many old heartbeats at once. They are one sample.
+        if sent >= self.counted_at {
+            (self.samples, self.counted_at) = (self.samples + 1, now);
+        }
+        if self.samples >= SAMPLES && now.saturating_sub(*began) >= WINDOW {
+            (self.measured, self.current, self.samples) = (Some(*shortest), None, 0);
+        }
+    }
+}
+
+fn distance(round_trip: Duration, [continent, world]: [Duration; 2]) -> Distance {
+    if round_trip >= world {
+        Distance::World
+    } else if round_trip >= continent {
+        Distance::Continent
+    } else {
+        Distance::Site
+    }
+}
+
+impl Core {
+    /// Notes that a node has answered the heartbeat that was sent at `sent`.
+    pub(super) fn note_round_trip(&mut self, disk: DiskId, sent: Duration) {
+        let omits_shortest = omits!(self, ShortestRoundTrip);
+        if let Role::Primary(state) = &mut self.role
+            && let Some(peer) = state.peers.get_mut(&disk)
+        {
+            peer.round_trips.note(sent, self.facts.now, omits_shortest);
+        }
+    }
+
+    /// The round trips that a primary has measured to the members.
+    #[must_use]
+    pub fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Vec::new() };
+        rule.members.iter().filter_map(|m| Some((m.node, state.peers.get(&m.disk)?.round_trips.measured?))).collect()
+    }
+
+    /// Proposes the times that fit the farthest voter.
+    pub(super) fn adjust_times(&mut self) {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
+        let voters = rule.members.iter().filter(|m| matches!(m.kind, MemberKind::Voter | MemberKind::Witness));
+        let others = voters.filter(|m| m.disk != self.me.disk);
+        let round_trips = others.map(|m| state.peers.get(&m.disk).and_then(|p| p.round_trips.measured));
+        let farthest = round_trips.clone().flatten().max().unwrap_or_default();
+        // A voter that is down may be the far one.
+        let knows_all = round_trips.clone().all(|measured| measured.is_some()) || omits!(self, AllRoundTrips);
+        let limits = if omits!(self, SteadyTimes) { LONGER_FROM } else { SHORTER_BELOW };
+        let at_most = if knows_all { distance(farthest, limits) } else { Distance::World };
+        let fitting = rule.policy.distance.clamp(distance(farthest, LONGER_FROM), at_most);
+        if fitting != rule.policy.distance {
+            // If it is refused now, the next tick tries again.
+            let _ = self.propose(|rule| rule.policy.distance = fitting);
+        }
+    }
+}

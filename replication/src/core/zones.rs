@@ -1,0 +1,102 @@
+//! Zones: the primary stores where each member runs, and hands over if it runs outside the preferred zones (R33).
+//!
+//! A preference never keeps a node from leading. It only orders candidates that are equally safe.
+
+use std::time::Duration;
+
+use super::{Core, Refused, Role, omits};
+use crate::rule::{DiskId, Member, MemberKind, Rule};
+
+/// How long a node in a preferred zone must keep up before the primary hands over to it.
+const RETURN_AFTER: Duration = Duration::from_secs(5);
+/// Each earlier attempt doubles that time, up to this.
+const RETURN_AFTER_MAX: Duration = Duration::from_secs(600);
+/// Attempts count for this long.
+const ATTEMPTS_COUNT_FOR: Duration = Duration::from_secs(3600);
+
+impl Core {
+    /// The rule of a primary that may propose a zone or other times now: no other change is in progress, and all members read
+    /// the format.
+    pub(super) fn changeable_rule(&self) -> Option<&Rule> {
+        let configuration = self.configuration().filter(|c| c.confirmed && c.format >= 2);
+        configuration.filter(|_| self.may_change().is_ok()).map(|c| &c.rule)
+    }
+
+    /// Notes the zone that a node was started with.
+    pub(super) fn note_zone(&mut self, disk: DiskId, zone: String) {
+        let (Role::Primary(state), Some(configuration)) = (&mut self.role, &self.promise.configuration) else { return };
+        state.zones.insert(disk, zone);
+        state.zones.retain(|disk, _| configuration.rule.member(*disk).is_some());
+    }
+
+    /// Stores the zones that the members report.
+    pub(super) fn adjust_zones(&mut self) {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
+        let reported = |disk| if disk == self.me.disk { Some(&self.start.zone) } else { state.zones.get(&disk) };
+        let moved = |m: &Member| reported(m.disk).filter(|zone| **zone != m.zone).cloned();
+        if rule.members.iter().any(|m| moved(m).is_some()) {
+            let zones: Vec<_> = rule.members.iter().map(|m| moved(m).unwrap_or_else(|| m.zone.clone())).collect();
+            // If it is refused now, the next tick tries again.
+            let _ = self.propose(|rule| rule.members.iter_mut().zip(zones).for_each(|(m, zone)| m.zone = zone));
+        }
+    }
+
+    /// Sets the zones in which the primary should run.
+    pub(super) fn prefer_zones(&mut self, mut zones: Vec<String>) -> Result<(), Refused> {
+        let Some(configuration) = self.configuration() else { return Ok(()) };
+        let can_lead = |zone: &String| {
+            !zone.is_empty()
+                && configuration.rule.members.iter().any(|m| m.kind == MemberKind::Voter && m.zone == *zone)
+        };
+        // Before format 2 no zones are stored, and the proposal says what to do.
+        if let Some(zone) = zones.iter().find(|zone| !can_lead(zone) && configuration.format >= 2) {
+            return Err(Refused(format!(
+                "no voter with data is in zone {zone:.64}; `mainstay cluster members` shows the zones of the nodes"
+            )));
+        }
+        zones.sort_unstable();
+        zones.dedup();
+        self.propose(|rule| rule.policy.preferred_zones = zones)
+    }
+
+    /// Whether a member goes first among equally safe candidates.
+    pub(super) fn is_preferred(&self, rule: &Rule, member: &Member) -> bool {
+        rule.policy.preferred_zones.contains(&member.zone) && !omits!(self, PreferredCandidate)
+    }
+
+    /// Hands over to a node in a preferred zone that has kept up for long enough, unless this node is in one.
+    pub(super) fn return_to_preferred_zone(&mut self) {
+        let now = self.facts.now;
+        self.returns.retain(|at| now.saturating_sub(*at) < ATTEMPTS_COUNT_FOR);
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
+        let preferred = &rule.policy.preferred_zones;
+        if preferred.is_empty() || preferred.contains(&self.start.zone) {
+            return;
+        }
+        let attempts = if omits!(self, ReturnSlowly) { 0 } else { self.returns.len().min(10) };
+        let wait = (RETURN_AFTER * (1 << attempts)).min(RETURN_AFTER_MAX);
+        let last_attempt = self.returns.last().copied().unwrap_or_default();
+        let is_steady = |m: &Member| {
+            let since = state.peers.get(&m.disk).and_then(|p| p.kept_up_since);
+            // A hand-over that has failed is not repeated at once.
+            since.is_some_and(|since| now.saturating_sub(since.max(last_attempt)) >= wait)
+        };
+        let is_able = |m: &Member| m.kind == MemberKind::Voter && self.successor(Some(m.node)).is_some();
+        let next = rule.members.iter().find(|m| preferred.contains(&m.zone) && is_steady(m) && is_able(m));
+        if let Some(node) = next.map(|m| m.node) {
+            self.returns.push(now);
+            self.on_hand_over(Some(node));
+        }
+    }
+
+    /// On a primary: the zones without which the cluster would stop, or need an operator. Counts only nodes that have answered
+    /// lately and, if they hold data, keep up.
+    #[must_use]
+    pub fn critical_zones(&self) -> Vec<String> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Vec::new() };
+        // While a change is pending, an election has to satisfy the old rule, too.
+        let rules = || state.in_force.iter().chain([rule]);
+        let survives = |zone| state.is_settled && rules().all(|r| r.survives_loss_of(zone, self.up_to_date(r)));
+        rule.zones().into_iter().filter(|zone| !survives(zone)).map(str::to_owned).collect()
+    }
+}
