@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstay_engine::fs::{File, Fs, OpenMode, read_exact_at};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::Checkpoint;
@@ -155,7 +155,8 @@ async fn upload_base(
                 advance(table.bytes);
             } else {
                 repository.check_present(writer.cluster).await?;
-                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, advance).await?;
+                let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
+                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, paced).await?;
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
             }
             Ok::<_, Error>(())
@@ -199,13 +200,14 @@ async fn upload_base(
     Ok(BaseInfo { uploaded_bytes: uploaded.into_inner(), ..BaseInfo::from(&doc) })
 }
 
-async fn upload_table(
+/// Uploads a table. Waits for `advance` after each part.
+async fn upload_table<F: Future<Output = ()>>(
     access: &Access,
     fs: Arc<dyn Fs>,
     path: PathBuf,
     name: &ObjectName,
     table: &TableFile,
-    advance: impl Fn(u64),
+    advance: impl Fn(u64) -> F,
 ) -> Result<()> {
     let file = blocking({
         let path = path.clone();
@@ -222,14 +224,14 @@ async fn upload_table(
     result
 }
 
-async fn send_parts(
+async fn send_parts<F: Future<Output = ()>>(
     access: &Access,
     file: Arc<dyn File>,
     path: &Path,
     name: &ObjectName,
     table: &TableFile,
     mut parts: Option<&mut Box<dyn MultipartUpload>>,
-    advance: impl Fn(u64),
+    advance: impl Fn(u64) -> F,
 ) -> Result<()> {
     let mut hash = blake3::Hasher::new();
     let mut whole = Vec::new();
@@ -258,7 +260,7 @@ async fn send_parts(
                 .map_err(|e| access.error("write", name, &e))?,
             None => whole.extend_from_slice(&part),
         }
-        advance(want as u64);
+        advance(want as u64).await;
     }
     if hash.finalize() != table.blake3 {
         return Err(Error::damaged(path.display(), "its hash differs from the hash in the checkpoint"));

@@ -96,6 +96,7 @@ pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
     ListUsersResponse, LostWrites, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
 };
+pub use mainstay_proto::v1::{Quota, SetQuotaRequest};
 pub use nodes::Limits;
 pub use read::{Consistency, Entries, Entry, Read, ReadOptions, Scan};
 pub use retry::Retry;

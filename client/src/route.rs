@@ -237,7 +237,7 @@ impl Route {
             self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
             return;
         }
-        if !matches!(error.code(), "OVERLOADED" | "DISK_FULL") {
+        if !matches!(error.code(), "OVERLOADED" | "QUOTA_EXCEEDED" | "DISK_FULL") {
             self.forget(primary);
         }
         if let Some((addr, epoch)) = error.hint() {

@@ -32,6 +32,18 @@ impl Client {
         self.at_primary(Kind::Change, call).await.map(drop)
     }
 
+    /// Changes the limits of a user that are set in `request`; 0 removes a limit. Returns the whole quota.
+    ///
+    /// # Errors
+    /// `BAD_REQUEST` if there is no such user, or `REFUSED` while the cluster has nodes of a release without quotas.
+    pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::Quota> {
+        let call = |a: Attempt| {
+            let request = request.clone();
+            async move { a.users().set_quota(a.request(request)).await }
+        };
+        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+    }
+
     /// Lists all users and their tokens, without the secrets.
     ///
     /// # Errors

@@ -111,6 +111,9 @@ codes! {
     /// Too many requests are waiting.
     Overloaded: "OVERLOADED", RESOURCE_EXHAUSTED, 503, Unavailable,
         "send fewer requests at once, or try again shortly";
+    /// The user has used up its quota.
+    QuotaExceeded: "QUOTA_EXCEEDED", RESOURCE_EXHAUSTED, 429, Unavailable,
+        "send less, or ask an administrator for a higher quota";
     /// A condition of the write is not met.
     ConditionFailed: "CONDITION_FAILED", FAILED_PRECONDITION, 412, ConditionNotMet,
         "read the key again (`mainstay get KEY -o json` shows its version), then decide whether to write";

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -18,13 +18,13 @@ use object_store::{
     GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions,
     PutPayload,
 };
-use tokio::time::Instant;
 
 use super::encryption::{Key, Keys, SealedUpload, plain_size, stored_range};
 use super::failure::{full_text, kind_of};
 use super::names::ObjectName;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line, redact};
+use crate::pace::Pace;
 
 /// Time for the answer to one attempt, without the time to transfer an object.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -84,30 +84,10 @@ pub struct Access {
     policy: RetryPolicy,
     /// Whether the store lists objects in the order of their names. Local directories do not.
     pub(super) lists_in_order: bool,
+    /// Limits the rate of downloads.
     pace: Option<Pace>,
     /// Encrypts all objects, if the repository is encrypted.
     keys: Option<Arc<Keys>>,
-}
-
-/// Limits the rate of downloads.
-#[derive(Clone)]
-struct Pace {
-    bytes_per_second: u64,
-    /// When the limit allows the next download.
-    free_at: Arc<Mutex<Instant>>,
-}
-
-impl Pace {
-    /// Waits until `bytes` more bytes are within the limit.
-    async fn wait(&self, bytes: usize) {
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.max(1) as f64);
-        let until = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
-            *free_at = (*free_at).max(Instant::now()) + cost;
-            *free_at
-        };
-        tokio::time::sleep_until(until).await;
-    }
 }
 
 impl fmt::Debug for Access {
@@ -146,14 +126,13 @@ impl Access {
 
     /// Limits the rate of downloads, in bytes per second.
     pub(crate) fn with_max_rate(mut self, bytes_per_second: Option<u64>) -> Self {
-        let free_at = Arc::new(Mutex::new(Instant::now()));
-        self.pace = bytes_per_second.map(|bytes_per_second| Pace { bytes_per_second, free_at });
+        self.pace = bytes_per_second.map(Pace::new);
         self
     }
 
     async fn keep_pace(&self, bytes: usize) {
         if let Some(pace) = &self.pace {
-            pace.wait(bytes).await;
+            pace.wait(bytes as u64).await;
         }
     }
 

@@ -28,6 +28,7 @@ use tokio::sync::OnceCell;
 
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
+use crate::pace::Pace;
 use access::{Access, Created, RetryPolicy};
 use directory::Directory;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
@@ -55,6 +56,8 @@ struct Inner {
     access: OnceCell<Access>,
     /// Maximum rate of downloads in bytes per second.
     max_rate: Option<u64>,
+    /// Limits the rate at which base backups are uploaded.
+    uploads: Pace,
     /// The repository was created earlier, so that writers must not create it again.
     exists: AtomicBool,
 }
@@ -111,6 +114,7 @@ impl Repository {
             stored: OnceCell::new(),
             access: OnceCell::new(),
             max_rate: None,
+            uploads: Pace::new(0),
             exists: AtomicBool::new(false),
         };
         Self { inner: Arc::new(inner) }
@@ -123,6 +127,20 @@ impl Repository {
             inner.max_rate = Some(bytes_per_second);
         }
         self
+    }
+
+    /// Limits the rate at which base backups are uploaded, in bytes per second; 0 means no limit. The archive of the log
+    /// never waits for it. Call this before the repository is used.
+    #[must_use]
+    pub fn with_upload_rate(mut self, bytes_per_second: u64) -> Self {
+        if let Some(inner) = Arc::get_mut(&mut self.inner) {
+            inner.uploads = Pace::new(bytes_per_second);
+        }
+        self
+    }
+
+    pub(crate) fn uploads(&self) -> &Pace {
+        &self.inner.uploads
     }
 
     /// Returns the URL with which [`Repository::open`] opens this repository again. It contains no credentials.

@@ -3146,6 +3146,32 @@ pub struct User {
     /// The timeline in which an administrator created or confirmed the user. In other timelines, the user is suspended.
     #[prost(uint64, tag = "4")]
     pub timeline: u64,
+    #[prost(message, optional, tag = "90")]
+    pub quota: ::core::option::Option<Quota>,
+}
+/// The load that a user may cause on each node. 0 means no limit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quota {
+    #[prost(uint64, tag = "1")]
+    pub requests_per_second: u64,
+    /// Size of the requests and of their answers.
+    #[prost(uint64, tag = "2")]
+    pub bytes_per_second: u64,
+    /// Requests that are not answered yet.
+    #[prost(uint64, tag = "3")]
+    pub in_flight: u64,
+}
+/// Limits that are not set keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub requests_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub bytes_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub in_flight: ::core::option::Option<u64>,
 }
 /// A token, without its secret. It is stored in this form.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3331,6 +3357,28 @@ pub mod users_client {
                 .insert(GrpcMethod::new("mainstay.v1.Users", "CreateUser"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes the quota of a user. Returns the whole quota.
+        pub async fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<tonic::Response<super::Quota>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/SetQuota",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "SetQuota"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists all users and their tokens.
         pub async fn list_users(
             &mut self,
@@ -3480,6 +3528,11 @@ pub mod users_server {
             tonic::Response<super::CreateUserResponse>,
             tonic::Status,
         >;
+        /// Changes the quota of a user. Returns the whole quota.
+        async fn set_quota(
+            &self,
+            request: tonic::Request<super::SetQuotaRequest>,
+        ) -> std::result::Result<tonic::Response<super::Quota>, tonic::Status>;
         /// Lists all users and their tokens.
         async fn list_users(
             &self,
@@ -3627,6 +3680,49 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateUserSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Users/SetQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetQuotaSvc<T: Users>(pub Arc<T>);
+                    impl<T: Users> tonic::server::UnaryService<super::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
+                        type Response = super::Quota;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetQuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Users>::set_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetQuotaSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -11,6 +11,7 @@ mod election;
 mod format;
 mod message;
 mod primary;
+mod silence;
 #[cfg(test)]
 mod sim;
 mod times;

@@ -15,6 +15,7 @@ mod promise_file;
 mod requests;
 mod run;
 mod ship;
+mod signs;
 mod staged_copy;
 mod status;
 mod step;
@@ -39,6 +40,7 @@ pub use damaged::{give_up_disk, readable_promise};
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::NotDone;
 pub use run::Ended;
+pub use signs::Sign;
 pub use staged_copy::kept_data;
 pub use status::{ClusterView, PeerProgress, RoleName, RoleView};
 pub use transport::{
@@ -51,6 +53,7 @@ use clocks::Clocks;
 use freshness::Freshness;
 use promise_file::PromiseFile;
 use ship::ReplicaStreams;
+use signs::Signs;
 use staged_copy::StagedCopy;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
@@ -79,6 +82,7 @@ pub struct Settings {
 #[derive(Debug)]
 struct Inner {
     core: Core,
+    signs: Signs,
     file: PromiseFile,
     durable: Lsn,
     /// Since when something waits to be synced, without progress.
@@ -159,7 +163,8 @@ impl Driver {
         settings.start.kind = file.promise.part().unwrap_or(settings.start.kind);
         let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
         let starts = file.starts;
-        let inner = Inner { core, file, durable: Lsn::ZERO, waits_since: None };
+        let inner =
+            Inner { core, signs: Signs::new(env.clock.monotonic()), file, durable: Lsn::ZERO, waits_since: None };
         let driver = Self {
             env,
             transport,

@@ -14,7 +14,7 @@ use mainstay_engine::record::TimelineStart;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 
-use super::{Driver, Inner, Sender};
+use super::{Driver, Inner, Sender, Sign};
 use crate::core::{Core, Effect, Envelope, Event, Facts, LogEnd, Promise, Refused};
 use crate::rule::DiskId;
 
@@ -48,7 +48,10 @@ impl Driver {
                 *at = self.store().map_or(Lsn::ZERO, |s| s.durable().get());
             }
             let facts = self.facts(&mut inner);
-            let effects = inner.core.step(facts, event);
+            let Inner { core, signs, .. } = &mut *inner;
+            let sign = signs.before(core, &facts, &event);
+            let effects = core.step(facts, event);
+            signs.after(core, sign);
             if !is_frequent {
                 // Before another node is asked to take over.
                 self.publish_leadership(&inner);
@@ -103,7 +106,9 @@ impl Driver {
     /// Stores what the core has promised. If the disk is full, the core goes back to what is stored, and the node goes on.
     fn save(&self, inner: &mut Inner, promise: Promise) -> Result<()> {
         let stored = std::mem::replace(&mut inner.file.promise, promise);
-        inner.file.write(&self.env, &self.settings.dir).inspect_err(|e| {
+        let written = inner.file.write(&self.env, &self.settings.dir);
+        inner.signs.note_gap(&inner.core, self.now(), Sign::DiskStuck);
+        written.inspect_err(|e| {
             if !e.is_shortage() {
                 // The file may have either content after this [I3].
                 (self.env.fatal)(&format!("cannot store a vote: {e}"));

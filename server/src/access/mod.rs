@@ -7,6 +7,8 @@
 
 mod audit;
 mod lease;
+mod meter;
+mod quota;
 mod rules;
 mod users;
 
@@ -14,10 +16,15 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use mainstay_proto::v1::Quota;
+
 use crate::format::text::escaped;
 use crate::net::{Certificate, Connection, Kind};
 use crate::service::{Class, Code, Failure};
 use audit::{Audit, Entry};
+pub use meter::Tally;
+use meter::{Meters, Who};
+pub use quota::WAIT_MAX;
 pub use rules::{Action, Keys, Permissions, Role};
 pub use users::{Accounts, Users};
 
@@ -30,6 +37,7 @@ struct Inner {
     accounts: Accounts,
     uses_tls: bool,
     audit: Audit,
+    meters: Meters,
 }
 
 /// What a request contains to identify its caller, besides the certificate of its connection.
@@ -64,14 +72,24 @@ pub struct Caller {
     identity: Identity,
     remote: Option<SocketAddr>,
     route: &'static str,
-    detail: Arc<OnceLock<String>>,
+    notes: Arc<Notes>,
+}
+
+/// What the checks and the handler of a request have found out.
+#[derive(Debug, Default)]
+struct Notes {
+    /// For the audit log.
+    detail: OnceLock<String>,
+    /// The user and its quota at the first check.
+    user: OnceLock<(Who, Quota)>,
 }
 
 impl Access {
     /// Creates the checks of a node. The audit log is in the directory `data`.
     #[must_use]
     pub fn new(accounts: Accounts, uses_tls: bool, data: &Path, env: mainstay_engine::Env) -> Self {
-        Self(Arc::new(Inner { accounts, uses_tls, audit: Audit::new(env, data) }))
+        let meters = Meters::new(accounts.callers());
+        Self(Arc::new(Inner { accounts, uses_tls, audit: Audit::new(env, data), meters }))
     }
 
     /// Returns the sender of a request. `route` names the request for the audit log, and must not contain anything that the
@@ -87,7 +105,7 @@ impl Access {
             (Login::None, None) => Identity::Unknown,
         };
         let remote = connection.map(|c| c.remote);
-        Caller { access: self.clone(), identity, remote, route, detail: Arc::default() }
+        Caller { access: self.clone(), identity, remote, route, notes: Arc::default() }
     }
 }
 
@@ -162,7 +180,7 @@ impl Caller {
                     let text = "this node has no data, so it does not know the users; ask another node";
                     return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
                 }
-                return Ok(Permissions { role: Role::Monitor, prefixes: Vec::new() });
+                return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
             }
             Identity::Certificate(c) => c.name.clone(),
             Identity::Token(hash) => match accounts.token(hash)? {
@@ -171,7 +189,25 @@ impl Caller {
             },
             Identity::Unknown => return Err(unauthenticated("the request needs a client certificate or a token")),
         };
-        accounts.permissions(&name)
+        let permissions = accounts.permissions(&name)?;
+        self.notes.user.get_or_init(|| (Who::User(name), permissions.quota));
+        Ok(permissions)
+    }
+
+    /// Starts to count a request of this caller, with the quota that the first check has read.
+    #[must_use]
+    pub fn tally(&self) -> Tally {
+        let meters = &self.access.0.meters;
+        if let Some((user, quota)) = self.notes.user.get() {
+            let tally = meters.open(user);
+            tally.set_quota(*quota);
+            return tally;
+        }
+        meters.open(&match (&self.identity, self.remote) {
+            (Identity::Certificate(c), _) => Who::Admin(c.name.clone()),
+            (_, Some(remote)) => Who::Address(remote.ip().to_canonical()),
+            (_, None) => Who::Others,
+        })
     }
 
     /// Checks that the caller has a valid token of this user. Records a refusal in the audit log.
@@ -188,7 +224,7 @@ impl Caller {
 
     /// Describes an action further for the audit log. `text` must not contain keys, values or secrets.
     pub fn note(&self, text: impl Into<String>) {
-        let _ = self.detail.set(text.into());
+        let _ = self.notes.detail.set(text.into());
     }
 
     /// Returns the name in the certificate or the ID of the token, if the caller has either.
@@ -206,7 +242,7 @@ impl Caller {
             who: self.name(),
             from: self.remote.map_or_else(String::new, |addr| addr.ip().to_string()),
             what: self.route.to_owned(),
-            detail: self.detail.get().filter(|d| !d.is_empty()).cloned(),
+            detail: self.notes.detail.get().filter(|d| !d.is_empty()).cloned(),
             result: result.to_owned(),
         }
     }

@@ -1,5 +1,7 @@
 //! Decides whether a user may do something. Everything here is a pure function.
 
+use mainstay_proto::v1::Quota;
+
 use crate::service::prefix_end;
 
 /// What a user may do in general.
@@ -76,11 +78,17 @@ pub struct Permissions {
     pub role: Role,
     /// The user may only use keys with one of these prefixes. If there are none, the user may use all keys.
     pub prefixes: Vec<Vec<u8>>,
+    /// The load that the user may cause.
+    pub quota: Quota,
 }
 
 impl Permissions {
     /// The permissions of an administrator.
-    pub const ALL: Self = Self { role: Role::Admin, prefixes: Vec::new() };
+    pub const ALL: Self = Self {
+        role: Role::Admin,
+        prefixes: Vec::new(),
+        quota: Quota { requests_per_second: 0, bytes_per_second: 0, in_flight: 0 },
+    };
 
     /// Whether the role allows an action. Call [`Self::allow_keys`], too, if the action reads or writes keys.
     #[must_use]
@@ -122,7 +130,7 @@ mod tests {
             (Role::Backup, &[Observe, Backup]),
             (Role::Monitor, &[Observe]),
         ] {
-            let permissions = Permissions { role, prefixes: Vec::new() };
+            let permissions = Permissions { role, ..Permissions::ALL };
             let found: Vec<_> = actions.into_iter().filter(|a| permissions.allow(*a)).collect();
             assert_eq!(found, allowed, "{role:?}");
             assert_eq!(Role::parse(role.as_str()), Some(role));
@@ -135,6 +143,7 @@ mod tests {
         let limited = |prefixes: &[&[u8]]| Permissions {
             role: Role::ReadWrite,
             prefixes: prefixes.iter().map(|p| p.to_vec()).collect(),
+            ..Permissions::ALL
         };
         let user = limited(&[b"app/", b"z\xff"]);
         for (keys, allowed) in [

@@ -8,15 +8,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::WriteId;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error};
-use mainstay_proto::v1::{Token, User};
+use mainstay_proto::v1::{Quota, SetQuotaRequest, Token, User};
 use prost::Message;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::{Permissions, Role, hash};
 use crate::service::system_keys::SystemKey;
@@ -35,6 +37,10 @@ const TOKENS_MAX: usize = 10;
 const PREFIXES_MAX: usize = 16;
 const PREFIX_BYTES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
+/// The first format of the cluster in which all nodes know quotas.
+const QUOTA_FORMAT: u32 = 2;
+/// Maximum time to wait for that format.
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All users and tokens.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -104,6 +110,11 @@ impl Accounts {
         Self { service, changing: Arc::default() }
     }
 
+    /// Returns the counters of the load of each caller.
+    pub(super) fn callers(&self) -> crate::metrics::Callers {
+        self.service.metrics().callers.clone()
+    }
+
     /// Whether this node knows the users. A witness does not.
     #[must_use]
     pub fn are_known(&self) -> bool {
@@ -133,7 +144,8 @@ impl Accounts {
             return Err(denied(text.to_owned()));
         }
         let role = Role::parse(&user.role).ok_or_else(|| denied(format!("this version has no role {}", user.role)))?;
-        Ok(Permissions { role, prefixes: user.prefixes.into_iter().map(Into::into).collect() })
+        let quota = user.quota.unwrap_or_default();
+        Ok(Permissions { role, prefixes: user.prefixes.into_iter().map(Into::into).collect(), quota })
     }
 
     /// Returns all users and tokens.
@@ -177,7 +189,8 @@ impl Accounts {
             // A suspended user stays suspended.
             let timeline = old.map_or(all.timeline, |old| old.timeline);
             let prefixes = prefixes.into_iter().map(Into::into).collect();
-            let user = User { name: name.to_owned(), role: role.to_owned(), prefixes, timeline };
+            let quota = old.and_then(|old| old.quota);
+            let user = User { name: name.to_owned(), role: role.to_owned(), prefixes, timeline, quota };
             match old {
                 // A retry after a lost response must succeed.
                 Some(old) if *old == user => Ok(()),
@@ -188,6 +201,39 @@ impl Accounts {
                 }
                 _ => put(batch, &key(USER, name.as_bytes()), &user),
             }
+        })
+        .await
+    }
+
+    /// Changes the limits of a user that the request names. Returns the whole quota.
+    ///
+    /// # Errors
+    /// There is no such user, an older release can still become the primary, or the errors of a write.
+    pub async fn set_quota(&self, request: &SetQuotaRequest) -> Result<Quota, Failure> {
+        let format = || self.service.driver().cluster().configuration.as_ref().map_or(0, |c| c.format);
+        // Only the primary should wait. It needs a moment to learn that all nodes of a new cluster know quotas.
+        self.service.view(ReadAt::default()).await?;
+        let end = Instant::now() + FORMAT_TIMEOUT;
+        while format() < QUOTA_FORMAT && Instant::now() < end {
+            tokio::time::sleep(FORMAT_TIMEOUT / 30).await;
+        }
+        self.change_users(|all, batch| {
+            let user = all.users.get(&request.user).ok_or_else(|| no_user(&request.user))?;
+            let old = user.quota.unwrap_or_default();
+            let quota = Quota {
+                requests_per_second: request.requests_per_second.unwrap_or(old.requests_per_second),
+                bytes_per_second: request.bytes_per_second.unwrap_or(old.bytes_per_second),
+                in_flight: request.in_flight.unwrap_or(old.in_flight),
+            };
+            let stored = Some(quota).filter(|quota| *quota != Quota::default());
+            // An older release would ignore the quota, and drop it with the next change of the user.
+            if stored.is_some() && format() < QUOTA_FORMAT {
+                let text =
+                    "not all nodes are known to run a release with quotas; upgrade them, and start those that are down";
+                return Err(Failure::new(Code::Refused, Class::NeverRetry, text));
+            }
+            put(batch, &key(USER, user.name.as_bytes()), &User { quota: stored, ..user.clone() })?;
+            Ok(quota)
         })
         .await
     }

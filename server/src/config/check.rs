@@ -13,7 +13,8 @@ use mainstay_engine::TimelineId;
 use mainstay_engine::limits::{BATCH_BYTES_MAX, Options, SEGMENT_BYTES_MAX};
 use mainstay_replication::rule::{MemberKind, Mode};
 
-use super::{ConfigError, Layers, Origin, Schedule};
+use super::hook::HIDDEN;
+use super::{Chosen, ConfigError, Hook, Layers, Origin, Schedule};
 use crate::net::TlsFiles;
 
 /// The checked configuration of a node.
@@ -55,6 +56,8 @@ pub struct Config {
     pub min_in_sync: u8,
     /// Whether a primary answers reads without asking the other nodes while they have promised not to vote.
     pub read_leases: bool,
+    /// Maximum rate of all copies of the data to other nodes, in bytes per second; 0 means no limit.
+    pub copy_rate: u64,
     /// URL of the repository, if there is one.
     pub repository: Option<String>,
     /// File with the key of an encrypted repository.
@@ -67,6 +70,10 @@ pub struct Config {
     pub archive_object_bytes: u64,
     /// When to take base backups, which ones to keep, and what they must achieve.
     pub backups: Backups,
+    /// What the node runs or calls for the events in `hook_on`.
+    pub hook: Option<Hook>,
+    /// The events that the hook gets.
+    pub hook_on: Chosen,
     /// Memory limit of the store, in bytes.
     pub memory_limit: u64,
     /// Size at which a memtable is flushed, in bytes.
@@ -98,6 +105,8 @@ pub struct Backups {
     pub schedule: Schedule,
     /// Backups to keep. `None` keeps all.
     pub keep: Option<Policy>,
+    /// Maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit.
+    pub upload_rate: u64,
     /// Objective: maximum age of writes that the loss of all nodes may lose.
     pub rpo: Option<Duration>,
     /// Whether writes wait for the archive before `rpo` is violated.
@@ -180,12 +189,15 @@ impl Config {
             mode: text(l, "replication.mode").map(|_| parse(l, "replication.mode")).transpose()?,
             min_in_sync: u8::try_from(number(l, "replication.min_in_sync", 1..=9)?).unwrap_or(1),
             read_leases: parse(l, "replication.read_leases")?,
+            copy_rate: rate(l, "replication.copy_rate")?,
             repository: repository(l)?,
             key_file: text(l, "archive.key_file").map(PathBuf::from),
             archive_interval_ms: number(l, "archive.interval_ms", 10..=3_600_000)?,
             test_restore_interval_s: number(l, "archive.test_restore_interval_s", 0..=366 * 86_400)?,
             archive_object_bytes: bytes(l, "archive.object_bytes", 4 * KIB..=64 << 20)?,
             backups: backups(l)?,
+            hook: text(l, "events.hook").map(|_| parse(l, "events.hook")).transpose()?,
+            hook_on: parse(l, "events.hook_on")?,
             memory_limit,
             memtable_bytes: memtable_bytes.unwrap_or(defaults.memtable_bytes as u64),
             compaction_rate: bytes(l, "storage.compaction_rate", 0..=1024 * GIB)?,
@@ -249,6 +261,7 @@ impl Config {
             "replication.mode" => self.mode?.to_string(),
             "replication.min_in_sync" => self.min_in_sync.to_string(),
             "replication.read_leases" => self.read_leases.to_string(),
+            "replication.copy_rate" => self.copy_rate.to_string(),
             "archive.repository" => without_secrets(self.repository.as_deref()?),
             "archive.key_file" => self.key_file.as_ref()?.display().to_string(),
             "archive.interval_ms" => self.archive_interval_ms.to_string(),
@@ -256,9 +269,12 @@ impl Config {
             "archive.object_bytes" => self.archive_object_bytes.to_string(),
             "backup.schedule" => self.backups.schedule.to_string(),
             "backup.keep" => self.backups.keep.as_ref()?.to_string(),
+            "backup.upload_rate" => self.backups.upload_rate.to_string(),
             "recovery.rpo" => time_text(self.backups.rpo?),
             "recovery.enforce_rpo" => self.backups.enforce_rpo.to_string(),
             "recovery.rto" => time_text(self.backups.rto?),
+            "events.hook" => self.hook.as_ref().map(|_| HIDDEN.to_owned())?,
+            "events.hook_on" => self.hook_on.to_string(),
             "storage.memtable_bytes" => self.memtable_bytes.to_string(),
             "storage.compaction_rate" => self.compaction_rate.to_string(),
             "storage.scrub_rate" => self.scrub_rate.to_string(),
@@ -294,7 +310,8 @@ fn invalid(l: &Layers, path: &str, what: impl Into<String>) -> ConfigError {
     let value = l.get(path);
     ConfigError::Invalid {
         key: path.to_owned(),
-        text: value.map_or_else(String::new, |v| without_secrets(&v.text)),
+        text: value
+            .map_or_else(String::new, |v| if path == "events.hook" { HIDDEN.into() } else { without_secrets(&v.text) }),
         origin: value.map_or(Origin::Default, |v| v.origin.clone()),
         what: what.into(),
     }
@@ -338,6 +355,14 @@ fn bytes(l: &Layers, path: &str, range: RangeInclusive<u64>) -> Result<u64, Conf
     Err(invalid(l, path, format!("must be {from} ({}) to {to} ({}) bytes", binary(from), binary(to))))
 }
 
+/// Parses the rate of a transfer. A lower one than the minimum would let the receiver give up between two parts.
+fn rate(l: &Layers, path: &str) -> Result<u64, ConfigError> {
+    match bytes(l, path, 0..=1024 * GIB)? {
+        1..1_000_000 => Err(invalid(l, path, "must be at least 1MB, or 0 for no limit")),
+        rate => Ok(rate),
+    }
+}
+
 fn timeline(l: &Layers, key: &'static str) -> Result<Option<TimelineId>, ConfigError> {
     let Some(value) = text(l, key) else { return Ok(None) };
     parse_timeline(value).map(Some).map_err(|what| invalid(l, key, what))
@@ -372,6 +397,7 @@ fn backups(l: &Layers) -> Result<Backups, ConfigError> {
     Ok(Backups {
         schedule: parse(l, "backup.schedule")?,
         keep: text(l, "backup.keep").map(|_| parse(l, "backup.keep")).transpose()?,
+        upload_rate: rate(l, "backup.upload_rate")?,
         rpo,
         enforce_rpo,
         rto: objective(l, "recovery.rto")?,
@@ -597,6 +623,7 @@ mod tests {
             "listen.advertise",
             "listen.http",
             "listen.etcd",
+            "events.hook",
             "replication.mode",
         ];
         let c = Config { tls: Some(TlsFiles::new("n.crt".into(), None, None)), ..c };

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 mod check;
+mod hook;
 mod origin;
 mod schedule;
 mod schema;
@@ -11,6 +12,7 @@ mod sources;
 
 pub use check::{Backups, Config, loopback_only};
 pub(crate) use check::{parse_bytes, parse_timeline};
+pub use hook::{Chosen, Hook};
 pub use origin::Origin;
 pub use schedule::Schedule;
 pub use schema::{Flag, KEYS, Key, OBSOLETE, Obsolete};

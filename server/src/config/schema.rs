@@ -104,6 +104,7 @@ pub const KEYS: &[Key] = &[
         Some("true"),
         "answer reads without asking other nodes; turn it off if machines are suspended and continue with their old clocks",
     ),
+    key("replication.copy_rate", Some("0"), "maximum rate at which the primary copies its data to other nodes, in bytes per second; 0 means no limit"),
     key("archive.repository", None, "URL of the repository: file:///path, s3://bucket/prefix, gs://…, az://…").flag("repository", "URL"),
     key("archive.key_file", None, "file with the key of the repository; a new repository is then encrypted").flag("key-file", "FILE"),
     key("archive.standby", Some("false"), "follow the repository of another cluster until this node is promoted").switch("standby"),
@@ -126,9 +127,12 @@ pub const KEYS: &[Key] = &[
         None,
         "backups to keep, such as \"7d, 30 daily, 12 monthly\"; by default, nothing is ever deleted",
     ),
+    key("backup.upload_rate", Some("0"), "maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit"),
     key("recovery.rpo", None, "objective: maximum age of writes that the loss of all nodes may lose, such as 10s"),
     key("recovery.enforce_rpo", Some("false"), "slow down writes, and stop them if necessary, before recovery.rpo is violated"),
     key("recovery.rto", None, "objective: maximum time to restore from the repository, such as 15m"),
+    key("events.hook", None, "command to run, or http:// or https:// URL to call, for each chosen event"),
+    key("events.hook_on", Some("role_changed,warning"), "events for the hook: names, and levels such as warning, which includes error"),
     key(
         "storage.memory_limit",
         Some("256MiB"),
@@ -218,7 +222,7 @@ mod tests {
         assert_eq!(paths.len(), KEYS.len());
         for k in KEYS {
             assert!(
-                ["node", "storage", "replication", "archive", "backup", "recovery", "listen", "tls"]
+                ["node", "storage", "replication", "archive", "backup", "recovery", "events", "listen", "tls"]
                     .contains(&k.section()),
                 "{}",
                 k.path

@@ -1,5 +1,6 @@
 //! Collects what the page shows from all members of the cluster.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tonic::transport::Channel;
 use super::DAY_US;
 use crate::format::size::millis;
 use crate::format::time::now_us;
+use crate::metrics::callers::{Used, used};
 use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::Channels;
 use crate::overview::{self, Loss, Overview};
@@ -72,6 +74,8 @@ struct MemberView {
     /// Successful requests since the node was started.
     writes: Requests,
     reads: Requests,
+    /// The load of each caller since the node was started.
+    callers: BTreeMap<String, Used>,
 }
 
 /// Requests by duration.
@@ -245,6 +249,7 @@ impl MemberView {
             disk_size_bytes: sample(metrics, "mainstay_disk_size_bytes"),
             writes: Requests::read(metrics, "write"),
             reads: Requests::read(metrics, "get"),
+            callers: used(metrics),
         }
     }
 }

@@ -6,6 +6,7 @@ const EVENTS_INTERVAL = 10000;
 const BACKUPS_INTERVAL = 60000;
 const LOAD_SAMPLES = 150;
 const EVENTS_SHOWN = 100;
+const CALLERS_SHOWN = 10;
 
 const $ = (id) => document.getElementById(id);
 const state = { view: null, answered: 0, load: [], roles: "", backups: null };
@@ -166,8 +167,38 @@ function chart(svg, values) {
   }));
 }
 
+// Lists the callers with the largest share of the requests and of the bytes.
+function showCallers(view, before) {
+  const seconds = (view.time_us - before.time_us) / 1e6;
+  const rates = new Map();
+  for (const member of view.members) {
+    const earlier = before.members.find((m) => m.id === member.id && m.role);
+    if (!earlier) continue;
+    const counters = new Map(Object.entries(earlier.callers ?? {}));
+    for (const [name, now] of Object.entries(member.callers ?? {})) {
+      // After a restart, a node counts from 0 again.
+      const old = counters.get(name)?.requests <= now.requests ? counters.get(name) : {};
+      const sum = rates.get(name) ?? { requests: 0, bytes: 0, delayed: 0, refused: 0 };
+      for (const key of Object.keys(sum)) sum[key] += Math.max(0, now[key] - (old[key] ?? 0)) / seconds;
+      if (Object.values(sum).some((n) => n > 0)) rates.set(name, sum);
+    }
+  }
+  const [requests, bytes] = ["requests", "bytes"].map((key) => [...rates.values()].reduce((n, r) => n + r[key], 1));
+  const share = (rate) => rate.requests / requests + rate.bytes / bytes;
+  const busiest = [...rates].sort(([, a], [, b]) => share(b) - share(a)).slice(0, CALLERS_SHOWN);
+  const number = (n, className = "") => element("td", Math.ceil(n).toLocaleString(), `number ${n ? className : ""}`);
+  $("callers").hidden = !busiest.length;
+  $("callers").tBodies[0].replaceChildren(...busiest.map(([name, rate]) => {
+    const row = element("tr");
+    row.append(element("td", name), number(rate.requests), element("td", size(rate.bytes), "number"),
+      number(rate.delayed, "warning-text"), number(rate.refused, "bad-text"));
+    return row;
+  }));
+}
+
 function showLoad(view, before) {
   if (!before || view.time_us <= before.time_us) return;
+  showCallers(view, before);
   state.load.push({ writes: measure("writes", view, before), reads: measure("reads", view, before) });
   state.load = state.load.slice(-LOAD_SAMPLES);
   for (const kind of ["writes", "reads"]) {

@@ -8,18 +8,20 @@ mod merge;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 
 pub use merge::{Merged, merge};
 
 /// Number of events that a node keeps.
 const EVENTS_MAX: usize = 1_000;
+/// Maximum number of events that wait for the hook.
+pub const WAITING_MAX: usize = 256;
 /// Maximum length of an event's text in bytes. Longer texts are cut.
 const TEXT_BYTES_MAX: usize = 1_000;
 /// Maximum size of the file that is read at the start.
@@ -87,6 +89,8 @@ kinds! {
     Started "started" Info,
     /// The node stops because an operator asked for it.
     Stopping "stopping" Info,
+    /// The previous process of the node has ended without an orderly stop.
+    CrashDetected "crash_detected" Warning,
     /// The node has a new role, or follows another primary.
     RoleChanged "role_changed" Info,
     /// The node has replaced another primary, and measured how long writes had to wait.
@@ -97,6 +101,16 @@ kinds! {
     PromotedWithLoss "promoted_with_loss" Warning,
     /// The node does not know a primary, so writes wait.
     PrimaryLost "primary_lost" Warning,
+    /// The port of the primary refuses connections.
+    PrimaryGone "primary_gone" Info,
+    /// The primary has asked the node to take over.
+    AskedToTakeOver "asked_to_take_over" Info,
+    /// The primary has stepped down, because its disk made no progress.
+    DiskStuck "disk_stuck" Warning,
+    /// The primary has stepped down, because it reached too few other nodes.
+    CutOff "cut_off" Warning,
+    /// The primary has stepped down, because its process did not run for a while.
+    Paused "paused" Warning,
     /// The node cannot do its part.
     Trouble "trouble" Warning,
     /// The node's trouble is over.
@@ -149,6 +163,8 @@ kinds! {
     RtoAtRisk "rto_at_risk" Warning,
     /// The objective `recovery.rto` is no longer at risk.
     RtoMet "rto_met" Info,
+    /// The hook did not get an event.
+    HookFailed "hook_failed" Warning,
     /// A certificate expires soon.
     CertificateExpiring "certificate_expiring" Warning,
     /// The node uses a new certificate.
@@ -187,6 +203,15 @@ struct Journal {
 
 /// A process runs only one node.
 static JOURNAL: OnceLock<Journal> = OnceLock::new();
+
+/// The newest events, for the hook. A receiver that is too slow misses the oldest.
+static NEW: LazyLock<broadcast::Sender<Event>> = LazyLock::new(|| broadcast::Sender::new(WAITING_MAX));
+
+/// Returns the events of this node from now on.
+#[must_use]
+pub fn subscribe() -> broadcast::Receiver<Event> {
+    NEW.subscribe()
+}
 
 /// How often each kind of event has happened in this process.
 static COUNTS: [AtomicU64; Kind::ALL.len()] = [const { AtomicU64::new(0) }; Kind::ALL.len()];
@@ -301,6 +326,8 @@ impl Journal {
         if events.len() >= EVENTS_MAX {
             events.pop_front();
         }
+        // Without a hook, nobody receives it.
+        let _ = NEW.send(event.clone());
         events.push_back(event);
         drop(events);
         self.changed.notify_one();

@@ -3,6 +3,7 @@
 //! Requests are counted and timed as they happen. Everything else is read from the node's status and from the engine's
 //! statistics when somebody asks, so it costs nothing in between.
 
+pub(crate) mod callers;
 mod node;
 pub(crate) mod read;
 mod samples;
@@ -22,6 +23,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
+pub use callers::{Callers, Usage};
 use samples::Samples;
 pub use storage::{Disk, StorageFacts};
 use timer::Timer;
@@ -74,6 +76,8 @@ impl EncodeLabelSet for Outcome {
 /// Counts and times what a node does. Clones share the values.
 #[derive(Clone, Debug)]
 pub struct Metrics {
+    /// The load of each caller.
+    pub callers: Callers,
     requests: Family<Outcome, Counter>,
     /// The counter of successful requests, and their durations, for each [`Request`].
     succeeded: [(Counter, Arc<Timer>); 4],
@@ -86,7 +90,8 @@ impl Default for Metrics {
         let requests = Family::<Outcome, Counter>::default();
         let succeeded =
             Request::ALL.map(|r| (requests.get_or_create_owned(&Outcome(r.as_str(), "ok")), Arc::default()));
-        Self { requests, succeeded, stages: ["durable", "committed", "applied"].map(|stage| (stage, Arc::default())) }
+        let stages = ["durable", "committed", "applied"].map(|stage| (stage, Arc::default()));
+        Self { callers: Callers::default(), requests, succeeded, stages }
     }
 }
 
@@ -158,6 +163,7 @@ impl Metrics {
              records a second",
             self.stages.iter().map(|(stage, t)| (vec![("stage", (*stage).into())], t.read())),
         );
+        self.callers.add(&mut samples);
         node::add(&mut samples, status);
         samples.gauge(
             "certificate_expiry_timestamp_seconds",
@@ -216,7 +222,9 @@ mod tests {
         };
         let mut storage = StorageFacts::default();
         storage.disk_bytes = Some(1);
-        Metrics::default().text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH))
+        let metrics = Metrics::default();
+        let _caller = metrics.callers.usage("billing".to_owned());
+        metrics.text(&status, Some(&storage), Some(Timestamp::UNIX_EPOCH))
     }
 
     #[test]

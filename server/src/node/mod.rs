@@ -6,10 +6,12 @@
 mod addresses;
 mod data_check;
 mod heal;
+mod hook;
 mod http;
 mod new_cluster;
 mod observer;
 mod ports;
+mod signs;
 mod systemd;
 mod takeover;
 
@@ -75,7 +77,8 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
 fn restart() -> anyhow::Error {
     use std::os::unix::process::CommandExt;
     // Use the binary that is running now, even if another version has been installed since.
-    let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+    let mut command = std::process::Command::new("/proc/self/exe");
+    let error = command.args(std::env::args_os().skip(1)).env(signs::RESTARTED, "1").exec();
     anyhow::Error::from(error).context("cannot restart with the new copy of the data; start the node again")
 }
 
@@ -154,7 +157,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
         etcd: listeners.etcd_addr,
     };
     let ports = servers.serve(config, listeners, &peers_runtime.handle, &end)?;
-    let tasks = start_tasks(&service, &archive, &servers, &end);
+    let tasks = start_tasks(config, &service, &archive, &servers, &end);
 
     let outcome = tokio::select! {
         outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
@@ -188,13 +191,19 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 
 /// Starts the work of a node that does not wait for requests. It ends when `end` is true.
 fn start_tasks(
+    config: &Config,
     service: &Service,
     archive: &Archive,
     servers: &Servers,
     end: &watch::Receiver<bool>,
-) -> [JoinHandle<()>; 7] {
+) -> Vec<JoinHandle<()>> {
     let driver = service.driver();
-    [
+    // The hook gets only the events after its start.
+    let hook = tokio::spawn(hook::run(config, Arc::clone(driver), end.clone()));
+    signs::report_crash();
+    vec![
+        hook,
+        tokio::spawn(signs::report(driver.signs(), end.clone())),
         tokio::spawn(observer::observe(servers.node().clone(), end.clone())),
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),

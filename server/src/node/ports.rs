@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use axum::middleware::from_fn_with_state;
+use mainstay_backup::Pace;
 use mainstay_engine::Env;
 use mainstay_engine::fs::LockGuard;
 use mainstay_proto::v1::admin_server::AdminServer;
@@ -25,6 +26,7 @@ use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::etcd::{self, Etcd};
 use crate::protocols::forward::{self, Forwarder};
+use crate::protocols::metered::Metered;
 use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
@@ -173,7 +175,8 @@ impl Servers {
             ports.push(tokio::spawn(self.node.service.clone().retain_log(window, end.clone())));
         }
         let _entered = peers.enter();
-        let peer = tokio::spawn(self.peer(listen(Port::Peers, listeners.peer)?, end.clone()));
+        let peer =
+            tokio::spawn(self.peer(Pace::new(config.copy_rate), listen(Port::Peers, listeners.peer)?, end.clone()));
         ports.push(peer);
         Ok(ports)
     }
@@ -191,7 +194,7 @@ impl Servers {
         let admin = limits.administration(AdminServer::new(AdminApi(self.node.clone())));
         let users = limits.administration(UsersServer::new(UsersApi(self.accounts.clone())));
         let (health, reporting) = health::service(self.node.clone(), end.clone());
-        let routes = Routes::new(limits.data(kv))
+        let routes = Routes::new(Metered(limits.data(kv), native::status))
             .add_service(admin)
             .add_service(users)
             .add_service(limits.administration(health))
@@ -204,8 +207,13 @@ impl Servers {
         })
     }
 
-    fn peer(&self, listener: Listener, end: watch::Receiver<bool>) -> impl Future<Output = ()> + Send + use<> {
-        let peer = PeerServer::new(PeerApi(Arc::clone(self.node.service.driver())))
+    fn peer(
+        &self,
+        copies: Pace,
+        listener: Listener,
+        end: watch::Receiver<bool>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let peer = PeerServer::new(PeerApi(Arc::clone(self.node.service.driver()), copies))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own()).unwrap_or_default();

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::Pace;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
 use mainstay_replication::core::Times;
-use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_replication::driver::{CheckpointPart, Driver, RoleName};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,9 +15,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::wire;
 
-/// Implements `mainstay.v1.Peer`.
+/// Implements `mainstay.v1.Peer`. All copies of the data together keep the pace.
 #[derive(Clone, Debug)]
-pub struct PeerApi(pub Arc<Driver>);
+pub struct PeerApi(pub Arc<Driver>, pub Pace);
 
 type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
@@ -94,7 +95,16 @@ impl Peer for PeerApi {
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
         let cluster = wire::cluster(&request.into_inner().cluster_id).map_err(malformed)?;
         let parts = self.0.serve_checkpoint(cluster).await.map_err(Status::failed_precondition)?;
-        let stream = ReceiverStream::new(parts).map(|p| p.map(wire::from_part).map_err(Status::internal));
+        let pace = self.1.clone();
+        let stream = ReceiverStream::new(parts).then(move |part| {
+            let pace = pace.clone();
+            async move {
+                if let Ok(CheckpointPart::Data(data)) = &part {
+                    pace.wait(data.len() as u64).await;
+                }
+                part.map(wire::from_part).map_err(Status::internal)
+            }
+        });
         Ok(Response::new(Box::pin(stream)))
     }
 }

@@ -7,4 +7,5 @@ pub mod etcd;
 pub(crate) mod forward;
 pub mod guard;
 pub mod http;
+pub mod metered;
 pub mod native;

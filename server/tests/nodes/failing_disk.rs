@@ -301,7 +301,8 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
     if cluster.settled().await.node_id != 1 {
         succeed(&["cluster", "switchover", "--to", "1", "--endpoints", &cluster.endpoint_list()]);
     }
-    let epoch = cluster.settled().await.epoch;
+    cluster.settled().await;
+    let (_, epoch) = crate::causes::reported_primary(&cluster).await;
     let frozen = disk.freeze();
     let others = [cluster.node(2).client.clone(), cluster.node(3).client.clone()];
     let asking = &client;
@@ -314,6 +315,7 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
     client.put("k", "v").await.unwrap();
     drop(frozen);
     cluster.settled().await;
+    crate::causes::until_cause(&cluster, 1, epoch, "disk_stuck", "disk_stuck").await;
 }
 
 /// Otherwise, a client that reads the key and then decides would write again.

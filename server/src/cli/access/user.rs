@@ -3,9 +3,10 @@
 use std::io::Write;
 
 use clap::{Args, Subcommand};
-use mainstay_client::ListUsersResponse;
+use mainstay_client::{ListUsersResponse, Quota};
 use serde::Serialize;
 
+use super::quota::{self, QuotaArgs};
 use crate::access::Role;
 use crate::cli::output::{self, Format, confirm, eprint};
 use crate::cli::{Global, connect};
@@ -26,6 +27,8 @@ Users count only on nodes with TLS. Other nodes trust every caller.")]
 pub enum UserCommand {
     /// Create a user, or change one
     Create(CreateArgs),
+    /// Limit the load that a user may cause on each node
+    Quota(QuotaArgs),
     /// List the users and their tokens
     #[command(after_help = "\
 Examples:
@@ -121,6 +124,8 @@ struct Listed<'a> {
     role: &'a str,
     prefixes: Vec<Text<'a>>,
     suspended: bool,
+    #[serde(serialize_with = "quota::serialize")]
+    quota: Quota,
     tokens: Vec<Token<'a>>,
 }
 
@@ -144,6 +149,7 @@ impl<'a> List<'a> {
                 role: &user.role,
                 prefixes: user.prefixes.iter().map(|p| Text(p)).collect(),
                 suspended: user.timeline != all.timeline,
+                quota: user.quota.unwrap_or_default(),
                 tokens: tokens.map(|t| Token { id: &t.id, created: time::utc(t.created_us) }).collect(),
             }
         });
@@ -155,15 +161,16 @@ impl<'a> List<'a> {
             let prefixes: Vec<_> = user.prefixes.iter().map(|p| escaped(p.0)).collect();
             let prefixes = if prefixes.is_empty() { "-".to_owned() } else { prefixes.join(" ") };
             let state = if user.suspended { "suspended" } else { "active" };
+            let quota = quota::text(user.quota).unwrap_or_else(|| "-".to_owned());
             let row = move |token: &str, created: &str| {
-                [user.name, user.role, &prefixes, state, token, created].map(str::to_owned).to_vec()
+                [user.name, user.role, &prefixes, state, token, created, &quota].map(str::to_owned).to_vec()
             };
             match &user.tokens[..] {
                 [] => vec![row("-", "-")],
                 tokens => tokens.iter().map(|t| row(t.id, &t.created)).collect(),
             }
         });
-        output::table(&["user", "role", "prefixes", "state", "token", "created"], rows)
+        output::table(&["user", "role", "prefixes", "state", "token", "created", "quota"], rows)
     }
 }
 
@@ -176,6 +183,7 @@ pub(in crate::cli) async fn run(global: &Global, command: UserCommand) -> anyhow
             let what = if a.replace { "changed" } else { "created" };
             format!("{what} user {}", a.name)
         }
+        UserCommand::Quota(a) => quota::set(&client, a).await?,
         UserCommand::List => {
             let all = client.users().await?;
             let list = List::new(&all);

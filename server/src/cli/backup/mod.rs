@@ -129,7 +129,7 @@ pub(in crate::cli) struct RateArgs {
     max_rate: Option<u64>,
 }
 
-fn parse_rate(text: &str) -> Result<u64, String> {
+pub(in crate::cli) fn parse_rate(text: &str) -> Result<u64, String> {
     parse_bytes(text).filter(|n| *n > 0).ok_or_else(|| "expected a number of bytes, such as 50MiB".to_owned())
 }
 

@@ -1,5 +1,6 @@
 //! Commands that show the state of nodes and clusters, and change nothing.
 
+mod callers;
 pub(super) mod debug;
 pub(super) mod doctor;
 pub(super) mod events;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::callers;
 use super::status::ask;
 use crate::cli::failure::usage;
 use crate::cli::terminal::{Line, Terminal, Tone, is_interactive};
@@ -18,6 +19,7 @@ use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::events::{Event, Level};
 use crate::format::{size, time};
+use crate::metrics::callers::Used;
 use crate::metrics::read::{Histogram, durations};
 use crate::overview::{Answer, Node, Overview};
 
@@ -40,6 +42,8 @@ struct State {
     answers: Vec<Answer>,
     /// What clients do: a name, the requests per second, and half and 99 % of their durations in seconds.
     load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
+    /// What each caller uses per second, the busiest first.
+    callers: Vec<(String, Used)>,
     /// Oldest first.
     events: Vec<Event>,
 }
@@ -65,6 +69,7 @@ pub(in crate::cli) async fn run(global: &Global, _: TopArgs) -> anyhow::Result<E
 /// Keeps the state up to date.
 async fn follow(client: Client, state: watch::Sender<State>) {
     let mut before: Option<(Instant, [Histogram; 2])> = None;
+    let mut counters = callers::Counters::new();
     loop {
         let answers = crate::overview::ask(&client).await;
         let up = answers.iter().filter(|(_, answer)| answer.is_ok());
@@ -79,8 +84,10 @@ async fn follow(client: Client, state: watch::Sender<State>) {
             })
         });
         let load = load.collect();
+        let old = std::mem::replace(&mut counters, callers::counters(&details));
+        let callers = callers::rates(&old, &counters, before.map_or(1.0, |(at, _)| (now.0 - at).as_secs_f64()));
         before = Some(now);
-        state.send_replace(State { answers, load, events: events(&details) });
+        state.send_replace(State { answers, load, callers, events: events(&details) });
         tokio::time::sleep(ASK_EVERY).await;
     }
 }
@@ -138,6 +145,7 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
         plain(format!("{rate:>8.0} {name}/s{durations}"))
     }));
     out.push(Line::new());
+    out.extend(callers::lines(&state.callers));
     let room = rows.saturating_sub(out.len() + 2);
     let newest = state.events.get(state.events.len().saturating_sub(room)..).unwrap_or_default();
     out.extend(newest.iter().map(event));
@@ -208,6 +216,7 @@ mod tests {
         let state = State {
             answers: vec![("a:1".into(), Ok(status))],
             load: vec![("writes", 12.4, Some([0.001, f64::INFINITY]))],
+            callers: Vec::new(),
             events: (0..50).map(happened).collect(),
         };
         let lines = lines(&state, 20);

@@ -89,7 +89,7 @@ pub fn status(failure: Failure) -> Status {
     let error = match failure.code {
         _ if failure.class == Class::Indeterminate => Error::TimedOut,
         Code::NotPrimary | Code::NotReady => return Status::unavailable(NOT_EXECUTED),
-        Code::Overloaded => Error::TooManyRequests,
+        Code::Overloaded | Code::QuotaExceeded => Error::TooManyRequests,
         Code::DiskFull => Error::NoSpace,
         Code::Limit => Error::RequestTooLarge,
         Code::LeaseGone => Error::LeaseNotFound,

@@ -41,6 +41,7 @@ use tonic::service::Routes;
 use tonic::{Response, Status};
 
 use super::forward::Forwarder;
+use super::metered::Metered;
 use super::native::Limits;
 use crate::access::Access;
 use crate::metrics;
@@ -131,11 +132,12 @@ pub(crate) fn with_http(etcd: &Etcd, services: Router) -> anyhow::Result<Router>
 /// Returns the gRPC services, with the check of callers and the limits.
 pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
     let limits = limits.reporting_with(error::status);
-    Routes::new(limits.data(KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)))
-        .add_service(limits.data(LeaseServer::new(etcd.clone())))
-        .add_service(limits.data(WatchServer::new(etcd.clone())))
-        .add_service(limits.data(LockServer::new(etcd.clone())))
-        .add_service(limits.data(ElectionServer::new(etcd.clone())))
+    let kv = KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Routes::new(Metered(limits.data(kv), error::status))
+        .add_service(Metered(limits.data(LeaseServer::new(etcd.clone())), error::status))
+        .add_service(Metered(limits.data(WatchServer::new(etcd.clone())), error::status))
+        .add_service(Metered(limits.data(LockServer::new(etcd.clone())), error::status))
+        .add_service(Metered(limits.data(ElectionServer::new(etcd.clone())), error::status))
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))

@@ -28,6 +28,7 @@ pub(crate) fn router(forwarder: &Arc<Forwarder>) -> Router {
         .route("/v1/kv/{*key}", get(kv::read).put(kv::put).delete(kv::delete).post(kv::increment))
         .route(scan::PATH, get(scan::scan))
         .route("/v1/batch", post(batch::batch))
+        .route_layer(axum::middleware::from_fn(super::metered::http))
         .route_layer(from_fn_with_state(Arc::clone(forwarder), forward::to_primary))
         .with_state(forwarder.node().clone())
 }

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{detail, kv};
-use crate::access::{Action, Caller};
+use crate::access::{Action, Caller, Permissions, Tally, WAIT_MAX};
 use crate::metrics::Request as Call;
 use crate::net::ReplyBudget;
 use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline};
@@ -91,10 +91,13 @@ struct Done {
     sent: usize,
     /// The rest of a request that no longer needs its content.
     rest: Option<BoxFuture<'static, Done>>,
+    /// A request that has waited for the quota of its user, and when it arrived.
+    due: Option<(Instant, v1::Request)>,
 }
 
 struct Pipeline {
     service: Service,
+    tally: Tally,
     caller: Caller,
     replies: Replies,
     /// Requests that were not replied to.
@@ -112,6 +115,7 @@ impl Pipeline {
         let writes = Unacknowledged::new(service.clone(), Ack::Committed);
         Self {
             service,
+            tally: caller.tally(),
             caller,
             replies,
             open: 0,
@@ -127,10 +131,15 @@ impl Pipeline {
         let mut arrived = Instant::now();
         // A message can have more requests than may be in progress.
         let mut requests_left = Vec::new().into_iter();
+        let mut due = None;
         while !has_ended || self.open > 0 || requests_left.len() > 0 {
+            if let Some((arrived, request)) = due.take() {
+                self.start(arrived, vec![request], &self.caller.permissions());
+            }
+            self.tally.keep(self.open - self.ready.len());
             let has_room = self.open < REQUESTS_MAX && self.bytes < BYTES_MAX;
             if has_room && requests_left.len() > 0 {
-                self.start(arrived, requests_left.by_ref().take(REQUESTS_MAX).collect());
+                self.admit(arrived, requests_left.by_ref().take(REQUESTS_MAX).collect());
                 continue;
             }
             let message = tokio::select! {
@@ -147,6 +156,7 @@ impl Pipeline {
                     self.open -= done.sent;
                     self.ready.extend(done.ready);
                     self.running.extend(done.rest);
+                    due = done.due;
                     done.appended.into_iter().for_each(|(ticket, write)| self.writes.push(ticket, write));
                     for (ticket, rejected) in done.rejected {
                         self.running.push(explain(self.service.clone(), ticket, rejected).boxed());
@@ -174,17 +184,52 @@ impl Pipeline {
         }
     }
 
-    /// Starts requests that have arrived together.
-    fn start(&mut self, arrived: Instant, requests: Vec<v1::Request>) {
+    /// Starts, delays or refuses requests that have arrived together, as the quota of the caller allows.
+    fn admit(&mut self, arrived: Instant, requests: Vec<v1::Request>) {
         self.open += requests.len();
+        let permissions = self.caller.permissions();
+        if let Ok(permissions) = &permissions {
+            self.tally.set_quota(permissions.quota);
+        }
+        if permissions.is_err() || !self.tally.is_limited() {
+            let count = requests.len();
+            let bytes = self.start(arrived, requests, &permissions);
+            return self.tally.count(count, bytes);
+        }
+        let mut admitted = Vec::new();
+        for request in requests {
+            let bytes = request.encoded_len();
+            // A write that the client gives up while it waits would have an unknown outcome.
+            let timeout = (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms));
+            let patience = timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2));
+            match self.tally.admit(bytes, true, patience) {
+                Ok(Duration::ZERO) => admitted.push(request),
+                Ok(wait) => {
+                    let due = move |()| Done { due: Some((arrived, request)), ..Done::default() };
+                    self.run_group(bytes, tokio::time::sleep(wait).map(due));
+                }
+                Err(f) => self.ready.push(v1::Reply { number: request.number, reply: Some(Answer::Error(detail(f))) }),
+            }
+        }
+        self.start(arrived, admitted, &permissions);
+    }
+
+    /// Starts requests that have arrived together. Returns their size.
+    fn start(
+        &mut self,
+        arrived: Instant,
+        requests: Vec<v1::Request>,
+        permissions: &Result<Permissions, Failure>,
+    ) -> usize {
+        let mut all_bytes = 0;
         let now = self.service.now();
         let waited = arrived.elapsed();
-        let permissions = self.caller.permissions();
         let mut writes = Vec::new();
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadAt, usize, Vec<Read>)> = Vec::new();
         for request in requests {
             let bytes = request.encoded_len();
+            all_bytes += bytes;
             let timeout = (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms));
             let deadline = deadline(timeout) - waited;
             let call = if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write };
@@ -225,6 +270,7 @@ impl Pipeline {
         for (at, bytes, group) in reads {
             self.run_group(bytes, read(self.service.clone(), self.replies.clone(), at, group));
         }
+        all_bytes
     }
 
     fn run_group(&mut self, bytes: usize, group: impl Future<Output = Done> + Send + 'static) {

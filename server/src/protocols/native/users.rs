@@ -21,6 +21,11 @@ impl v1::users_server::Users for UsersApi {
         Ok(Response::new(v1::CreateUserResponse {}))
     }
 
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::Quota> {
+        let r = noted(request, |r| format!("user {:?}", r.user))?;
+        self.0.set_quota(&r).await.map(Response::new).map_err(status)
+    }
+
     async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> Answer<v1::ListUsersResponse> {
         let all = self.0.users().await.map_err(status)?;
         let users = all.users.into_values().collect();

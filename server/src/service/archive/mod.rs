@@ -152,6 +152,7 @@ impl Archive {
     pub fn new(config: &Config, tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         let repository = config.repository.as_deref().map(|url| Repository::open_with(url, key)).transpose()?;
+        let repository = repository.map(|r| r.with_upload_rate(config.backups.upload_rate));
         let interval_max = if config.backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
         let object_bytes_max = (config.archive_object_bytes * 4).min(config.memory_limit / 16);
         let options = ArchiverOptions {

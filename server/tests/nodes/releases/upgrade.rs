@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::support::load::Load;
-use crate::support::{BINARY, Cluster, Scratch, succeed};
+use crate::support::{BINARY, Cluster, Scratch, mainstay, succeed};
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
 async fn replace(cluster: &mut Cluster, id: u64, binary: impl Into<PathBuf>) {
@@ -42,6 +42,9 @@ async fn a_rolling_upgrade_loses_nothing_and_can_be_undone_before_it_is_complete
         load.more(100).await;
         operate(&cluster, &format!("user{id}"));
     }
+    // The old node would not enforce it.
+    let quota = mainstay(&["user", "quota", "user1", "--requests", "9", "--endpoints", &cluster.endpoint_list()]);
+    assert!(!quota.status.success(), "{quota:?}");
     for id in [2, 1] {
         replace(&mut cluster, id, &released).await;
         load.more(100).await;

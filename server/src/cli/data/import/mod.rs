@@ -15,12 +15,15 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::stream::{BoxStream, FuturesUnordered};
+use mainstay_backup::Pace;
 use mainstay_client::{Client, Error, Write, Written};
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::put::AckLevel;
+use crate::cli::backup::parse_rate;
 use crate::cli::progress::Progress;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
@@ -62,6 +65,9 @@ pub struct ImportArgs {
     /// Maximum number of batches sent at the same time
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: u16,
+    /// Maximum size of keys and values per second, such as 10MiB; default: no limit
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
+    max_rate: Option<u64>,
     /// When a batch counts as done
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
@@ -134,7 +140,8 @@ async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
-    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack.ack())).await };
+    let pace = Pace::new(args.max_rate.unwrap_or(0));
+    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack.ack(), pace)).await };
     let client = connect::client(global)?;
     let consumed = Arc::new(AtomicU64::new(0));
     let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
@@ -143,7 +150,14 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
     let (tx, rx) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
-    let import = Import { client, ack: args.ack, parallel: usize::from(args.parallel), input: rx };
+    let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
+        let pace = pace.clone();
+        async move {
+            pace.wait(batch.as_ref().map_or(0, |batch| batch.bytes)).await;
+            batch
+        }
+    });
+    let import = Import { client, ack: args.ack, parallel: usize::from(args.parallel), input: input.boxed() };
     let (tally, failure) = import
         .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
         .await;
@@ -200,7 +214,7 @@ struct Import {
     client: Client,
     ack: AckLevel,
     parallel: usize,
-    input: mpsc::Receiver<Result<Batch, InputError>>,
+    input: BoxStream<'static, Result<Batch, InputError>>,
 }
 
 impl Import {
@@ -249,7 +263,7 @@ impl Import {
                     bytes_in_flight -= sent.tally.bytes;
                     record_result(sent, &mut tally, &mut failure);
                 }
-                next = self.input.recv(), if room => match next {
+                next = self.input.next(), if room => match next {
                     Some(Ok(batch)) => waiting = Some(batch),
                     Some(Err(error)) => failure = Some(Failure::Input(error)),
                     None => ended = true,

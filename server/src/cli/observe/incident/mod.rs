@@ -1,5 +1,6 @@
 //! `mainstay incident report`: collects what the nodes know about an incident. [`report`] writes the report.
 
+mod cause;
 mod report;
 
 use clap::{Args, Subcommand};
@@ -18,11 +19,11 @@ use report::{Facts, Report};
 Examples:
   mainstay incident report --since 2h > incident.md")]
 pub enum IncidentCommand {
-    /// Print what happened, how long clients were affected and what was lost, as Markdown
+    /// Print what happened and why, how long clients were affected and what was lost, as Markdown
     Report(ReportArgs),
 }
 
-/// Print what happened, how long clients were affected and what was lost, as Markdown
+/// Print what happened and why, how long clients were affected and what was lost, as Markdown
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -47,8 +48,11 @@ pub(in crate::cli) async fn run(global: &Global, command: IncidentCommand) -> an
     if args.since >= args.until {
         return Err(crate::cli::failure::usage("--since must be earlier than --until"));
     }
-    let Collected { answers, nodes, mut events, mut missing } = collect(global, args.since).await?;
-    events.retain(|e| e.time_us <= args.until);
+    let Collected { answers, nodes, mut events, mut missing } = collect(global, 0).await?;
+    // The old primary was elected before the incident, and may explain its end only after it.
+    let mut failovers = cause::failovers(&events);
+    failovers.retain(|f| (args.since..=args.until).contains(&f.time_us));
+    events.retain(|e| (args.since..=args.until).contains(&e.time_us));
     let client = connect::client(global)?;
     let mut lost: Vec<(String, LostWrites)> = Vec::new();
     for (addr, _) in &nodes {
@@ -61,8 +65,15 @@ pub(in crate::cli) async fn run(global: &Global, command: IncidentCommand) -> an
         }
     }
     lost.retain(|(_, l)| (args.since..=args.until).contains(&l.commit_ts_us));
-    let facts =
-        Facts { from_us: args.since, to_us: args.until, overview: Overview::new(&answers), events, lost, missing };
+    let facts = Facts {
+        from_us: args.since,
+        to_us: args.until,
+        overview: Overview::new(&answers),
+        events,
+        failovers,
+        lost,
+        missing,
+    };
     let report = Report::new(facts);
     output::print(global.output, &report, || report.to_string())?;
     Ok(if report.is_complete() { Exit::Ok } else { Exit::Warnings })

@@ -8,6 +8,7 @@ use std::fmt::{self, Write as _};
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
+use super::cause::Failover;
 use crate::events::{Level, Merged};
 use crate::format::escape::markdown;
 use crate::format::size::millis;
@@ -32,6 +33,8 @@ pub(super) struct Facts {
     pub overview: Overview,
     /// The events in this time.
     pub events: Vec<Merged>,
+    /// The changes of the primary in this time.
+    pub failovers: Vec<Failover>,
     /// The lost writes of this time, each with the address of its node.
     pub lost: Vec<(String, LostWrites)>,
     /// Addresses of the nodes that did not answer.
@@ -76,6 +79,7 @@ pub(super) struct Report {
     interruptions: Vec<Interruption>,
     /// Times at which a node became the primary without knowing how long writes had waited.
     unmeasured: Vec<String>,
+    failovers: Vec<Failover>,
     lost: Vec<Lost>,
     events: Vec<Merged>,
     missing: Vec<String>,
@@ -99,6 +103,7 @@ impl Report {
             interrupted_ms: total_us(&interruptions).div_ceil(1000),
             unmeasured: unmeasured(&facts.events),
             interruptions,
+            failovers: facts.failovers,
             lost,
             events: facts.events,
             missing: facts.missing,
@@ -189,8 +194,15 @@ impl fmt::Display for Report {
             writeln!(f, "This report is incomplete, because {} did not answer.\n", markdown(&self.missing.join(", ")))?;
         }
         self.write_interruptions(f)?;
+        writeln!(f, "## Causes\n")?;
+        if self.failovers.is_empty() {
+            writeln!(f, "No change of the primary was reported.\n")?;
+        }
+        self.failovers.iter().try_for_each(|failover| write!(f, "{failover}"))?;
         self.write_lost(f)?;
-        self.write_events(f)
+        self.write_events(f)?;
+        writeln!(f, "\n## Actions\n\n<!-- What was done, and what remains to be done? By whom, and by when? -->\n")?;
+        writeln!(f, "## Lessons\n\n<!-- What went well, what did not, and what would have shortened the incident? -->")
     }
 }
 
@@ -310,6 +322,7 @@ mod tests {
             to_us: START + 3_600_000_000,
             overview: Overview::new(&[("a:1".to_owned(), Ok(lead))]),
             events,
+            failovers: Vec::new(),
             lost: Vec::new(),
             missing: Vec::new(),
         }

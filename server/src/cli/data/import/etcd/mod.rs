@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
+use mainstay_backup::Pace;
 use mainstay_client::{Ack, Client, Scan};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -61,7 +62,7 @@ struct Summary {
     degraded: bool,
 }
 
-pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack, pace: Pace) -> anyhow::Result<Exit> {
     let mut source = Source::new(&args.source, global.timeout)?;
     let revision = source.connect().await?.unsigned_abs();
     if let Some(dir) = &args.prepare {
@@ -81,7 +82,7 @@ pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack) -> anyhow::Re
         finish.cancel();
     }
     let leases = Leases::new(client.clone());
-    let mut mirror = Mirror::new(source, Target::new(client, ack, &leases), &finish);
+    let mut mirror = Mirror::new(source, Target::new(client, ack, pace, &leases), &finish);
     let newest = tokio::select! {
         newest = mirror.run(global.timeout) => newest?,
         never = leases.keep_alive() => match never {},

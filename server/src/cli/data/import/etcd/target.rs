@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_backup::Pace;
 use mainstay_client::{Ack, Client, Metadata, Write, Written};
 use mainstay_proto::etcd::KeyValue;
 
@@ -20,6 +21,7 @@ pub(super) struct Target<'a> {
     pub(super) client: Client,
     pub(super) leases: &'a Leases,
     ack: Ack,
+    pace: Pace,
     /// The newest unwritten change of each key. `None` deletes it.
     batch: BTreeMap<Vec<u8>, Option<KeyValue>>,
     bytes: usize,
@@ -29,8 +31,18 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn new(client: Client, ack: Ack, leases: &'a Leases) -> Self {
-        Self { client, leases, ack, batch: BTreeMap::new(), bytes: 0, put: 0, deleted: 0, last: Written::default() }
+    pub(super) fn new(client: Client, ack: Ack, pace: Pace, leases: &'a Leases) -> Self {
+        Self {
+            client,
+            leases,
+            ack,
+            pace,
+            batch: BTreeMap::new(),
+            bytes: 0,
+            put: 0,
+            deleted: 0,
+            last: Written::default(),
+        }
     }
 
     pub(super) async fn put(&mut self, source: &Source, new: &KeyValue) -> anyhow::Result<()> {
@@ -66,6 +78,8 @@ impl<'a> Target<'a> {
         if self.batch.is_empty() {
             return Ok(());
         }
+        let sizes = self.batch.iter().map(|(key, new)| key.len() + new.as_ref().map_or(0, |new| new.value.len()));
+        self.pace.wait(sizes.sum::<usize>() as u64).await;
         let write = self.batch.iter().fold(Write::new().ack(self.ack), |write, (key, new)| {
             let Some(new) = new else { return write.delete(&key[..]) };
             let metadata = Metadata { lease: new.lease.cast_unsigned(), ..Metadata::default() };

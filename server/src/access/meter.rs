@@ -1,0 +1,226 @@
+//! Counts the load of each caller on this node, and applies the quotas of users.
+//!
+//! All connections and protocols of a caller share one meter. Without a quota, a meter only adds to counters: it takes no
+//! lock and reads no clock.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
+
+use mainstay_proto::v1::Quota;
+use tokio::time::Instant;
+
+use super::quota::Allowance;
+use crate::metrics::{Callers, Usage};
+use crate::service::{Class, Code, Failure};
+
+/// Number of meters from which callers without a user share one. This bounds the memory and the series of the metrics.
+const METERS_MAX: usize = 256;
+/// Time between two removals of the meters that were not used meanwhile.
+const IDLE: Duration = Duration::from_secs(600);
+
+/// A caller, as far as its load is concerned.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Who {
+    User(String),
+    /// The name in a certificate that allows everything. A user can have the same name.
+    Admin(String),
+    /// A caller of a node without TLS.
+    Address(IpAddr),
+    Others,
+}
+
+impl Who {
+    /// Returns the name for metrics. Names of users contain neither colons nor brackets.
+    fn label(&self) -> String {
+        match self {
+            Self::User(name) => name.clone(),
+            Self::Admin(name) => {
+                let plain = |c: char| if c.is_ascii_alphanumeric() || " .-_@".contains(c) { c } else { '?' };
+                format!("admin:{}", name.chars().take(64).map(plain).collect::<String>())
+            }
+            Self::Address(ip) => ip.to_string(),
+            Self::Others => "(others)".to_owned(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Meter {
+    usage: Arc<Usage>,
+    is_limited: AtomicBool,
+    allowance: Mutex<Allowance>,
+    /// The number of requests at the last removal of unused meters.
+    requests_before: AtomicU64,
+}
+
+impl Meter {
+    fn allowance(&self) -> MutexGuard<'_, Allowance> {
+        self.allowance.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_in_use(self: &Arc<Self>) -> bool {
+        let requests = self.usage.requests.load(Relaxed);
+        let had_requests = self.requests_before.swap(requests, Relaxed) != requests;
+        had_requests || Arc::strong_count(self) > 1 || !self.allowance().charge(Instant::now(), 0).is_zero()
+    }
+}
+
+/// The meters of all callers of a node.
+#[derive(Debug)]
+pub(super) struct Meters {
+    metrics: Callers,
+    /// The meters, and when unused ones were last removed.
+    all: RwLock<(HashMap<Who, Arc<Meter>>, Instant)>,
+}
+
+impl Meters {
+    pub(super) fn new(metrics: Callers) -> Self {
+        Self { metrics, all: RwLock::new((HashMap::new(), Instant::now())) }
+    }
+
+    pub(super) fn open(&self, who: &Who) -> Tally {
+        let known = self.all.read().unwrap_or_else(PoisonError::into_inner).0.get(who).cloned();
+        Tally { meter: known.unwrap_or_else(|| self.add(who)), places: 0 }
+    }
+
+    fn add(&self, who: &Who) -> Arc<Meter> {
+        let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
+        let (meters, cleaned) = &mut *all;
+        let now = Instant::now();
+        if now - *cleaned >= IDLE {
+            *cleaned = now;
+            meters.retain(|_, meter| meter.is_in_use());
+        }
+        // A user needs a meter of its own for the quota. The number of users has a limit.
+        let has_room = matches!(who, Who::User(_)) || meters.len() < METERS_MAX || meters.contains_key(who);
+        let who = if has_room { who } else { &Who::Others };
+        let new = || Meter {
+            usage: self.metrics.usage(who.label()),
+            is_limited: AtomicBool::new(false),
+            allowance: Mutex::new(Allowance::new(now)),
+            requests_before: AtomicU64::new(0),
+        };
+        Arc::clone(meters.entry(who.clone()).or_insert_with(|| Arc::new(new())))
+    }
+}
+
+/// Counts one call or stream on the meter of its caller. Dropping it returns its places in flight; a clone has none.
+#[derive(Debug)]
+pub struct Tally {
+    meter: Arc<Meter>,
+    places: u64,
+}
+
+impl Clone for Tally {
+    fn clone(&self) -> Self {
+        Self { meter: Arc::clone(&self.meter), places: 0 }
+    }
+}
+
+impl Tally {
+    /// Whether the caller has a quota.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.meter.is_limited.load(Relaxed)
+    }
+
+    /// Applies the quota that was just read with the permissions of the caller.
+    pub fn set_quota(&self, quota: Quota) {
+        let is_limited = quota != Quota::default();
+        if is_limited || self.is_limited() {
+            let mut allowance = self.meter.allowance();
+            allowance.set(quota);
+            self.meter.is_limited.store(is_limited, Relaxed);
+        }
+    }
+
+    /// Counts a request of which `bytes` have arrived. Returns how long it has to wait, at most `patience`.
+    ///
+    /// # Errors
+    /// `QuotaExceeded`. The request must not be executed.
+    pub fn admit(&mut self, bytes: usize, is_in_flight: bool, patience: Duration) -> Result<Duration, Failure> {
+        let usage = &self.meter.usage;
+        let mut wait = Duration::ZERO;
+        if self.is_limited() {
+            let places = u64::from(is_in_flight);
+            let admitted = self.meter.allowance().admit(Instant::now(), bytes as u64, places, patience);
+            wait = admitted.map_err(|quota| {
+                usage.refused.fetch_add(1, Relaxed);
+                let text = format!("the user {:?} has used up its quota of {quota}; try again shortly", usage.name);
+                Failure::new(Code::QuotaExceeded, Class::NotExecuted, text)
+            })?;
+            self.places += places;
+            usage.delayed.fetch_add(u64::from(!wait.is_zero()), Relaxed);
+        }
+        self.count(1, bytes);
+        Ok(wait)
+    }
+
+    /// Counts requests without asking the quota.
+    pub fn count(&self, requests: usize, bytes: usize) {
+        self.meter.usage.requests.fetch_add(requests as u64, Relaxed);
+        self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Counts bytes of admitted requests or of their answers. Returns the time until the caller is within its quota again.
+    pub fn charge(&self, bytes: usize) -> Duration {
+        self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
+        if self.is_limited() { self.meter.allowance().charge(Instant::now(), bytes as u64) } else { Duration::ZERO }
+    }
+
+    /// Returns the places of finished requests. `in_flight` is the number of the others.
+    pub fn keep(&mut self, in_flight: usize) {
+        let finished = self.places.saturating_sub(in_flight as u64);
+        if finished > 0 {
+            self.places -= finished;
+            self.meter.allowance().release(finished);
+        }
+    }
+}
+
+impl Drop for Tally {
+    fn drop(&mut self) {
+        self.keep(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(n: usize) -> Who {
+        Who::Address(std::net::Ipv4Addr::from_bits(u32::try_from(n).unwrap()).into())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_addresses_share_a_meter_until_unused_ones_are_removed() {
+        let meters = Meters::new(Callers::default());
+        let name = |who: &Who| meters.open(who).meter.usage.name.clone();
+        (0..METERS_MAX).for_each(|n| drop(meters.open(&address(n))));
+        assert_eq!(name(&address(1000)), "(others)");
+        assert_eq!(name(&Who::User("billing".into())), "billing");
+        meters.open(&address(7)).count(1, 0);
+        tokio::time::advance(IDLE).await;
+        assert_eq!(name(&address(1000)), "0.0.3.232");
+        assert_eq!(meters.open(&address(7)).meter.usage.requests.load(Relaxed), 1);
+    }
+
+    #[test]
+    fn a_user_shares_places_between_calls_but_not_with_an_administrator() {
+        let meters = Meters::new(Callers::default());
+        let admit = |who: Who, in_flight| {
+            let mut tally = meters.open(&who);
+            tally.set_quota(Quota { in_flight, ..Quota::default() });
+            tally.admit(0, true, Duration::ZERO).map(|_| tally).map_err(|f| (f.code, f.class))
+        };
+        let first = admit(Who::User("a".into()), 1).unwrap();
+        assert!(admit(Who::Admin("a".into()), 0).is_ok());
+        drop(first.clone());
+        assert_eq!(admit(Who::User("a".into()), 1).unwrap_err(), (Code::QuotaExceeded, Class::NotExecuted));
+        drop(first);
+        assert!(admit(Who::User("a".into()), 1).is_ok());
+    }
+}
