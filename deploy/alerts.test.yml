@@ -189,6 +189,21 @@ tests:
         exp_samples:
           - { labels: '{alertname="MainstayZoneCritical"}', value: 1 }
 
+  - name: A cluster in mode async can no longer fail over by itself
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_tolerated_failures{job="db", instance="a"}', values: 0x60 }
+      - { series: 'mainstay_tolerated_failures_with_loss{job="db", instance="a"}', values: 1x30 0x30 }
+      - { series: 'mainstay_cluster_members{job="db", instance="a"}', values: 3x60 }
+      - { series: 'mainstay_commit_mode_info{job="db", instance="a", mode="async"}', values: 1x60 }
+    promql_expr_test:
+      - { <<: *firing, eval_time: 25m, exp_samples: [] }
+      - <<: *firing
+        eval_time: 50m
+        exp_samples:
+          - { labels: '{alertname="MainstaySurvivesNoFailure"}', value: 1 }
+
   - name: The bucket cannot be reached, and then has disappeared
     interval: 1m
     input_series:

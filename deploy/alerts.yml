@@ -37,6 +37,7 @@ groups:
         expr: >-
           mainstay_tolerated_failures == 0 and mainstay_cluster_members > 2
           unless on (job, instance) mainstay_commit_mode_info{mode="async"}
+          or mainstay_tolerated_failures_with_loss == 0 and mainstay_cluster_members > 2
         for: 15m
         labels: { severity: critical }
         annotations:

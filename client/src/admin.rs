@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use mainstay_proto::v1::{
-    ChangeClusterRequest, CopyFrom, CreateBackupProgress, CreateBackupRequest, ListDamageRequest, ListDamageResponse,
-    ListLostWritesRequest, LostWrites, ModeChange, PromoteRequest, PromoteResponse, RepairTableRequest,
-    RepairTableResponse, RepairTableStart, ScrubProgress, ScrubRequest, StatusRequest, StatusResponse,
-    SwitchOverRequest, WaitArchivedRequest, change_cluster_request, repair_table_request,
+    BoundedModeChange, ChangeClusterRequest, CopyFrom, CreateBackupProgress, CreateBackupRequest, ListDamageRequest,
+    ListDamageResponse, ListLostWritesRequest, LostWrites, MaxLag, ModeChange, PromoteRequest, PromoteResponse,
+    RepairTableRequest, RepairTableResponse, RepairTableStart, ScrubProgress, ScrubRequest, StatusRequest,
+    StatusResponse, SwitchOverRequest, WaitArchivedRequest, change_cluster_request, repair_table_request,
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -56,6 +56,15 @@ impl Scrubbing {
         let next = self.messages.message().await;
         next.map_err(|status| Error::from_status(&self.endpoint, &status, false))
     }
+}
+
+/// Who starts a failover that may lose acknowledged writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LossPolicy {
+    /// An operator.
+    Never,
+    /// The cluster itself.
+    Auto,
 }
 
 impl Client {
@@ -115,6 +124,15 @@ impl Client {
     pub async fn set_mode(&self, mode: &str, min_in_sync: u32) -> Result<()> {
         let mode = ModeChange { mode: mode.to_owned(), min_in_sync };
         self.change_cluster(change_cluster_request::Change::Mode(mode)).await
+    }
+
+    /// Changes the commit mode to `async` with a bound for the acknowledged writes that a failover can lose.
+    ///
+    /// # Errors
+    /// `REFUSED` if the cluster rejects the change.
+    pub async fn set_async_mode(&self, max_lag: MaxLag, loss: LossPolicy) -> Result<()> {
+        let mode = BoundedModeChange { max_lag: Some(max_lag), automatic: loss == LossPolicy::Auto };
+        self.change_cluster(change_cluster_request::Change::BoundedMode(mode)).await
     }
 
     /// Removes a node from the cluster. You can stop the node when this returns.

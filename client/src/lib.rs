@@ -87,14 +87,14 @@ mod users;
 mod watch;
 mod write;
 
-pub use admin::{BackupProgress, Scrubbing};
+pub use admin::{BackupProgress, LossPolicy, Scrubbing};
 pub use breaker::{Breaker, CircuitState};
 pub use client::{Builder, Client};
 pub use error::{Current, Error, ErrorClass, Result};
 pub use lease::Lease;
 pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
-    ListUsersResponse, LostWrites, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
+    ListUsersResponse, LostWrites, MaxLag, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
 };
 pub use mainstay_proto::v1::{Quota, SetQuotaRequest};
 pub use nodes::Limits;

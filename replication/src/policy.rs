@@ -1,5 +1,6 @@
 //! What a cluster may decide without an operator. It is a part of the configuration, so every new primary knows it.
 
+use std::fmt;
 use std::time::Duration;
 
 use mainstay_engine::codec::{Cursor, Malformed, put_slice, put_varint};
@@ -9,7 +10,7 @@ use crate::rule::MEMBERS_MAX;
 /// The default decides nothing, and is the only policy that format 1 can store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Mode `async`: the limit for acknowledged records that are not yet on a majority of the voters with data (R26).
+    /// Mode `async`: the limit for acknowledged records that are not committed yet (R26).
     pub max_lag: Option<MaxLag>,
     /// Mode `async`: whether a replica may take over and lose up to `max_lag` (R27).
     pub accepts_loss: bool,
@@ -30,6 +31,19 @@ pub enum MaxLag {
     Time(Duration),
     /// Their size in bytes.
     Bytes(u64),
+}
+
+impl fmt::Display for MaxLag {
+    /// Writes the bound as `--max-lag` takes it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            MaxLag::Time(time) if time.subsec_millis() == 0 => write!(f, "{}s", time.as_secs()),
+            MaxLag::Time(time) => write!(f, "{}ms", time.as_millis()),
+            MaxLag::Bytes(bytes) if bytes.is_multiple_of(1 << 20) => write!(f, "{}MiB", bytes >> 20),
+            MaxLag::Bytes(bytes) if bytes.is_multiple_of(1 << 10) => write!(f, "{}KiB", bytes >> 10),
+            MaxLag::Bytes(bytes) => write!(f, "{bytes}B"),
+        }
+    }
 }
 
 /// Chooses the times of heartbeats, leases and timeouts.

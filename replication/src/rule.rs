@@ -7,7 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::policy::Policy;
+use crate::policy::{MaxLag, Policy};
 
 /// Number of a node in its cluster. The operator chooses it; it is unique and above 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,7 +46,7 @@ pub enum Mode {
         /// Replicas besides the primary.
         k: u8,
     },
-    /// Durable on the primary.
+    /// Durable on the primary. With `max_lag`, that is only enough for the acknowledgement: see [`Rule::commit_mode`].
     Async,
 }
 
@@ -203,7 +203,7 @@ impl Rule {
         if voters == 0 || voters > VOTERS_MAX || self.members.len() > MEMBERS_MAX || !ascending {
             return Err(RuleError::Members);
         }
-        let needs = match self.mode {
+        let needs = match self.commit_mode() {
             Mode::SemiSync { k } => usize::from(k) + 1,
             Mode::Sync => usize::from(self.min_in_sync).max(1),
             Mode::Quorum | Mode::Async => 1,
@@ -217,6 +217,23 @@ impl Rule {
     pub fn needed_format(&self) -> u32 {
         let is_new = |m: &Member| !m.zone.is_empty();
         if self.policy != Policy::default() || self.members.iter().any(is_new) { 2 } else { 1 }
+    }
+
+    /// How far acknowledgements may be ahead of the commits; `None` if they never are.
+    #[must_use]
+    pub fn max_lag(&self) -> Option<MaxLag> {
+        self.policy.max_lag.filter(|_| self.mode == Mode::Async)
+    }
+
+    /// The mode by which records are committed. With `max_lag`, the primary acknowledges them earlier, so a commit means that
+    /// every later primary has the record. Of two data nodes, one may leave by a stored decision, as in mode `sync`.
+    #[must_use]
+    pub fn commit_mode(&self) -> Mode {
+        match self.max_lag() {
+            None => self.mode,
+            Some(_) if self.data().len() == 2 => Mode::Sync,
+            Some(_) => Mode::Quorum,
+        }
     }
 
     /// The member on this disk.
@@ -271,7 +288,7 @@ impl Rule {
     pub fn commits(&self, durable: Set) -> bool {
         let durable = durable.and(self.data());
         let on_primary = || durable.contains_all(self.set(|d| d == self.primary)) && !durable.is_empty();
-        match self.mode {
+        match self.commit_mode() {
             Mode::Sync => durable.contains_all(self.in_sync()) && durable.len() >= usize::from(self.min_in_sync).max(1),
             Mode::Quorum => durable.len() * 2 > self.data().len(),
             Mode::SemiSync { k } => on_primary() && durable.len() > usize::from(k),
@@ -295,7 +312,7 @@ impl Rule {
     /// Whether writes currently have fewer copies than the mode intends.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
-        self.mode == Mode::Sync && self.in_sync() != self.data()
+        self.commit_mode() == Mode::Sync && self.in_sync() != self.data()
     }
 
     /// How many more voters can fail, whichever they are, without losing a committed record and so that the cluster
@@ -339,14 +356,15 @@ impl Rule {
         let data = left.and(self.data()).len();
         let primary_left =
             self.members.iter().any(|m| m.disk == self.primary) && left.contains_all(self.set(|d| d == self.primary));
-        let can_commit = match self.mode {
+        let can_commit = match self.commit_mode() {
             // The in-sync set shrinks by itself.
             Mode::Sync => data >= usize::from(self.min_in_sync).max(1) && self.is_majority(left),
             Mode::Quorum => data * 2 > self.data().len() && self.is_majority(left),
             Mode::SemiSync { k } => data > usize::from(k),
             Mode::Async => data > 0,
         };
-        can_commit && (primary_left || (self.is_majority(left) && self.is_blocked_by(left)))
+        let may_replace = self.max_lag().is_none() || self.policy.accepts_loss;
+        can_commit && (primary_left || (may_replace && self.is_majority(left) && self.is_blocked_by(left)))
     }
 }
 

@@ -3,6 +3,7 @@
 //! `mainstay status`, the console and the metrics all use these answers. Every figure comes from a node; nothing is
 //! estimated here, and no sentence promises more than the figures prove \[I13\].
 
+mod lag;
 mod zones;
 
 use mainstay_client::Client;
@@ -12,6 +13,7 @@ use mainstay_proto::v1::{ArchiveStatus, PeerStatus, RemoteData, StandbyStatus, S
 use serde::Serialize;
 
 use crate::format::size;
+pub use lag::failover_loss_text;
 pub use zones::survives_zone_loss;
 
 /// An endpoint and its answer.
@@ -22,6 +24,8 @@ pub type Answer = (String, Result<StatusResponse, String>);
 pub struct Overview {
     pub(crate) survives_node_failures: Option<u32>,
     pub(crate) primary_loss: Option<String>,
+    pub(crate) bounded_loss: Option<lag::Bound>,
+    pub(crate) last_failover: Option<lag::LastFailover>,
     pub(crate) archive_lag_ms: Option<u64>,
     pub(crate) archive_lag_records: Option<u64>,
     /// Size of the log that is not yet archived, and the maximum kept for the archive.
@@ -123,6 +127,8 @@ impl Overview {
         Self {
             survives_node_failures: lead.map(|s| s.tolerated_failures),
             primary_loss: lead.map(primary_loss_text),
+            bounded_loss: lead.and_then(lag::bound),
+            last_failover: lead.and_then(lag::last_failover),
             archive_lag_ms: archive.map(|a| a.lag_ms),
             archive_lag_records: archive.and(lead).map(unarchived),
             archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
@@ -195,6 +201,9 @@ fn survival(lead: Option<&StatusResponse>) -> String {
     let up = s.peers.iter().filter(|p| p.connected).count() + 1;
     let degraded = if s.degraded { ", degraded" } else { "" };
     let state = format!("mode {}{degraded}, {up} of {all} nodes connected", s.mode);
+    if let Some(sentence) = lag::survival(s, &state) {
+        return sentence;
+    }
     match s.tolerated_failures {
         0 => format!("Survives no node failure now ({state})."),
         1 => format!("Survives the failure of any 1 node now, without an operator and without loss ({state})."),
@@ -231,7 +240,9 @@ pub fn primary_loss(s: &StatusResponse) -> Loss {
     }
     let newest = s.peers.iter().max_by_key(|p| (p.durable_lsn, std::cmp::Reverse(p.lag_ms)));
     let (copied, ms) = newest.map_or((0, 0), |p| (p.durable_lsn, p.lag_ms));
-    match records_between(copied, s.commit_lsn) {
+    // With a bound, the election does not wait for the replica with the newest log.
+    let copied = if s.bounded_loss.is_some() { copied.min(s.commit_lsn) } else { copied };
+    match records_between(copied, s.commit_lsn.max(s.acknowledged_lsn)) {
         0 => Loss::Nothing,
         records => Loss::Last { records, ms },
     }
@@ -252,7 +263,7 @@ pub fn site_loss(s: &StatusResponse) -> Loss {
     if archive.base_ts_us == 0 || (s.archived_lsn == 0 && s.commit_lsn > 0) {
         return Loss::Unknown("no archived data is known yet");
     }
-    match records_between(s.archived_lsn, s.commit_lsn) {
+    match records_between(s.archived_lsn, s.commit_lsn.max(s.acknowledged_lsn)) {
         0 => Loss::Nothing,
         records => Loss::Last { records, ms: archive.lag_ms },
     }
@@ -315,6 +326,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
         return out;
     };
     out.extend(clocks_differ(lead));
+    out.extend(lag::attention(lead));
     if lead.degraded {
         out.push("degraded: writes have fewer copies than intended until all nodes have caught up".to_owned());
     }

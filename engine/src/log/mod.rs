@@ -308,6 +308,13 @@ impl Log {
         lock(&self.shared.head).last
     }
 
+    /// [`Log::last`], and the size of all records up to it that were appended since the log was opened or truncated.
+    #[must_use]
+    pub fn last_with_bytes(&self) -> (Position, u64) {
+        let head = lock(&self.shared.head);
+        (head.last, head.bytes)
+    }
+
     /// The position before the oldest record that can still be read.
     #[must_use]
     pub fn start(&self) -> Position {
@@ -344,7 +351,12 @@ impl Log {
     /// Nothing was changed after: `BelowCommit` if `lsn` is below `committed` \[I8\], `LogGone` if it is below the
     /// oldest record, `DiskFull` or `TooManyFiles` if the records cannot be saved. `Corruption`, `Stopped`.
     pub fn truncate_above(&self, lsn: Lsn, committed: Lsn) -> Result<Option<CutTail>> {
-        self.shared.truncate_above(lsn, committed)
+        self.cut_above(lsn, committed, false)
+    }
+
+    /// [`Log::truncate_above`]. `acknowledged`: clients may have been told that the records were written.
+    pub(crate) fn cut_above(&self, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
+        self.shared.truncate_above(lsn, committed, acknowledged)
     }
 
     /// Saves every record above `lsn` under `<data>/diverged/` and leaves the log as it is. Returns `None` when there are

@@ -124,13 +124,18 @@ pub(super) fn cut_tail_name(epoch: u64, from: u64, to: u64, committed: bool) -> 
 }
 
 impl Shared {
-    pub(super) fn truncate_above(self: &Arc<Self>, lsn: Lsn, committed: Lsn) -> Result<Option<CutTail>> {
+    pub(super) fn truncate_above(
+        self: &Arc<Self>,
+        lsn: Lsn,
+        committed: Lsn,
+        acknowledged: bool,
+    ) -> Result<Option<CutTail>> {
         self.check_stopped()?;
         if lsn < committed && !planted(Bug::CutBelowCommit) {
             return Err(Error::BelowCommit { asked: lsn, committed });
         }
         let _leading = Leadership::new(self, self.gate.acquire(&*self.env.clock));
-        self.cut_alone(lsn)
+        self.cut_alone(lsn, acknowledged)
     }
 
     pub(super) fn save_above(self: &Arc<Self>, lsn: Lsn, committed: bool) -> Result<Option<CutTail>> {
@@ -144,7 +149,7 @@ impl Shared {
         self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
     }
 
-    fn cut_alone(self: &Arc<Self>, lsn: Lsn) -> Result<Option<CutTail>> {
+    fn cut_alone(self: &Arc<Self>, lsn: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
         // The whole log must be on disk first, so that a crash leaves either the old log or the truncated one.
         let mut head = loop {
             self.write_group(true)?;
@@ -158,7 +163,7 @@ impl Shared {
             return Ok(None);
         }
         let (end, segment, offset) = self.find_cut(lsn)?;
-        let (tail, first_cut) = self.save_tail(end.lsn, head.last, false)?;
+        let (tail, first_cut) = self.save_tail(end.lsn, head.last, acknowledged)?;
         let intent = Intent { end, first_cut };
         let written = crate::fs::write_atomic(&*self.env.fs, &self.log_dir, INTENT, &intent.encode());
         if let Err(e) = written {

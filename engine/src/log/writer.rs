@@ -59,6 +59,8 @@ impl SegmentWrite {
 #[derive(Debug)]
 pub(super) struct Head {
     pub(super) last: Position,
+    /// Size of the records that were appended since the log was opened or truncated.
+    pub(super) bytes: u64,
     /// Highest durable LSN stated by a frame so far, written or not.
     pub(super) evidence: Lsn,
     pub(super) segment: Arc<Segment>,
@@ -70,7 +72,7 @@ pub(super) struct Head {
 
 impl Head {
     pub(super) fn new(last: Position, evidence: Lsn, segment: Arc<Segment>, offset: u64) -> Self {
-        Self { last, evidence, segment, offset, pending: VecDeque::new(), spare: Vec::new() }
+        Self { last, bytes: 0, evidence, segment, offset, pending: VecDeque::new(), spare: Vec::new() }
     }
 
     /// The pending write to which the next frame is appended.
@@ -220,6 +222,7 @@ impl Shared {
         let offset = head.offset;
         self.seal(head, record_len);
         head.last = position;
+        head.bytes += record_len as u64;
         head.segment.note(position.lsn, offset);
         let write = head.write();
         write.last = position.lsn;

@@ -437,6 +437,15 @@ impl Store {
     /// # Errors
     /// `BelowCommit` \[I8\]. Any other error stops the store.
     pub fn truncate_above(&self, lsn: Lsn) -> Result<Option<crate::log::CutTail>> {
+        self.cut_above(lsn, false)
+    }
+
+    /// [`Store::truncate_above`]. `acknowledged`: clients may have been told that the records were written, and the name of
+    /// the saved file says so.
+    ///
+    /// # Errors
+    /// As [`Store::truncate_above`].
+    pub fn cut_above(&self, lsn: Lsn, acknowledged: bool) -> Result<Option<crate::log::CutTail>> {
         let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         let _cutting = self.truncating.lock().unwrap_or_else(PoisonError::into_inner);
         let committed = self.committed.get().max(self.tree.applied().lsn);
@@ -447,7 +456,7 @@ impl Store {
             lowered.write(&self.env, &self.dir).map_err(|e| self.final_if_sync(e))?;
             *saved = lowered;
         }
-        self.log.truncate_above(lsn, committed)
+        self.log.cut_above(lsn, committed, acknowledged)
     }
 
     /// Creates a checkpoint in the new directory `to`: hard links to the tables of everything applied so far.

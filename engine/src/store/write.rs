@@ -68,6 +68,20 @@ impl Store {
         Ok(position)
     }
 
+    /// Appends `count` records that change nothing, so that no write gets their LSNs.
+    ///
+    /// # Errors
+    /// Those of the log.
+    pub fn append_empty(&self, epoch: Epoch, count: u64) -> Result<()> {
+        let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = self.next_ts(&self.log.last());
+        let mut body = Vec::new();
+        Batch::new().encode(&mut body);
+        let appended = (0..count).try_for_each(|_| self.log.append(Kind::Batch, epoch, now, 0, 0, &body).map(drop));
+        self.wake_log.wake();
+        appended
+    }
+
     /// Appends the first record of a timeline. Its LSN may jump \[I11\].
     ///
     /// # Errors

@@ -1492,6 +1492,15 @@ pub struct StatusResponse {
     /// The distance that leases and timeouts are chosen for: "site", "continent", "world".
     #[prost(string, tag = "82")]
     pub times: ::prost::alloc::string::String,
+    /// Set in mode async with a bound.
+    #[prost(message, optional, tag = "60")]
+    pub bounded_loss: ::core::option::Option<BoundedLoss>,
+    /// On a primary with such a bound: writes up to here may be acknowledged, although they are not committed yet.
+    #[prost(uint64, tag = "61")]
+    pub acknowledged_lsn: u64,
+    /// On a primary that took over without the former one: what that may have lost.
+    #[prost(message, optional, tag = "62")]
+    pub failover_loss: ::core::option::Option<FailoverLoss>,
     /// Tables and log files that are known to be damaged.
     #[prost(uint64, tag = "24")]
     pub damaged_files: u64,
@@ -1538,6 +1547,42 @@ pub struct Zone {
     /// Whether all nodes of the zone can fail now without loss of data or service.
     #[prost(bool, tag = "2")]
     pub can_fail: bool,
+}
+/// A limit for the acknowledged writes that a failover can lose. Exactly one field is above 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MaxLag {
+    /// The time in which they were made.
+    #[prost(uint64, tag = "1")]
+    pub ms: u64,
+    /// The size of their records.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BoundedLoss {
+    #[prost(message, optional, tag = "1")]
+    pub max_lag: ::core::option::Option<MaxLag>,
+    /// Whether a replica takes over without an operator.
+    #[prost(bool, tag = "2")]
+    pub automatic: bool,
+    /// On a primary: number of nodes that can fail now without an operator, with a loss within the bound.
+    #[prost(uint32, tag = "3")]
+    pub tolerated_failures: u32,
+    /// On a primary: new writes wait, because the bound is reached.
+    #[prost(bool, tag = "4")]
+    pub holds_writes: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailoverLoss {
+    /// The former primary.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The bound that it kept.
+    #[prost(message, optional, tag = "2")]
+    pub max_lag: ::core::option::Option<MaxLag>,
+    /// The records that only it had, acknowledged or not. Absent until it has returned.
+    #[prost(uint64, optional, tag = "3")]
+    pub records: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyStatus {
@@ -1723,7 +1768,7 @@ pub struct SwitchOverResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeClusterRequest {
-    #[prost(oneof = "change_cluster_request::Change", tags = "1, 80, 2")]
+    #[prost(oneof = "change_cluster_request::Change", tags = "1, 80, 60, 2")]
     pub change: ::core::option::Option<change_cluster_request::Change>,
 }
 /// Nested message and enum types in `ChangeClusterRequest`.
@@ -1734,6 +1779,9 @@ pub mod change_cluster_request {
         Mode(super::ModeChange),
         #[prost(message, tag = "80")]
         PreferZones(super::PreferredZones),
+        /// Mode async with a bound.
+        #[prost(message, tag = "60")]
+        BoundedMode(super::BoundedModeChange),
         /// ID of a node to remove from the cluster.
         #[prost(uint64, tag = "2")]
         Remove(u64),
@@ -1744,6 +1792,14 @@ pub struct PreferredZones {
     /// The zones in which the primary should run. Empty means any.
     #[prost(string, repeated, tag = "1")]
     pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BoundedModeChange {
+    #[prost(message, optional, tag = "1")]
+    pub max_lag: ::core::option::Option<MaxLag>,
+    /// Whether a replica takes over without an operator.
+    #[prost(bool, tag = "2")]
+    pub automatic: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ModeChange {

@@ -7,6 +7,7 @@ use mainstay_engine::Lsn;
 use super::primary::{HandOver, PeerState};
 use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
 use crate::configuration::{Configuration, Number, add_predecessor};
+use crate::policy::MaxLag;
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
 /// Longest time that a member waits before it returns to the in-sync set (R13).
@@ -23,6 +24,13 @@ pub enum Change {
         mode: Mode,
         /// Mode `sync`: minimum number of copies.
         min_in_sync: u8,
+    },
+    /// Mode `async` with a bound (R26, R27).
+    Bounded {
+        /// The bound.
+        max_lag: MaxLag,
+        /// Whether a replica may take over without an operator.
+        accepts_loss: bool,
     },
     /// The zones in which the primary should run. Empty means any.
     PreferZones(Vec<String>),
@@ -87,24 +95,34 @@ impl Core {
         }
     }
 
-    pub(super) fn on_change(&mut self, change: Change) {
+    fn change_mode(
+        &mut self,
+        mode: Mode,
+        min_in_sync: u8,
+        max_lag: Option<MaxLag>,
+        accepts_loss: bool,
+    ) -> Result<(), Refused> {
         let times = self.times();
+        let now = self.facts.now;
+        let Role::Primary(state) = &self.role else { return Ok(()) };
+        let me = self.me.disk;
+        let commit = state.commit;
+        let peers = state.peers.clone();
+        self.propose(|rule| {
+            (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
+            (rule.policy.max_lag, rule.policy.accepts_loss) = (max_lag, accepts_loss);
+            let keeps_up = |d| {
+                let there = |p: &PeerState| p.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
+                peers.get(&d).is_some_and(|p| there(p) && p.durable >= commit)
+            };
+            rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || keeps_up(m.disk));
+        })
+    }
+
+    pub(super) fn on_change(&mut self, change: Change) {
         let changed = self.may_change().and_then(|()| match change {
-            Change::Mode { mode, min_in_sync } => {
-                let now = self.facts.now;
-                let Role::Primary(state) = &self.role else { return Ok(()) };
-                let me = self.me.disk;
-                let commit = state.commit;
-                let peers = state.peers.clone();
-                self.propose(|rule| {
-                    (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
-                    let keeps_up = |d| {
-                        let there = |p: &PeerState| p.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
-                        peers.get(&d).is_some_and(|p| there(p) && p.durable >= commit)
-                    };
-                    rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || keeps_up(m.disk));
-                })
-            }
+            Change::Mode { mode, min_in_sync } => self.change_mode(mode, min_in_sync, None, false),
+            Change::Bounded { max_lag, accepts_loss } => self.change_mode(Mode::Async, 1, Some(max_lag), accepts_loss),
             Change::PreferZones(zones) => self.prefer_zones(zones),
             Change::Remove(node) if node == self.me.node => {
                 Err(Refused("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
@@ -171,13 +189,13 @@ impl Core {
             }
             // The new disk votes at once. Perhaps no write can be committed before it has caught up.
             self.propose(|rule| {
+                let in_sync = rule.commit_mode() != Mode::Sync;
                 for m in rule.members.iter_mut().filter(|m| m.disk == old) {
                     let kind = if m.kind == MemberKind::Voter && kind == MemberKind::Joining {
                         MemberKind::Voter
                     } else {
                         kind
                     };
-                    let in_sync = rule.mode != Mode::Sync;
                     *m = Member {
                         node: from.node,
                         disk: from.disk,
@@ -223,7 +241,7 @@ impl Core {
             let _ = self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(votes));
             return;
         }
-        if rule.mode == Mode::Sync {
+        if rule.commit_mode() == Mode::Sync {
             self.adjust_in_sync_set();
         }
     }

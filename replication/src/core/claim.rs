@@ -51,6 +51,7 @@ mod tests {
             join: false,
             mode: None,
             min_in_sync: 1,
+            policy: crate::policy::Policy::default(),
             seed: 7,
         };
         let mut core = Core::new(start, Promise { disk: DiskId(1), ..Promise::default() }, Duration::ZERO);
@@ -60,7 +61,7 @@ mod tests {
             ms += 1000;
             let last = LogEnd { epoch: Epoch(epoch.unwrap_or(0)), lsn: Lsn(epoch.unwrap_or(0)) };
             let has_data = epoch.is_some();
-            core.step(Facts { now: Duration::from_millis(ms), last, has_data, sync_age: Duration::ZERO }, event)
+            core.step(Facts { now: Duration::from_millis(ms), last, has_data, ..Facts::default() }, event)
         };
         let refusal = Effect::Refused(Refused("why".into()));
         let denied = || Event::Claim(Claim::Denied("why".into()));

@@ -13,7 +13,6 @@ use super::{
     Claim, Core, Effect, LogEnd, Message, Peer, PrimaryState, Promise, Refused, Report, Role, STALL, Times, omits,
 };
 use crate::configuration::{Configuration, Number, add_predecessor};
-use crate::policy::Policy;
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
 /// Maximum number of nodes whose answers are remembered: more than a cluster has members.
@@ -157,7 +156,9 @@ impl Core {
                 Some(report) => report.can_vouch && !is_newer(report),
                 None => d == self.me.disk && own.lsn >= self.promise.catch_up_to,
             };
-            if !rule.is_blocked_by(rule.set(can_vouch)) && !omits!(self, Blocking) {
+            let may_lose = rule.policy.accepts_loss || omits!(self, LossPolicy);
+            let needs_primary = !may_lose && self.misses_primary(rule, votes);
+            if (needs_primary || !rule.is_blocked_by(rule.set(can_vouch))) && !omits!(self, Blocking) {
                 if !force.accept_loss {
                     return Verdict::NotBlocked;
                 }
@@ -280,8 +281,11 @@ impl Core {
         // The lease of the old primary ends for all candidates at about the same time. Count from there, so that they do not
         // all stand at once.
         let since = self.search.since.unwrap_or(now).max(self.lease_until).max(self.may_vote_from);
+        // If the old primary only restarts, its acknowledged writes need not be lost (R27).
+        let may_lose = self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime);
+        let since = if may_lose { since.max(self.lease_until.max(self.may_vote_from) + times.timeout) } else { since };
         let waited = now.saturating_sub(since);
-        if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) {
+        if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
             self.stand(None, Force::default());
         }
     }
@@ -461,7 +465,8 @@ impl Core {
         let epoch = c.epoch;
         let me = self.me.disk;
         let mut rule = Rule { primary: me, ..newest.rule.clone() };
-        if rule.mode == Mode::Sync {
+        let failover = self.possible_loss(newest, &votes).filter(|_| c.take_over.is_none() && !lossy);
+        if rule.commit_mode() == Mode::Sync {
             // The nodes that answered a moment ago will vote, too. A primary that hands over is there as well.
             let fresh = self.search.fresh(self.facts.now, self.times());
             let answers = |d: DiskId| votes.get(&d).or(fresh.get(&d)).is_some_and(|r| r.can_vouch);
@@ -494,10 +499,14 @@ impl Core {
         let in_force = configuration.predecessors.clone();
         self.promise.configuration = Some(configuration);
         self.save();
-        self.role = Role::Primary(PrimaryState::new(epoch, in_force, destroyed, self.facts.now));
+        let mut state = PrimaryState::new(epoch, in_force, destroyed, self.facts.now);
+        state.lag.failover = failover;
+        self.role = Role::Primary(state);
         self.search.found();
         self.out.push(Effect::StartEpoch { epoch, lossy });
         self.lead();
+        // After the first heartbeats, because it takes a moment.
+        self.skip_lost_versions();
     }
 
     /// Probes the addresses that this node was started with.
@@ -567,7 +576,7 @@ impl Core {
         members.sort_by_key(|m| m.node);
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;
-        let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members, policy: Policy::default() };
+        let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members, policy: self.start.policy.clone() };
         if self.start.mode.is_none() && (rule.data().len(), rule.voters().len()) == (2, 3) {
             // With two copies and a witness, writes go on with one copy while the other node is away.
             rule.mode = Mode::Sync;

@@ -9,6 +9,7 @@ mod claim;
 mod distance;
 mod election;
 mod format;
+mod lag;
 mod message;
 mod primary;
 mod silence;
@@ -26,11 +27,13 @@ use mainstay_engine::{Epoch, Lsn};
 pub use change::{Change, Refused};
 pub use claim::Claim;
 pub use election::{Candidate, Force};
+pub use lag::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use message::{Envelope, LogEnd, Message, Peer, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
 pub use times::Times;
 
 use crate::configuration::{Configuration, NEWEST_FORMAT};
+use crate::policy::Policy;
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
 
 /// Time without progress after which a disk counts as stuck.
@@ -69,6 +72,8 @@ pub struct Facts {
     pub now: Duration,
     /// End of the local log.
     pub last: LogEnd,
+    /// Size of the log up to `last`, from an arbitrary start that does not change while the node leads.
+    pub log_bytes: u64,
     /// Whether this node has a log at all.
     pub has_data: bool,
     /// Age of the oldest unfinished sync.
@@ -171,6 +176,13 @@ pub enum Effect {
         /// Committed records may be missing, so a new timeline begins \[I8\].
         lossy: bool,
     },
+    /// Append empty records after the `EpochStart` record, before it is reported.
+    Skip {
+        /// The new epoch.
+        epoch: Epoch,
+        /// Their number.
+        records: u64,
+    },
     /// Everything up to here is committed.
     Commit(Lsn),
     /// The operator's request, or this node's request to join, was refused.
@@ -209,6 +221,8 @@ pub struct Start {
     pub mode: Option<Mode>,
     /// Mode `sync`: minimum number of copies, for a cluster that this node creates.
     pub min_in_sync: u8,
+    /// The policy of a cluster that this node creates.
+    pub policy: Policy,
     /// Seed of random waiting times.
     pub seed: u64,
 }
@@ -275,6 +289,20 @@ pub enum Omitted {
     EpochStart,
     /// R10: the old rule applies until the new one is confirmed.
     OldRule,
+    /// R8: the new rule holds for the records that were acknowledged before their commit.
+    EarlyRecords,
+    /// R26: acknowledgements stay within `max_lag`.
+    MaxLag,
+    /// R26: only a limited number of records is acknowledged before their commit.
+    UncommittedMax,
+    /// R27: the primary acknowledges early only while it has leases.
+    EarlyLease,
+    /// R27: only the policy allows a failover that may lose acknowledged writes.
+    LossPolicy,
+    /// R27: the others give a primary the time to restart.
+    RestartTime,
+    /// R27: a new primary does not use the LSNs of lost writes.
+    Skip,
     /// R22: a voter waits until its lease has ended.
     Lease,
     /// R23: a restarted voter waits.
@@ -472,6 +500,7 @@ impl Core {
             Event::Force(force) => self.on_force(force),
             Event::Claim(claim) => self.on_claim(claim),
         }
+        self.acknowledge_early();
         std::mem::take(&mut self.out)
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 
 use super::distance::RoundTrips;
+use super::lag::Lag;
 use super::{Core, Effect, Message, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
 use crate::rule::{DiskId, MemberKind, Rule, Set};
@@ -68,6 +69,7 @@ pub struct PrimaryState {
     /// Everything up to here is committed; zero until the first configuration is confirmed.
     pub(super) commit: Lsn,
     pub(super) durable: Lsn,
+    pub(super) lag: Lag,
     pub(super) peers: BTreeMap<DiskId, PeerState>,
     /// The zones that the members report.
     pub(super) zones: BTreeMap<DiskId, String>,
@@ -100,6 +102,7 @@ impl PrimaryState {
             start: Lsn::ZERO,
             commit: Lsn::ZERO,
             durable: Lsn::ZERO,
+            lag: Lag::default(),
             peers: BTreeMap::new(),
             zones: BTreeMap::new(),
             is_settled: false,
@@ -220,7 +223,9 @@ impl Core {
             return self.resign();
         }
         if self.facts.sync_age >= STALL && has_replica {
-            let Some(next) = self.successor(None) else { return self.resign() };
+            // A node that is asked to take over relies on having every acknowledged record.
+            let next = self.successor(None).filter(|_| !self.acknowledges_early());
+            let Some(next) = next else { return self.resign() };
             self.ask_to_take_over(next);
             return self.step_down();
         }
@@ -344,6 +349,7 @@ impl Core {
             && state.epoch == epoch
         {
             state.start = start;
+            state.lag.skipped_to = self.facts.last.lsn;
             self.advance();
         }
     }
@@ -389,6 +395,7 @@ impl Core {
         let me = self.me.disk;
         let omits_predecessors = omits!(self, Predecessors);
         let omits_old_records = omits!(self, OldRecords);
+        let omits_early_records = omits!(self, EarlyRecords);
         let omits_epoch_start = omits!(self, EpochStart);
         let omits_old_rule = omits!(self, OldRule);
         let (Role::Primary(state), Some(configuration)) = (&mut self.role, &mut self.promise.configuration) else {
@@ -403,6 +410,7 @@ impl Core {
             let predecessors = if omits_predecessors { 1 } else { usize::MAX };
             let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));
             let acknowledged = if state.is_settled { state.commit } else { state.start };
+            let acknowledged = if omits_early_records { acknowledged } else { acknowledged.max(state.lag.needed()) };
             let rule = &configuration.rule;
             let holds = rule.commits(rule.set(|d| state.durable_on(d, me) >= acknowledged));
             is_confirmed = is_stored && (holds || omits_old_records);

@@ -262,7 +262,7 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
     }
     builder.finish_seed(Identity { cluster, timeline })?;
     let keep = match driver.store() {
-        Some(store) => !lost::save(store, timeline, &epochs)?,
+        Some(store) => !lost::save(store, timeline, &epochs, driver.tail_may_be_acknowledged())?,
         // A node that has lost only its identity still has its log.
         None => {
             let log = driver.settings.dir.join("log");

@@ -156,6 +156,7 @@ impl Driver {
             Next::Stream(from) => {
                 self.set_trouble(None);
                 self.release_history();
+                self.tail_is_settled();
                 self.failed_copies.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
                 if welcome.timeline != store.identity().timeline {
@@ -181,10 +182,11 @@ impl Driver {
     ) -> Result<Outcome> {
         let this = Arc::clone(self);
         let target = Arc::clone(store);
+        let acknowledged = self.tail_may_be_acknowledged();
         let cut = blocking(move || {
             let _gate = this.gate();
             let is_same = target.log().last() == hello_last && this.inner().core.accepts(epoch, primary.disk);
-            if is_same { target.truncate_above(to) } else { Ok(None) }
+            if is_same { target.cut_above(to, acknowledged) } else { Ok(None) }
         });
         match cut.await {
             Ok(cut) => {
@@ -194,6 +196,9 @@ impl Driver {
                         until = cut.to.0,
                         "cut records that were never committed; `mainstay cluster lost-writes` shows them"
                     );
+                    if acknowledged {
+                        self.report_lost_tail(cut);
+                    }
                 }
                 Ok(Outcome::TryAgain)
             }

@@ -9,17 +9,18 @@ use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use crate::lineage::shared_end;
 
 /// Saves the records that a history lacks. The history is given by its timeline and its epochs (see [`shared_end`]). Returns
-/// false if there may be records that could not be saved. Then the old data must be kept.
+/// false if there may be records that could not be saved. Then the old data must be kept. `acknowledged`: records that are
+/// not committed may have been acknowledged.
 ///
 /// # Errors
 /// The store has stopped.
-pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[(Epoch, Lsn)]) -> Result<bool> {
+pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[(Epoch, Lsn)], acknowledged: bool) -> Result<bool> {
     let last = store.log().last().lsn;
     let saved = store.epochs().and_then(|ours| {
         let Some(shared) = shared_end(&ours, last, epochs) else { return Ok(false) };
         // Within a timeline, a new primary has every committed record.
         let committed = timeline != store.identity().timeline || shared < store.committed().get();
-        if let Some(tail) = store.log().save_above(shared, committed)? {
+        if let Some(tail) = store.log().save_above(shared, committed || acknowledged)? {
             tracing::warn!(
                 from = tail.from.0,
                 to = tail.to.0,
@@ -80,7 +81,7 @@ mod tests {
     fn saved(timeline: TimelineId, epochs: &[(u64, u64)]) -> Vec<(u64, u64, bool)> {
         let store = old_primary();
         let epochs: Vec<_> = epochs.iter().map(|(epoch, lsn)| (Epoch(*epoch), Lsn(*lsn))).collect();
-        assert!(save(&store, timeline, &epochs).unwrap());
+        assert!(save(&store, timeline, &epochs, false).unwrap());
         let files = cut_tails(&*store.env().fs, store.dir()).unwrap();
         let check = |f: &CutTailFile| {
             assert_eq!(f.check(&*store.env().fs).unwrap(), (f.to.0 - f.from.0 + 1, None));
@@ -103,7 +104,7 @@ mod tests {
     #[test]
     fn the_old_data_must_be_kept_if_the_histories_cannot_be_compared() {
         let store = old_primary();
-        assert!(!save(&store, NEW, &[(Epoch(9), Lsn(900))]).unwrap());
+        assert!(!save(&store, NEW, &[(Epoch(9), Lsn(900))], false).unwrap());
         assert_eq!(cut_tails(&*store.env().fs, store.dir()).unwrap(), []);
     }
 }

@@ -9,6 +9,7 @@ mod damaged;
 mod disk;
 mod follow;
 mod freshness;
+mod lag;
 mod lost;
 mod outgoing;
 mod promise_file;
@@ -36,6 +37,7 @@ use tokio::sync::watch;
 
 pub use clocks::{ClockDifference, Sender};
 pub use damaged::{give_up_disk, readable_promise};
+pub use lag::FailoverLoss;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::NotDone;
@@ -104,6 +106,7 @@ pub struct Driver {
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
     leadership: watch::Sender<Leadership>,
+    lag: lag::Published,
     peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
     clocks: Mutex<Clocks>,
     /// Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
@@ -175,6 +178,7 @@ impl Driver {
             ready: watch::Sender::new(false),
             role: watch::Sender::new(RoleView::default()),
             leadership: watch::Sender::new(Leadership::default()),
+            lag: lag::Published::default(),
             peers: Mutex::default(),
             clocks: Mutex::default(),
             gate: Mutex::default(),

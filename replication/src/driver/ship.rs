@@ -111,11 +111,12 @@ impl Driver {
             )));
         }
         let facts = Arc::clone(store);
-        let last = hello.last;
-        let commit = hello.commit;
+        let this = Arc::clone(self);
+        let said = hello.clone();
         let decided = blocking(move || {
             let epochs = facts.epochs()?;
-            join(&Facts { store: &facts, epochs }, last, commit)
+            this.measure_loss(&said, &epochs);
+            join(&Facts { store: &facts, epochs }, said.last, said.commit)
         });
         let has_other_history = hello.timeline != own.timeline;
         let next = match decided.await.map_err(|e| Some(e.to_string()))? {
@@ -188,7 +189,7 @@ impl Driver {
             if ack.epoch != epoch {
                 return;
             }
-            newest.set(self.now(), ack.time);
+            newest.set(self.now(), ack.time, self.acknowledged().get());
             let _ = self.step(Event::Ack { disk: replica.disk, starts, epoch, durable: ack.durable });
             slot.advance(ack.durable);
             self.note_progress(replica.node, stream, |p| {
@@ -234,9 +235,10 @@ impl Driver {
             // The commit LSN is current if no other node could lead when the acknowledgement arrived.
             let is_current = |arrived| commit >= self.role.borrow().epoch_start && self.is_fresh(arrived);
             // Without a lease, only the next heartbeat proves that. Under load, there is a newer acknowledgement by then.
-            let proved = [newest_ack, older_ack].into_iter().flatten().find(|(arrived, _)| is_current(*arrived));
+            let proved =
+                [newest_ack, older_ack].into_iter().flatten().find(|(at, _, lsn)| commit >= *lsn && is_current(*at));
             older_ack = older_ack.filter(|_| proved.is_none()).or(newest_ack);
-            let current_at = proved.map(|(_, time)| time);
+            let current_at = proved.map(|(_, time, _)| time);
             // Once more: the log and the commit LSN may be those of a newer primary by now [I2].
             if self.role.borrow().epoch != epoch {
                 return Ok(());
@@ -255,16 +257,17 @@ impl Driver {
     }
 }
 
-/// When the newest acknowledgement of a replica arrived, and the replica's time in it.
+/// When the newest acknowledgement of a replica arrived, the replica's time in it, and how far writes were
+/// acknowledged before their commit by then.
 #[derive(Default)]
-struct NewestAck(Mutex<Option<(Duration, Duration)>>);
+struct NewestAck(Mutex<Option<(Duration, Duration, Lsn)>>);
 
 impl NewestAck {
-    fn set(&self, arrived: Duration, time: Duration) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((arrived, time));
+    fn set(&self, arrived: Duration, time: Duration, acknowledged: Lsn) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((arrived, time, acknowledged));
     }
 
-    fn get(&self) -> Option<(Duration, Duration)> {
+    fn get(&self) -> Option<(Duration, Duration, Lsn)> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

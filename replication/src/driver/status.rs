@@ -161,6 +161,7 @@ impl Driver {
             true
         });
         self.publish_leadership(inner);
+        self.publish_lag(core);
         let (role, epoch_start, is_handing_over) = match core.role() {
             Role::Primary(state) if state.start() > Lsn::ZERO => {
                 (RoleName::Primary, state.start(), state.is_handing_over())
@@ -268,6 +269,7 @@ impl Driver {
             // Before the first record of its epoch, a primary does not know what its predecessor committed.
             let leadership = *self.leadership.borrow();
             let until = if self.is_leased(leadership.until) { now } else { leadership.proved };
+            let until = until.min(self.applied_until(applied));
             return (applied >= epoch_start && !until.is_zero()).then(|| now.saturating_sub(until));
         }
         self.freshness(|f| f.current_at(applied)).map(|at| now.saturating_sub(at))

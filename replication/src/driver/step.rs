@@ -88,6 +88,7 @@ impl Driver {
                             events.push_back(Event::EpochFailed { epoch });
                         }
                     },
+                    Effect::Skip { epoch, records } => self.skip(epoch, records, &mut events),
                     Effect::Commit(lsn) => {
                         if let Some(store) = self.store() {
                             store.commit(lsn);
@@ -97,6 +98,7 @@ impl Driver {
                 }
             }
         }
+        self.publish_acknowledged(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
         }
@@ -123,7 +125,7 @@ impl Driver {
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let sync_age = age(self.disk_tested_since());
         let Some(store) = self.store() else { return Facts { now, sync_age, ..Facts::default() } };
-        let last = store.log().last();
+        let (last, log_bytes) = store.log().last_with_bytes();
         let durable = store.durable().get();
         if durable >= last.lsn {
             inner.waits_since = None;
@@ -132,7 +134,7 @@ impl Driver {
         }
         inner.durable = durable;
         let sync_age = sync_age.max(age(inner.waits_since));
-        Facts { now, last: LogEnd { epoch: last.epoch, lsn: last.lsn }, has_data: true, sync_age }
+        Facts { now, last: LogEnd { epoch: last.epoch, lsn: last.lsn }, log_bytes, has_data: true, sync_age }
     }
 
     /// Makes everything durable that the log contains, for a vote.
@@ -174,6 +176,14 @@ impl Driver {
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");
         Ok(start)
+    }
+
+    /// Appends empty records. If that fails, the epoch ends before the core learns that it has started.
+    fn skip(&self, epoch: Epoch, records: u64, events: &mut VecDeque<Event>) {
+        if let Some(Err(e)) = self.store().map(|store| store.append_empty(epoch, records)) {
+            tracing::error!(epoch = epoch.0, error = %e, "cannot start the epoch");
+            events.push_front(Event::EpochFailed { epoch });
+        }
     }
 
     /// Keeps the log from `from` on for a replica, also while it is away, up to the retained bytes.

@@ -77,6 +77,7 @@ fn node(peers: &[u64]) -> Node {
         join: false,
         mode: None,
         min_in_sync: 1,
+        policy: crate::policy::Policy::default(),
         seed: 1,
     };
     let settings =

@@ -165,6 +165,8 @@ impl Accounts {
         let _turn = self.changing.lock().await;
         let all = self.users().await?;
         let mut write = Write::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
+        // A revoked token must not return with a failover.
+        write.may_be_lost = false;
         let done = change(&all, &mut write.batch)?;
         if !write.batch.is_empty() {
             self.service.write(write).await?;

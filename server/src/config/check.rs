@@ -11,10 +11,11 @@ use std::time::Duration;
 use mainstay_backup::retention::{Policy, parse_time};
 use mainstay_engine::TimelineId;
 use mainstay_engine::limits::{BATCH_BYTES_MAX, Options, SEGMENT_BYTES_MAX};
+use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::{MemberKind, Mode};
 
 use super::hook::HIDDEN;
-use super::{Chosen, ConfigError, Hook, Layers, Origin, Schedule};
+use super::{Chosen, ConfigError, Hook, Layers, Origin, Schedule, check_bound, parse_loss, parse_max_lag};
 use crate::net::TlsFiles;
 
 /// The checked configuration of a node.
@@ -54,6 +55,10 @@ pub struct Config {
     pub mode: Option<Mode>,
     /// Minimum number of copies of an acknowledged write in mode sync.
     pub min_in_sync: u8,
+    /// Mode async of a new cluster: limit for the acknowledged writes that a failover can lose.
+    pub max_lag: Option<MaxLag>,
+    /// Mode async of a new cluster: whether it fails over without an operator.
+    pub accepts_loss: Option<bool>,
     /// Whether a primary answers reads without asking the other nodes while they have promised not to vote.
     pub read_leases: bool,
     /// Maximum rate of all copies of the data to other nodes, in bytes per second; 0 means no limit.
@@ -127,6 +132,19 @@ fn etcd_listen(l: &Layers, may_be_public: bool) -> Result<Option<SocketAddr>, Co
     Ok(Some(address))
 }
 
+fn max_lag(l: &Layers) -> Result<Option<MaxLag>, ConfigError> {
+    let path = "replication.max_lag";
+    let max_lag = text(l, path).map(parse_max_lag).transpose().map_err(|what| invalid(l, path, what))?;
+    let mode = text(l, "replication.mode").map(|_| parse(l, "replication.mode")).transpose()?;
+    let wrong = if max_lag.is_some() { path } else { "replication.loss" };
+    check_bound(mode, max_lag, accepts_loss(l)? == Some(true)).map_err(|what| invalid(l, wrong, what))?;
+    Ok(max_lag)
+}
+
+fn accepts_loss(l: &Layers) -> Result<Option<bool>, ConfigError> {
+    text(l, "replication.loss").map(parse_loss).transpose().map_err(|what| invalid(l, "replication.loss", what))
+}
+
 impl Config {
     /// Checks the layers and returns the configuration.
     ///
@@ -188,6 +206,8 @@ impl Config {
             advertise: text(l, "listen.advertise").map(str::to_owned),
             mode: text(l, "replication.mode").map(|_| parse(l, "replication.mode")).transpose()?,
             min_in_sync: u8::try_from(number(l, "replication.min_in_sync", 1..=9)?).unwrap_or(1),
+            max_lag: max_lag(l)?,
+            accepts_loss: accepts_loss(l)?,
             read_leases: parse(l, "replication.read_leases")?,
             copy_rate: rate(l, "replication.copy_rate")?,
             repository: repository(l)?,
@@ -260,6 +280,8 @@ impl Config {
             "tls.ca" => self.tls.as_ref()?.ca.display().to_string(),
             "replication.mode" => self.mode?.to_string(),
             "replication.min_in_sync" => self.min_in_sync.to_string(),
+            "replication.max_lag" => self.max_lag?.to_string(),
+            "replication.loss" => if self.accepts_loss? { "auto" } else { "never" }.to_owned(),
             "replication.read_leases" => self.read_leases.to_string(),
             "replication.copy_rate" => self.copy_rate.to_string(),
             "archive.repository" => without_secrets(self.repository.as_deref()?),

@@ -100,6 +100,16 @@ pub const KEYS: &[Key] = &[
         "minimum number of copies of an acknowledged write, for mode sync in a new cluster",
     ).flag("min-in-sync", "N"),
     key(
+        "replication.max_lag",
+        None,
+        "limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB, for mode async in a new cluster",
+    ).flag("max-lag", "BOUND"),
+    key(
+        "replication.loss",
+        None,
+        "auto: fail over without an operator and lose up to max_lag, for mode async in a new cluster; default never",
+    ).flag("loss", "POLICY"),
+    key(
         "replication.read_leases",
         Some("true"),
         "answer reads without asking other nodes; turn it off if machines are suspended and continue with their old clocks",

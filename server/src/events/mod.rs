@@ -99,6 +99,12 @@ kinds! {
     HandedOver "handed_over" Info,
     /// An operator has made the node the primary, although acknowledged writes may be missing.
     PromotedWithLoss "promoted_with_loss" Warning,
+    /// In mode `async`, the node has taken over without the former primary. Writes within the bound may be lost.
+    FailedOverWithLoss "failed_over_with_loss" Warning,
+    /// The former primary has returned, so it is known what the failover has lost.
+    LossMeasured "loss_measured" Info,
+    /// The node has set writes aside that a failover in mode `async` has lost.
+    WritesLost "writes_lost" Warning,
     /// The node does not know a primary, so writes wait.
     PrimaryLost "primary_lost" Warning,
     /// The port of the primary refuses connections.

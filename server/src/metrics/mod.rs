@@ -205,6 +205,7 @@ mod tests {
             members: vec![mainstay_proto::v1::Member { round_trip_us: Some(1), ..Default::default() }],
             archived_lsn: 1,
             peers: vec![PeerStatus { node_id: 2, ..PeerStatus::default() }],
+            bounded_loss: Some(mainstay_proto::v1::BoundedLoss { automatic: true, ..Default::default() }),
             clocks: Some(ClockDifference::default()),
             commit_ts_us: 5_000_000,
             archive: Some(ArchiveStatus {

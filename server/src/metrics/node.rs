@@ -49,6 +49,7 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "Number of nodes that can fail now without loss and without an operator",
         f64::from(s.tolerated_failures),
     );
+    add_bound(m, s);
     m.gauge(
         "survives_zone_loss",
         "1 if any one zone can fail now without loss and without an operator",
@@ -109,6 +110,20 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
     if let Some(archive) = &s.archive {
         add_archive(m, s, archive);
     }
+}
+
+/// Adds what concerns mode `async` with a bound.
+fn add_bound(m: &mut Samples<'_>, s: &StatusResponse) {
+    m.gauge(
+        "tolerated_failures_with_loss",
+        "Mode async with loss auto: number of nodes that can fail now without an operator",
+        s.bounded_loss.filter(|b| b.automatic).map(|b| f64::from(b.tolerated_failures)),
+    );
+    m.gauge(
+        "max_lag_reached",
+        "Mode async with a bound: 1 if writes wait for the replicas",
+        s.bounded_loss.map(|b| f64::from(b.holds_writes)),
+    );
 }
 
 fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus) {

@@ -58,8 +58,25 @@ pub(super) fn check_mode(config: &Config, driver: &Driver) -> anyhow::Result<()>
             "this cluster runs in mode {mode}, but this node was started with mode {wanted}; remove replication.mode \
              (--mode), or change the mode of the running cluster with `mainstay cluster mode {wanted}`"
         ),
-        _ => Ok(()),
+        _ => check_bound(config, driver),
     }
+}
+
+/// The same for the bound of mode `async` and its loss policy.
+fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
+    let cluster = driver.cluster();
+    let Some(policy) = cluster.configuration.as_ref().map(|c| &c.rule.policy) else { return Ok(()) };
+    if config.max_lag.is_some_and(|wanted| policy.max_lag != Some(wanted))
+        || config.accepts_loss.is_some_and(|wanted| policy.accepts_loss != wanted)
+    {
+        anyhow::bail!(
+            "this cluster runs with --loss {} and {}, but this node was started with other values; remove replication.loss \
+             and replication.max_lag, or change the running cluster with `mainstay cluster mode async`",
+            if policy.accepts_loss { "auto" } else { "never" },
+            policy.max_lag.map_or_else(|| "without --max-lag".to_owned(), |max_lag| format!("--max-lag {max_lag}"))
+        );
+    }
+    Ok(())
 }
 
 /// What the other nodes say about the data of this node.

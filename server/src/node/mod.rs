@@ -8,6 +8,7 @@ mod data_check;
 mod heal;
 mod hook;
 mod http;
+mod lost_writes;
 mod new_cluster;
 mod observer;
 mod ports;
@@ -25,6 +26,7 @@ use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Workers};
 use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, Ended, RoleName, Settings};
+use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -206,6 +208,7 @@ fn start_tasks(
         tokio::spawn(signs::report(driver.signs(), end.clone())),
         tokio::spawn(observer::observe(servers.node().clone(), end.clone())),
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
+        tokio::spawn(lost_writes::report(service.clone(), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
         tokio::spawn(events::store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),
@@ -264,6 +267,11 @@ fn start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) ->
         join: is_standby || !config.join.is_empty(),
         mode: config.mode,
         min_in_sync: config.min_in_sync,
+        policy: Policy {
+            max_lag: config.max_lag,
+            accepts_loss: config.accepts_loss == Some(true),
+            ..Policy::default()
+        },
         seed: env.rng.next_u64(),
     }
 }

@@ -14,6 +14,7 @@ use crate::events::{Kind, emit, emit_after};
 use crate::metrics::Disk;
 use crate::overview::{clocks_differ, objectives_at_risk};
 use crate::service::Node;
+use crate::service::lag::max_lag_of;
 
 /// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -234,6 +235,13 @@ fn cluster_changes(before: &StatusResponse, now: &StatusResponse) -> Vec<String>
     }
     if before.preferred_zones != now.preferred_zones {
         out.push(format!("the preferred zones changed to [{}]", now.preferred_zones.join(", ")));
+    }
+    let bound = |s: &StatusResponse| s.bounded_loss.and_then(|b| Some((max_lag_of(&b.max_lag?)?, b.automatic)));
+    match bound(now) {
+        same if same == bound(before) => {}
+        Some((max_lag, true)) => out.push(format!("mode async now has --loss auto and --max-lag {max_lag}")),
+        Some((max_lag, false)) => out.push(format!("mode async now has --loss never and --max-lag {max_lag}")),
+        None => out.push("the cluster no longer has a --max-lag".to_owned()),
     }
     let part = |s: &StatusResponse, id| s.members.iter().find(|m| m.node_id == id).map(|m| m.part.clone());
     for member in &now.members {

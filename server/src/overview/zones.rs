@@ -41,7 +41,8 @@ impl Zones {
 fn survival(s: &StatusResponse, critical: &[String]) -> Option<String> {
     if survives_zone_loss(s)? {
         let names: Vec<_> = s.zones.iter().map(|zone| zone.name.as_str()).collect();
-        return Some(format!("Survives the loss of any one zone now ({}).", names.join(", ")));
+        let loss = if s.bounded_loss.is_some() { ", and loses writes within max_lag" } else { "" };
+        return Some(format!("Survives the loss of any one zone now ({}){loss}.", names.join(", ")));
     }
     let voters = s.members.iter().filter(|m| m.part == "voter" || m.part == "witness");
     let unknown: Vec<_> = voters.filter(|m| m.zone.is_empty()).map(|m| m.node_id.to_string()).collect();

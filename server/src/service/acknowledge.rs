@@ -64,11 +64,15 @@ impl<T> Unacknowledged<T> {
         loop {
             let Some((_, first)) = self.writes.front() else { return std::future::pending().await };
             let epoch = first.epoch;
+            // The watermark stays at zero in the other modes. Then waiting for it would only cost time.
+            let early = self.service.driver.acknowledged();
+            let may_be_early = first.may_be_lost && early.get() > Lsn::ZERO;
             let ended = tokio::select! {
                 biased;
                 reached = self.service.reached(self.ack, first.position.lsn) => {
                     reached.err().map(|Closed| "the node is stopping")
                 }
+                _ = early.reached(first.position.lsn), if may_be_early => None,
                 () = self.service.until_role_ends(epoch) => Some("this node is no longer the primary"),
                 () = tokio::time::sleep_until(self.deadline) => None,
             };
@@ -85,8 +89,14 @@ impl<T> Unacknowledged<T> {
         let ack = self.ack;
         let now = Instant::now();
         let at = service.level(ack);
-        let reached = self.writes.partition_point(|(_, w)| w.position.lsn <= at);
-        let acknowledged = self.writes.drain(..reached).map(|(tag, w)| (tag, service.acknowledged(w, ack)));
+        let early = service.driver.acknowledged().get();
+        let is_reached = |w: &Appended| w.position.lsn <= at || w.may_be_lost && w.position.lsn <= early;
+        let reached = self.writes.iter().take_while(|(_, w)| is_reached(w)).count();
+        let level = |w: &Appended| if w.position.lsn <= at { ack } else { Ack::Local };
+        let acknowledged = self.writes.drain(..reached).map(|(tag, w)| {
+            let level = level(&w);
+            (tag, service.acknowledged(w, level))
+        });
         let mut decided: Vec<_> = acknowledged.collect();
         if ended.is_none() && now < self.deadline {
             return decided;

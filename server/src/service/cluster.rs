@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use mainstay_engine::Epoch;
+use mainstay_proto::v1;
 use mainstay_replication::core::{Change, Force};
 use mainstay_replication::driver::{Driver, NotDone};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
+use super::lag::max_lag_of;
 use super::{Class, Code, Failure};
+use crate::config::check_max_lag;
 use crate::events;
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
@@ -82,6 +85,17 @@ impl Cluster {
             return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
         }
         self.0.change(Change::PreferZones(zones)).await.map_err(not_done)
+    }
+
+    /// Changes the commit mode to `async` with a bound. Returns when that is in effect.
+    ///
+    /// # Errors
+    /// The bound is invalid, or the cluster rejected the change.
+    pub async fn set_bounded_mode(&self, mode: v1::BoundedModeChange) -> Result<(), Failure> {
+        let max_lag = mode.max_lag.as_ref().and_then(max_lag_of);
+        let max_lag = max_lag.ok_or_else(|| Failure::bad("max_lag must be either a time or a size"))?;
+        let max_lag = check_max_lag(max_lag).map_err(Failure::bad)?;
+        self.0.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(not_done)
     }
 
     /// Removes a member. Returns when the node can be stopped.

@@ -56,7 +56,7 @@ impl Service {
             }
             for file in files {
                 let store = Arc::clone(&store);
-                let lost = blocking(move || Ok(summarize(&store, file))).await.transpose();
+                let lost = blocking(move || Ok(summarize(&store, file).map(|(lost, _)| lost))).await.transpose();
                 if let Some(lost) = lost
                     && tx.send(lost).await.is_err()
                 {
@@ -65,6 +65,17 @@ impl Service {
             }
         });
         Ok(rx)
+    }
+
+    /// Describes the file at this path, and returns the commit timestamp of its first write. Returns `None` if it contains no
+    /// write, or cannot be found.
+    pub async fn lost_file(&self, path: PathBuf) -> Option<(Lost, CommitTs)> {
+        let store = Arc::clone(self.store().ok()?);
+        let read = blocking(move || {
+            let file = cut_tails(&*store.env().fs, store.dir())?.into_iter().find(|f| f.path == path);
+            Ok(file.and_then(|file| summarize(&store, file)))
+        });
+        read.await.ok().flatten()
     }
 
     /// Streams the writes in the file with this name.
@@ -107,12 +118,16 @@ impl Service {
 }
 
 /// Reads and checks a whole file. Returns `None` if it contains no write. It may contain only the first record of an
-/// epoch that never started.
-fn summarize(store: &Store, file: CutTailFile) -> Option<Lost> {
+/// epoch that never started. Also returns the commit timestamp of the first write.
+fn summarize(store: &Store, file: CutTailFile) -> Option<(Lost, CommitTs)> {
+    let mut first = CommitTs(0);
     let mut writes = 0;
     let mut ts = CommitTs(0);
     let checked = file.check_each(&*store.env().fs, |record| {
         ts = record.header.ts;
+        if writes == 0 {
+            first = ts;
+        }
         writes += u64::from(!Change::decode(record).is_ok_and(|change| change.operations.is_empty()));
     });
     let damage = match checked {
@@ -121,5 +136,5 @@ fn summarize(store: &Store, file: CutTailFile) -> Option<Lost> {
     };
     let CutTailFile { path, from, to, committed, .. } = file;
     let is_empty = writes == 0 && damage.is_none();
-    (!is_empty).then_some(Lost { path, from, to, writes, ts, committed, damage, whole_data: false })
+    (!is_empty).then_some((Lost { path, from, to, writes, ts, committed, damage, whole_data: false }, first))
 }

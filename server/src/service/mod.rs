@@ -11,6 +11,7 @@ pub(crate) mod directory;
 mod expiry;
 mod failure;
 mod history;
+pub mod lag;
 mod lease;
 mod lost;
 pub mod metadata;

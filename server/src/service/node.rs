@@ -54,6 +54,7 @@ impl Node {
             status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
+        super::lag::add_to_status(self.service.driver(), &mut status);
         status
     }
 

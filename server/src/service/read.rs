@@ -99,9 +99,19 @@ impl Service {
     /// # Errors
     /// This node cannot serve the read.
     pub async fn view(&self, at: ReadAt) -> Result<(View, Epoch), Failure> {
+        self.view_for(at, None).await
+    }
+
+    /// [`Service::view`] for a read of only these keys, if they are given. In mode `async` with `max_lag`, it does not wait for
+    /// acknowledged writes of other keys.
+    ///
+    /// # Errors
+    /// This node cannot serve the read.
+    pub async fn view_for(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let arrived = self.driver.now();
+        let keys = keys.filter(|_| at.lsn.is_none() && at.time.is_none());
         loop {
-            let (view, epoch) = self.view_once(at, arrived).await?;
+            let (view, epoch) = self.view_once(at, keys, arrived).await?;
             // The process may have been suspended since the check, while another node became primary.
             if at.stale || self.driver.is_fresh(arrived) {
                 return Ok((view, epoch));
@@ -109,7 +119,7 @@ impl Service {
         }
     }
 
-    async fn view_once(&self, at: ReadAt, arrived: Duration) -> Result<(View, Epoch), Failure> {
+    async fn view_once(&self, at: ReadAt, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
             let store = self.store()?;
             if let Some(max_lag) = at.max_lag {
@@ -120,7 +130,7 @@ impl Service {
             let (store, epoch, start) = self.primary()?;
             // Wait for the first record of this epoch, because the commit LSN is stale before. Also wait for everything
             // that is committed by now: other clients may have received its acknowledgement.
-            let committed = store.committed().get();
+            let committed = store.committed().get().max(self.acknowledged_for(store, epoch, keys));
             // A client that did not learn the outcome of a write asks for this, because the write must not appear later.
             let floor = start.max(if at.settled { store.log().last().lsn } else { committed });
             let current = async {
@@ -131,6 +141,12 @@ impl Service {
                 in_time = tokio::time::timeout(CONFIRM_TIMEOUT, current) => matches!(in_time, Ok(true)),
                 () = self.until_role_ends(epoch) => false,
             };
+            if !confirmed && self.driver.is_fresh(arrived) && self.driver.acknowledged().get() > store.committed().get()
+            {
+                let text = "the read has to wait for acknowledged writes, which too few replicas have stored yet; try again, or \
+                            use a stale read";
+                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            }
             if !confirmed {
                 return Err(Failure::new(
                     Code::NotReady,
@@ -189,7 +205,8 @@ impl Service {
     /// # Errors
     /// This node cannot serve the read, or reading the data failed.
     pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadAt) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
-        let (view, epoch) = self.view(at).await?;
+        let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+        let (view, epoch) = self.view_for(at, only.as_deref()).await?;
         loop {
             if let Some(found) = self.read(&view, keys)? {
                 return Ok((found, view.lsn(), epoch));

@@ -102,7 +102,14 @@ impl Service {
             .run(store, epoch, WriteId::default(), |newest, batch| Ok((decide(newest, batch)?, newest.view().lsn())))?;
         match done.position {
             Some(position) => {
-                let appended = Appended { position, epoch, deadline, results: Results::default(), _permit: permit };
+                let appended = Appended {
+                    position,
+                    epoch,
+                    deadline,
+                    results: Results::default(),
+                    may_be_lost: false,
+                    _permit: permit,
+                };
                 self.until_acknowledged(appended, Ack::Committed).await?;
             }
             None => self.until_final(epoch, done.depends_on).await?,

@@ -31,7 +31,7 @@ const INCREMENTS_MAX: usize = 100;
 /// The condition for acknowledging a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ack {
-    /// The write is committed by the rule of the cluster's mode.
+    /// The write is committed by the rule of the cluster's mode. With `max_lag`, it may only be on the primary's disk.
     #[default]
     Committed,
     /// The write is on the primary's disk.
@@ -118,6 +118,8 @@ pub struct Write {
     pub(super) increments: Vec<(Vec<u8>, i64)>,
     pub(super) rewrites: Vec<Rewrite>,
     ack: Ack,
+    /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
+    pub(crate) may_be_lost: bool,
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
     pub(super) id: WriteId,
@@ -134,6 +136,7 @@ impl Write {
             increments: Vec::new(),
             rewrites: Vec::new(),
             ack,
+            may_be_lost: ack == Ack::Committed,
             deadline,
             id,
         };
@@ -232,6 +235,8 @@ pub struct Appended {
     pub(super) epoch: Epoch,
     pub(super) deadline: Instant,
     pub(super) results: Results,
+    /// See [`Write::may_be_lost`].
+    pub(super) may_be_lost: bool,
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
@@ -268,7 +273,9 @@ impl Service {
         let (store, epoch) = self.until_ready(write.bytes()).await?;
         check_deadline(deadline, Instant::now())?;
         let appended = match self.append_one(store, epoch, &write) {
-            Ok((position, results)) => Appended { position, epoch, deadline, results, _permit: permit },
+            Ok((position, results)) => {
+                Appended { position, epoch, deadline, results, may_be_lost: write.may_be_lost, _permit: permit }
+            }
             Err(rejected) => return Err(self.explain(rejected).await),
         };
         let service = self.clone();
@@ -309,7 +316,8 @@ impl Service {
             check_deadline(write.deadline, now)?;
             // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
             let (position, results) = self.append_one(store, epoch, &write)?;
-            Ok(Appended { position, epoch, deadline: write.deadline, results, _permit: permit })
+            let Write { deadline, may_be_lost, .. } = write;
+            Ok(Appended { position, epoch, deadline, results, may_be_lost, _permit: permit })
         };
         admitted.into_iter().map(append).collect()
     }
@@ -346,11 +354,12 @@ impl Service {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
+        self.until_replicas_allow(epoch, bytes).await?;
         self.until_archive_allows(store, epoch, bytes).await?;
         Ok((store, epoch))
     }
 
-    /// Waits until everything that is committed now is archived.
+    /// Waits until everything that is acknowledged now is archived.
     ///
     /// # Errors
     /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
@@ -359,7 +368,7 @@ impl Service {
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
         }
         let (store, _, _) = self.primary()?;
-        let target = store.committed().get();
+        let target = store.committed().get().max(self.driver.acknowledged().get());
         match tokio::time::timeout(timeout, self.archived.reached(target)).await {
             Ok(Ok(at)) => Ok(at),
             _ => Err(Failure::new(

@@ -53,6 +53,11 @@ fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
 }
 
 #[test]
+fn an_async_cluster_fails_over_by_itself_within_its_bound() {
+    passes(&["primary-crash", "--mode", "async", "--max-lag", "100ms", "--repeat", "2"]);
+}
+
+#[test]
 fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
     passes(&["primary-pause"]);
     #[cfg(target_os = "linux")]

@@ -12,6 +12,7 @@ mod archive;
 mod archive_lag;
 mod bad_input;
 mod balancers;
+mod bounded_loss;
 mod causes;
 mod certificates;
 mod checksums;

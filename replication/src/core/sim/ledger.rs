@@ -27,6 +27,7 @@ pub(super) struct Ledger {
     configured: BTreeMap<Number, Configured>,
     last: Option<(Number, bool)>,
     pub(super) reads: usize,
+    pub(super) early: super::lag::Early,
 }
 
 impl Ledger {
@@ -54,6 +55,9 @@ impl Ledger {
             let text = format!("epoch {epoch} starts without {record:?} at LSN {}, acknowledged in epoch {by}", i + 1);
             self.violated(text);
         }
+        if let Err(text) = self.early.started(epoch, &log) {
+            self.violated(text);
+        }
         if let Some((other, _)) = self.started.insert(epoch, (disk, log)) {
             self.violated(format!("epoch {epoch} is started by {disk} and by {other}"));
         }
@@ -71,6 +75,9 @@ impl Ledger {
                 continue;
             }
             self.acknowledged.push((*record, epoch));
+            if let Err(text) = self.early.committed(i, *record) {
+                self.violated(text);
+            }
             let mut later = self.started.range(epoch.next()..);
             if let Some((later, _)) = later.find(|(_, (_, log))| log.get(i) != Some(record)) {
                 let text = format!("epoch {epoch} commits LSN {}, which epoch {later} lacks", i + 1);

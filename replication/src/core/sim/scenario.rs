@@ -37,6 +37,8 @@ pub(super) enum Fault {
     /// A node believes that its primary's process is gone.
     PrimaryGone,
     ChangeMode,
+    /// An operator chooses mode `async` with a bound.
+    Bound,
     Remove,
     Join,
     HandOver,
@@ -83,6 +85,7 @@ pub(super) const ANYTHING: Mix = Mix {
         (2, Fault::Promote),
         (3, Fault::PrimaryGone),
         (4, Fault::ChangeMode),
+        (4, Fault::Bound),
         (2, Fault::Remove),
         (3, Fault::Join),
         (4, Fault::HandOver),
@@ -236,6 +239,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             join: n > data + witnesses,
             mode: Some(mode),
             min_in_sync,
+            policy: super::lag::first_policy(mix, mode),
             seed: w.below(u64::MAX),
         };
         // Clocks may differ in speed by less than the part of a lease that a primary leaves unused.
@@ -243,7 +247,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
         let disk = new_disk(w);
         // Releases are mixed at first.
         let reads = if mix.nodes.is_none() { 1 + u32::from(w.chance(50)) } else { 1 };
-        let reads = if has_zones { 2 } else { reads };
+        let reads = if has_zones || start.policy.max_lag.is_some() { 2 } else { reads };
         w.nodes.push(Node { start, disk, clock, reads, life: 0, process: None });
     }
     (0..founders.len()).for_each(|i| w.start(i));
@@ -372,6 +376,7 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
         Fault::Promote => w.event(i, Event::Force(Force::default())),
         Fault::PrimaryGone => w.event(i, Event::PrimaryGone),
         Fault::ChangeMode | Fault::Remove | Fault::Join | Fault::HandOver => change(w, fault, i, &primaries),
+        Fault::Bound => super::lag::change_bound(w, &primaries),
         Fault::Reject | Fault::RestartOthers => leave_alone(w, fault, &primaries),
     }
 }

@@ -23,6 +23,7 @@ pub(super) const fn ms(n: u64) -> Duration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) epoch: Epoch,
+    /// 0 if the record is no write.
     pub(super) id: u64,
 }
 
@@ -225,6 +226,7 @@ impl World {
         Facts {
             now: self.clock(i),
             last: disk.end(disk.records().len()),
+            log_bytes: disk.records().len() as u64 * super::lag::RECORD_BYTES,
             has_data: disk.log.is_some(),
             sync_age: self.now - began,
         }
@@ -304,6 +306,13 @@ impl World {
                 w.work(i);
             }
         });
+    }
+
+    /// Lets a paused process continue. Its threads wake up in any order, and the one with this event is first.
+    pub(super) fn resume_with(&mut self, i: usize, event: Event) {
+        self.step(i, event);
+        self.nodes[i].process.as_mut().unwrap().is_paused = false;
+        self.work(i);
     }
 
     fn process(&mut self, i: usize, life: u64) -> Option<&mut Process> {
@@ -397,6 +406,7 @@ impl World {
         let before = (self.prints && event != Event::Tick).then(|| format!("{event:?}"));
         let effects = process.core.step(facts, event);
         process.effects.extend(effects);
+        super::lag::acknowledge(self, i);
         if let Some(event) = before {
             self.trace(i, || format!("takes {event}"));
         }
@@ -441,8 +451,12 @@ impl World {
             Input::Write => {
                 let core = self.core(i).unwrap();
                 let hands_over = matches!(core.role(), crate::core::Role::Primary(r) if r.is_handing_over());
-                if let Some(epoch) = core.leads().filter(|_| !hands_over) {
-                    self.append(i, epoch);
+                // Some writes are already on their way when the bound is reached.
+                let is_held = core.acknowledged().holds_writes && self.chance(50);
+                if let Some(epoch) = core.leads().filter(|_| !hands_over && !is_held) {
+                    self.count += 1;
+                    self.ledger.early.written(self.count, self.now);
+                    self.append(i, Record { epoch, id: self.count });
                 }
             }
             Input::Read => {
@@ -456,9 +470,7 @@ impl World {
         }
     }
 
-    fn append(&mut self, i: usize, epoch: Epoch) -> Lsn {
-        self.count += 1;
-        let record = Record { epoch, id: self.count };
+    fn append(&mut self, i: usize, record: Record) -> Lsn {
         let log = self.nodes[i].disk.log.as_mut().expect("a primary has a log");
         log.push(record);
         let lsn = Lsn(log.len() as u64);
@@ -492,7 +504,7 @@ impl World {
                     let delay = self.time_below(ms(20));
                     self.after(delay, super::scenario::crash_all);
                 }
-                let start = self.append(i, epoch);
+                let start = self.append(i, Record { epoch, id: 0 });
                 self.nodes[i]
                     .process
                     .as_mut()
@@ -500,6 +512,7 @@ impl World {
                     .inbox
                     .push_back(Input::Event(Event::EpochStarted { epoch, start }));
             }
+            Effect::Skip { epoch, records } => (0..records).for_each(|_| _ = self.append(i, Record { epoch, id: 0 })),
             Effect::Commit(lsn) => {
                 let Node { disk, process, .. } = &mut self.nodes[i];
                 let len = usize::try_from(lsn.0).unwrap().min(disk.records().len());

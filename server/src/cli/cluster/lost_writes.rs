@@ -27,7 +27,7 @@ Examples:
 
 COMMITTED says what clients were told about these writes:
   never      the outcome was unknown; the client may have repeated the write since
-  possibly   after `promote --accept-loss`: clients may have been told that the write is committed
+  possibly   in mode async, or after `promote --accept-loss`: the write may have been acknowledged
 Check an export before you import it: an import overwrites newer values of the same keys. A line with
 \"delete\":true deletes a key. Atomic writes are not imported atomically.
 

@@ -5,13 +5,17 @@ mod lost_writes;
 mod prefer_zones;
 
 use clap::{Args, Subcommand};
+use mainstay_client::LossPolicy;
 use mainstay_proto::v1::StatusResponse;
+use mainstay_replication::policy::MaxLag;
 use serde::Serialize;
 
 use super::failure::usage;
 use super::observe::status::ask;
 use super::{Global, connect, output};
 use crate::codes::Exit;
+use crate::config::{check_bound, parse_loss, parse_max_lag};
+use crate::service::lag::max_lag_message;
 use lost_writes::LostWritesArgs;
 
 /// Show and change the members, the commit mode and the primary
@@ -77,13 +81,20 @@ Examples:
   mainstay cluster mode quorum                    on a majority of the nodes
   mainstay cluster mode sync --min-in-sync 2      on every node that keeps up, and on at least 2
   mainstay cluster mode semi-sync:1               on the primary and any one replica
-  mainstay cluster mode async                     on the primary; a failover can lose writes")]
+  mainstay cluster mode async                     on the primary; a failover can lose writes
+  mainstay cluster mode async --loss auto --max-lag 5s      fails over by itself, and loses at most 5 s")]
 pub struct ModeArgs {
     /// sync, quorum, semi-sync:K or async
     mode: String,
     /// Mode sync: minimum number of copies of an acknowledged write
     #[arg(long, value_name = "N", default_value_t = 1)]
     min_in_sync: u32,
+    /// Mode async: limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB
+    #[arg(long, value_name = "BOUND", value_parser = parse_max_lag, conflicts_with = "min_in_sync")]
+    max_lag: Option<MaxLag>,
+    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: never]
+    #[arg(long, value_name = "POLICY", value_parser = parse_loss)]
+    loss: Option<bool>,
 }
 
 /// Remove a node
@@ -176,16 +187,7 @@ struct Promoted {
 pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Result<Exit> {
     match command {
         ClusterCommand::Members => members(global).await,
-        ClusterCommand::Mode(args) => {
-            connect::client(global)?.set_mode(&args.mode, args.min_in_sync).await?;
-            print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
-                format!(
-                    "the cluster now runs in mode {}; if the nodes set another replication.mode (--mode), remove it before \
-                     they restart",
-                    args.mode
-                )
-            })
-        }
+        ClusterCommand::Mode(args) => mode(global, args).await,
         ClusterCommand::Remove(args) => {
             connect::client(global)?.remove_member(args.node).await?;
             print(global, Changed { removed: Some(args.node), ..Changed::default() }, || {
@@ -210,6 +212,25 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
             Ok(Exit::Ok)
         }
     }
+}
+
+async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
+    let accepts_loss = args.loss == Some(true);
+    check_bound(args.mode.parse().ok(), args.max_lag, accepts_loss).map_err(usage)?;
+    let client = connect::client(global)?;
+    let (loss, name) = if accepts_loss { (LossPolicy::Auto, "auto") } else { (LossPolicy::Never, "never") };
+    match args.max_lag {
+        Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
+        None => client.set_mode(&args.mode, args.min_in_sync).await?,
+    }
+    print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
+        let bound = args.max_lag.map(|max_lag| format!(" with --loss {name} --max-lag {max_lag}")).unwrap_or_default();
+        format!(
+            "the cluster now runs in mode {}{bound}; if the nodes set another replication.mode (--mode), --loss or \
+             --max-lag, remove it before they restart",
+            args.mode
+        )
+    })
 }
 
 fn print(global: &Global, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {

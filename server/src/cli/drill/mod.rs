@@ -24,6 +24,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::{SignedDuration, Timestamp};
+use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -61,6 +62,7 @@ const CAN_CUT: bool = cfg!(target_os = "linux");
 #[command(after_help = "\
 Examples:
   mainstay drill run primary-crash
+  mainstay drill run primary-crash --mode async --max-lag 100ms --repeat 50
   mainstay drill run partition --mode sync --repeat 5
   mainstay drill run all --mode quorum --report ./report
   mainstay drill run region-loss --archive-interval-ms 250 --rpo-seconds 1 -o json
@@ -75,6 +77,9 @@ pub struct DrillArgs {
     /// Replication modes, separated by commas: sync, quorum, semi-sync:K, async
     #[arg(long, default_value = "quorum", value_delimiter = ',', value_name = "MODE")]
     pub mode: Vec<String>,
+    /// primary-crash in mode async: fail over without an operator, and check this bound for the loss, such as 100ms or 16KiB
+    #[arg(long, value_parser = crate::config::parse_max_lag, value_name = "BOUND")]
+    pub max_lag: Option<MaxLag>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9), value_name = "N")]
     pub nodes: u32,
@@ -157,6 +162,9 @@ impl DrillArgs {
             if self.nodes == 1 && mode != "async" {
                 bail!("--mode {mode} needs more than one node");
             }
+        }
+        if self.max_lag.is_some() && (scenarios != [Scenario::PrimaryCrash] || self.mode != ["async"]) {
+            bail!("--max-lag needs the scenario primary-crash and --mode async");
         }
         if scenarios.contains(&Scenario::Partition) && !CAN_CUT {
             bail!("partition needs Linux");

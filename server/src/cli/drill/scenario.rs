@@ -1,6 +1,7 @@
 //! A run of a scenario: the steps that all scenarios share, and the final check. An error before
 //! the fault ends the drill. An error after it fails the run. Nodes are observed only from outside.
 
+mod bounded_loss;
 mod failover;
 mod fat_finger;
 pub(super) mod live;
@@ -78,6 +79,7 @@ pub(super) async fn run_once(
         run.note(format!("kept: {}", run.scratch.path().display()));
     }
     let result = match scenario {
+        Scenario::PrimaryCrash if args.max_lag.is_some() => bounded_loss::execute(&mut run).await,
         Scenario::PrimaryCrash | Scenario::PrimaryPause | Scenario::Partition | Scenario::RollingRestart => {
             failover::execute(&mut run).await
         }
@@ -178,7 +180,7 @@ impl Run<'_> {
             mode: Some(self.mode.clone()),
             repository: Some(self.repository.clone()),
             archive_interval_ms: self.args.archive_interval_ms,
-            can_cut: self.scenario == Scenario::Partition,
+            can_cut: self.scenario == Scenario::Partition || self.args.max_lag.is_some() && super::CAN_CUT,
         }
     }
 
@@ -356,6 +358,7 @@ impl Run<'_> {
     fn allowed(&self) -> Allowed {
         match self.scenario {
             Scenario::RegionLoss => Allowed::Tail,
+            Scenario::PrimaryCrash if self.args.max_lag.is_some() => Allowed::Tail,
             _ => Allowed::Nothing,
         }
     }
@@ -369,7 +372,8 @@ impl Run<'_> {
         let ReadBack { found, upto } = read_back;
         let expected = Expected { seed, upto, epoch_before: self.epoch_before };
         let compared = compare(&recorded.attempts, &found, expected);
-        let rpo = rpo(&recorded.attempts, &compared, &self.faults_us);
+        let bounded = bounded_loss::judge(&mut self, &recorded.attempts, &found, &compared);
+        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &self.faults_us));
         let objectives = Objectives {
             allowed_loss: self.allowed(),
             rpo_seconds: self.args.rpo_seconds,

@@ -69,8 +69,16 @@ fn text(r: &Overview) -> String {
     });
     let head = ["node", "addr", "role", "epoch", "durable", "commit", "applied", "archived", "lag", "trouble"];
     let [survival, loss] = &r.sentences;
-    let more: String =
-        r.zones.sentences.iter().chain(&r.test_restore).chain(&r.upgrade).map(|text| format!("{text}\n")).collect();
+    let failover = r.last_failover.iter().map(|f| &f.sentence);
+    let more: String = r
+        .zones
+        .sentences
+        .iter()
+        .chain(failover)
+        .chain(&r.test_restore)
+        .chain(&r.upgrade)
+        .map(|text| format!("{text}\n"))
+        .collect();
     let mut out = format!("{survival}\n{loss}\n{more}\n{}\n", output::table(&head, rows));
     for a in &r.attention {
         out.push_str(&format!("\nattention: {a}"));

@@ -70,6 +70,9 @@ impl Admin for AdminApi {
         use v1::change_cluster_request::Change;
         let describe = |r: &v1::ChangeClusterRequest| match &r.change {
             Some(Change::Mode(m)) => format!("mode {:?}, minimum in sync {}", m.mode, m.min_in_sync),
+            Some(Change::BoundedMode(m)) => {
+                format!("mode async, {:?}, automatic failover {}", m.max_lag.unwrap_or_default(), m.automatic)
+            }
             Some(Change::PreferZones(p)) => format!("prefer zones {:?}", p.zones),
             Some(Change::Remove(node)) => format!("remove node {node}"),
             None => String::new(),
@@ -78,6 +81,7 @@ impl Admin for AdminApi {
         let change = request.change.ok_or_else(|| status(Failure::bad("the request contains no change")))?;
         match change {
             Change::Mode(m) => self.0.cluster.set_mode(&m.mode, m.min_in_sync).await,
+            Change::BoundedMode(m) => self.0.cluster.set_bounded_mode(m).await,
             Change::PreferZones(p) => self.0.cluster.prefer_zones(p.zones).await,
             Change::Remove(node) => self.0.cluster.remove(node).await,
         }
@@ -114,6 +118,7 @@ impl Admin for AdminApi {
             .store()
             .cloned()
             .ok_or_else(|| status(Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet")))?;
+        self.0.service.until_acknowledged_is_applied().await.map_err(status)?;
         let driver = self.0.service.driver();
         let progress = self.0.archive.create_base(driver, store, request.into_inner()).await.map_err(status)?;
         let stream = ReceiverStream::new(progress).map(|p| p.map_err(status));

@@ -345,7 +345,9 @@ async fn next_message<'a>(
 async fn read(service: Service, replies: Replies, at: ReadAt, mut reads: Vec<Read>) -> Done {
     let done = Done { sent: reads.len(), ..Done::default() };
     let age = kv::age(&service, at);
-    let view = service.view(at).await;
+    let keys =
+        service.lists_keys().then(|| reads.iter().flat_map(|(.., keys)| keys).map(|k| &k[..]).collect::<Vec<_>>());
+    let view = service.view_for(at, keys.as_deref()).await;
     // Without room for a message, the values would stay in memory until the client takes earlier replies. If the client has
     // closed the stream, the pipeline ends soon.
     let Ok(mut room) = replies.reserve().await else { return done };

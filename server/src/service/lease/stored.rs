@@ -73,6 +73,7 @@ pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, ttl: Duration) -> R
 
 /// Adds a native put of a key that is deleted when the lease ends.
 pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u64) -> Result<(), LimitError> {
+    write.may_be_lost = false;
     write.batch.put(key, value)?;
     attach(&mut write.batch, key, id)?;
     let condition = Condition { keyspace: Keyspace::SYSTEM, key: lease_key(LIVE, id), expect: Expect::Exists };

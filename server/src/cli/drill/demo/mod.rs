@@ -47,6 +47,7 @@ fn settings() -> DrillArgs {
     DrillArgs {
         scenario: Choice::One(Scenario::PrimaryCrash),
         mode: vec!["quorum".to_owned()],
+        max_lag: None,
         nodes: 3,
         clients: 4,
         writes_per_second: WRITES_PER_SECOND,

@@ -94,7 +94,8 @@ impl Report {
         let interruptions = interruptions(&facts);
         let lost: Vec<_> = facts.lost.iter().map(|(node, l)| lost(node, l)).collect();
         let is_complete = facts.missing.is_empty();
-        let is_loss_known = is_complete && !facts.events.iter().any(|e| e.event == "promoted_with_loss");
+        let is_loss_known = is_complete
+            && !facts.events.iter().any(|e| matches!(&*e.event, "promoted_with_loss" | "failed_over_with_loss"));
         Self {
             is_loss_known,
             cluster: facts.overview.cluster,

@@ -1,0 +1,169 @@
+//! Mode `async` with `max_lag`: the primary acknowledges writes before they are committed, within a bound (R26, R27).
+//!
+//! Records are committed and elections are won as in mode `quorum`, or as in mode `sync` with two data nodes. So a failover
+//! loses no committed record, and nothing that a reader, a watch or the archive has seen. It can only lose acknowledgements
+//! that were ahead of the commit LSN, and this file limits those.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
+
+use super::{Core, Effect, Facts, Peer, Report, Role, omits};
+use crate::configuration::{Configuration, Number};
+use crate::policy::MaxLag;
+use crate::rule::{DiskId, Rule};
+
+/// Maximum number of acknowledged records that are not committed. A new primary leaves this many LSNs unused, so that no
+/// other write gets the version of a lost one. It is a part of the protocol: all nodes must use the same number.
+pub const UNCOMMITTED_MAX: u64 = if cfg!(test) { 40 } else { 10_000 };
+/// Maximum number of marks. With fewer marks than records, the primary only acknowledges less.
+const MARKS_MAX: usize = 4096;
+
+/// The end of the log at some moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Mark {
+    lsn: Lsn,
+    /// [`Facts::log_bytes`].
+    bytes: u64,
+    /// The last time at which the log was seen to end here. Every later record is younger.
+    time: Duration,
+}
+
+/// How far a primary has acknowledged writes that may not be committed yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Acknowledged {
+    /// Writes up to here may be acknowledged.
+    pub lsn: Lsn,
+    /// The bound is reached, so new writes have to wait (R26).
+    pub holds_writes: bool,
+}
+
+/// An election without the former primary, which may have had acknowledged writes that no other node has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Failover {
+    /// The former primary.
+    pub from: Peer,
+    /// The bound that it kept.
+    pub max_lag: MaxLag,
+}
+
+/// What a primary knows about the records that are not committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lag {
+    acknowledged: Acknowledged,
+    /// End of the LSNs that this primary has left unused.
+    pub(super) skipped_to: Lsn,
+    /// Ascending. Only the first one can be committed.
+    marks: VecDeque<Mark>,
+    pub(super) failover: Option<Failover>,
+}
+
+impl Lag {
+    /// The records that a configuration has to hold before it is confirmed, besides the committed ones (R8).
+    pub(super) fn needed(&self) -> Lsn {
+        self.acknowledged.lsn.max(self.skipped_to)
+    }
+
+    fn note(&mut self, facts: &Facts, commit: Lsn) {
+        while self.marks.get(1).is_some_and(|m| m.lsn <= commit) {
+            self.marks.pop_front();
+        }
+        if self.marks.len() >= MARKS_MAX || self.marks.back().is_some_and(|m| m.lsn == facts.last.lsn) {
+            self.marks.pop_back();
+        }
+        self.marks.push_back(Mark { lsn: facts.last.lsn, bytes: facts.log_bytes, time: facts.now });
+    }
+
+    /// Returns the last LSN within the bound, if all records after `commit` were lost.
+    fn limit(&self, max_lag: MaxLag, commit: Lsn, now: Duration) -> Lsn {
+        let Some(base) = self.marks.front().filter(|m| m.lsn <= commit) else { return commit };
+        match max_lag {
+            // Clocks may run at slightly different speeds.
+            MaxLag::Time(age) if now.saturating_sub(base.time) < age * 9 / 10 => Lsn::MAX,
+            MaxLag::Time(_) => commit,
+            MaxLag::Bytes(bytes) => {
+                let within = self.marks.partition_point(|m| m.bytes.saturating_sub(base.bytes) <= bytes);
+                self.marks.get(within.saturating_sub(1)).map_or(commit, |m| m.lsn.max(commit))
+            }
+        }
+    }
+}
+
+impl Core {
+    /// How far this node acknowledges writes before their commit. Zero unless it is a primary with `max_lag`, or was one in
+    /// this epoch.
+    #[must_use]
+    pub const fn acknowledged(&self) -> Acknowledged {
+        match &self.role {
+            Role::Primary(state) => state.lag.acknowledged,
+            _ => Acknowledged { lsn: Lsn::ZERO, holds_writes: false },
+        }
+    }
+
+    /// The failover that made this node the primary, if it may have lost acknowledged writes.
+    #[must_use]
+    pub const fn failover(&self) -> Option<Failover> {
+        match &self.role {
+            Role::Primary(state) => state.lag.failover,
+            _ => None,
+        }
+    }
+
+    /// Whether a primary of this node's configuration may have acknowledged records that are not committed.
+    #[must_use]
+    pub fn acknowledges_early(&self) -> bool {
+        self.configuration().is_some_and(|c| c.active().any(|rule| rule.max_lag().is_some()))
+    }
+
+    /// Acknowledges what is on the local disk, as far as the bound allows.
+    pub(super) fn acknowledge_early(&mut self) {
+        let now = self.facts.now;
+        let max_lag = self.rule().and_then(Rule::max_lag);
+        // While a change is pending, the new rule has to catch up with what is acknowledged.
+        let is_confirmed = self.configuration().is_some_and(|c| c.confirmed);
+        // The primary stops before another one can be elected (R27).
+        let is_leased = max_lag.is_some() && (now < self.leadership().until || omits!(self, EarlyLease));
+        let (omits_bound, omits_count) = (omits!(self, MaxLag), omits!(self, UncommittedMax));
+        let Role::Primary(state) = &mut self.role else { return };
+        let lag = &mut state.lag;
+        let Some(max_lag) = max_lag else {
+            lag.marks.clear();
+            lag.acknowledged.holds_writes = false;
+            return;
+        };
+        lag.note(&self.facts, state.commit);
+        let by_size = if omits_bound { Lsn::MAX } else { lag.limit(max_lag, state.commit, now) };
+        let by_count = if omits_count { Lsn::MAX } else { Lsn(state.commit.0.saturating_add(UNCOMMITTED_MAX)) };
+        let limit = by_size.min(by_count);
+        lag.acknowledged.holds_writes = self.facts.last.lsn > limit;
+        if is_confirmed && is_leased {
+            lag.acknowledged.lsn = lag.acknowledged.lsn.max(limit.min(state.durable));
+        }
+    }
+
+    /// Whether the rule's primary may have acknowledged records that none of these voters has.
+    pub(super) fn misses_primary(&self, rule: &Rule, votes: &BTreeMap<DiskId, &Report>) -> bool {
+        let can_vouch = match votes.get(&rule.primary) {
+            Some(report) => report.can_vouch,
+            None => rule.primary == self.me.disk && self.can_vouch(),
+        };
+        rule.max_lag().is_some() && !can_vouch
+    }
+
+    /// Returns what an election with these votes may lose.
+    pub(super) fn possible_loss(&self, newest: &Configuration, votes: &BTreeMap<DiskId, &Report>) -> Option<Failover> {
+        // The first configuration of a cluster never had a primary.
+        let rule = newest.active().find(|r| self.misses_primary(r, votes) && newest.number != Number::default())?;
+        let from = Peer { node: rule.member(rule.primary)?.node, disk: rule.primary };
+        Some(Failover { from, max_lag: rule.max_lag()? })
+    }
+
+    /// Leaves the LSNs unused that a former primary may have given to writes. Even if it has voted, the primary before it may
+    /// not have.
+    pub(super) fn skip_lost_versions(&mut self) {
+        if self.acknowledges_early() && self.facts.last.lsn > Lsn::ZERO && !omits!(self, Skip) {
+            self.out.push(Effect::Skip { epoch: self.promise.epoch, records: UNCOMMITTED_MAX });
+        }
+    }
+}

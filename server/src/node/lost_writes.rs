@@ -1,0 +1,55 @@
+//! Reports what a failover in mode `async` has lost: the bound at first, and the records once the old primary is back.
+
+use mainstay_engine::log::CutTail;
+use tokio::sync::watch;
+
+use crate::events::{Kind, emit};
+use crate::format::size;
+use crate::overview::failover_loss_text;
+use crate::service::Service;
+use crate::service::lag::failover_message;
+
+/// Emits events until `end` is true.
+pub(super) async fn report(service: Service, mut end: watch::Receiver<bool>) {
+    tokio::select! {
+        () = report_failovers(&service) => {}
+        () = report_tails(&service) => {}
+        _ = end.wait_for(|e| *e) => {}
+    }
+}
+
+/// The new primary's part.
+async fn report_failovers(service: &Service) {
+    let mut losses = service.driver().failover_loss();
+    let mut reported = None;
+    losses.mark_changed();
+    while losses.changed().await.is_ok() {
+        let Some(loss) = *losses.borrow_and_update() else { continue };
+        let mut message = failover_message(loss);
+        let records = message.records.take();
+        if reported.replace(loss.epoch) != Some(loss.epoch) {
+            emit(Kind::FailedOverWithLoss, failover_loss_text(&message));
+        }
+        if records.is_some() {
+            emit(Kind::LossMeasured, failover_loss_text(&failover_message(loss)));
+        }
+    }
+}
+
+/// The part of a node that had the lost records.
+async fn report_tails(service: &Service) {
+    let mut tails = service.driver().lost_tail();
+    tails.mark_changed();
+    while tails.changed().await.is_ok() {
+        let Some(CutTail { path, bytes, .. }) = tails.borrow_and_update().clone() else { continue };
+        let Some((lost, first)) = service.lost_file(path).await else { continue };
+        let time = size::millis(lost.ts.0.saturating_sub(first.0).div_ceil(1000));
+        let text = format!(
+            "the cluster continued without {} writes of this node ({}, written within {time}), which may have been \
+             acknowledged; `mainstay cluster lost-writes` shows them",
+            lost.writes,
+            size::bytes(bytes)
+        );
+        emit(Kind::WritesLost, text);
+    }
+}
