@@ -647,6 +647,8 @@ mod tests {
             "listen.etcd",
             "events.hook",
             "replication.mode",
+            "replication.max_lag",
+            "replication.loss",
         ];
         let c = Config { tls: Some(TlsFiles::new("n.crt".into(), None, None)), ..c };
         for key in super::super::KEYS.iter().filter(|k| !without_value.contains(&k.path)) {
