@@ -34,7 +34,7 @@ fn generate() -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
     const PLAIN: &str = "tonic_prost::ProstCodec";
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let dir = root.join("src/generated");
-    let files = ["kv", "admin", "users", "peer"].map(|n| format!("mainstay/v1/{n}.proto"));
+    let files = ["kv", "admin", "users", "links", "peer"].map(|n| format!("mainstay/v1/{n}.proto"));
     let native = protox::compile(files, [&root.join("proto")])?;
     let (peer, clients) = native.file.split_last().context("there are no files")?;
     // Only nodes check the bytes of each message.

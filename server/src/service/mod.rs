@@ -13,6 +13,7 @@ mod failure;
 mod history;
 pub mod lag;
 mod lease;
+pub mod links;
 mod lost;
 pub mod metadata;
 mod node;

@@ -1,0 +1,191 @@
+//! The rules by which linked clusters agree on the state of one key. Everything here is a pure function.
+//!
+//! For each cluster, a version is new (not seen), here, or gone (seen, but not here). A version only moves in this direction,
+//! so clusters converge whatever the order of their merges, and however often one is repeated.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
+pub type Time = u64;
+/// Names a cluster between two restores.
+pub type Origin = u32;
+
+/// When and where a version was written. The default stands for "no value was written".
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stamp(pub Time, pub Origin);
+
+/// For each origin, the time up to which all its writes were taken into account.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Times(pub BTreeMap<Origin, Time>);
+
+impl Times {
+    /// Whether the write with this stamp was taken into account.
+    #[must_use]
+    pub fn covers(&self, stamp: Stamp) -> bool {
+        self.0.get(&stamp.1).is_some_and(|time| *time >= stamp.0)
+    }
+
+    /// Raises each time to that of `other`.
+    pub fn extend(&mut self, other: &Times) {
+        for (origin, time) in &other.0 {
+            let known = self.0.entry(*origin).or_default();
+            *known = (*known).max(*time);
+        }
+    }
+}
+
+/// The end of a range that starts with the first key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Until {
+    /// All keys below this one.
+    Key(Vec<u8>),
+    /// All keys.
+    End,
+}
+
+impl Until {
+    /// The range without keys.
+    pub const START: Self = Self::Key(Vec::new());
+
+    /// Whether the range contains a key.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(end) => key < end.as_slice(),
+            Self::End => true,
+        }
+    }
+}
+
+/// What a cluster has seen. Each entry counts for all keys of its range. Only a comparison that has not ended needs a second
+/// entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Seen(pub BTreeMap<Until, Times>);
+
+impl Seen {
+    /// The writes of one origin up to a time, for all keys.
+    #[must_use]
+    pub fn all_keys(origin: Origin, time: Time) -> Self {
+        Self(BTreeMap::from([(Until::End, Times(BTreeMap::from([(origin, time)])))]))
+    }
+
+    /// What was seen of a key.
+    #[must_use]
+    pub fn of(&self, key: &[u8]) -> Cow<'_, Times> {
+        self.union(|until| until.contains(key))
+    }
+
+    fn union(&self, counts: impl Fn(&Until) -> bool) -> Cow<'_, Times> {
+        let mut entries = self.0.iter().filter(|(until, _)| counts(until)).map(|(_, times)| times);
+        let mut all = entries.next().map(Cow::Borrowed).unwrap_or_default();
+        entries.for_each(|times| all.to_mut().extend(times));
+        all
+    }
+
+    /// Adds what another cluster has seen of the keys below `end`.
+    pub fn extend(&mut self, end: &Until, other: &Seen) {
+        for (until, times) in &other.0 {
+            self.0.entry(end.min(until).clone()).or_default().extend(times);
+        }
+        // Remove what an entry for more keys contains.
+        let is_known = |until: &Until, times: &Times| {
+            let wider = self.union(|other| other > until);
+            times.0.iter().all(|(origin, time)| wider.covers(Stamp(*time, *origin)))
+        };
+        let needed = self.0.iter().filter(|(until, times)| **until > Until::START && !is_known(until, times));
+        self.0 = needed.map(|(until, times)| (until.clone(), times.clone())).collect();
+    }
+}
+
+/// What one origin has added to a number since the number was set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// The sum of the increments.
+    pub sum: i64,
+    /// The time of the first increment.
+    pub first: Time,
+    /// The time of the last increment.
+    pub last: Time,
+}
+
+/// The state of a key. Without a value and parts, it is the marker of a delete. The rules only pass the value on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item<V> {
+    /// The stamp of the put or delete.
+    pub stamp: Stamp,
+    /// What the put has written.
+    pub value: Option<V>,
+    /// The commit timestamp at which the value expires.
+    pub expiry: Option<u64>,
+    /// The increments since the put or delete.
+    pub parts: BTreeMap<Origin, Part>,
+}
+
+impl<V> Default for Item<V> {
+    fn default() -> Self {
+        Self { stamp: Stamp::default(), value: None, expiry: None, parts: BTreeMap::new() }
+    }
+}
+
+impl<V: Clone> Item<V> {
+    /// Whether the item stands for a delete.
+    #[must_use]
+    pub fn is_marker(&self) -> bool {
+        self.value.is_none() && self.parts.is_empty()
+    }
+
+    /// Whether the item is only kept for other clusters. `now` is a commit timestamp.
+    #[must_use]
+    pub fn has_ended(&self, now: u64) -> bool {
+        self.is_marker() || self.expiry.is_some_and(|expiry| expiry <= now)
+    }
+
+    /// The highest time in the item.
+    #[must_use]
+    pub fn newest(&self) -> Time {
+        self.parts.values().map(|p| p.last).fold(self.stamp.0, Time::max)
+    }
+
+    /// Returns what is left of this item if another cluster has `other`, and has seen `seen`.
+    fn without_gone(&self, other: &Self, seen: &Times) -> Self {
+        let mut left = self.clone();
+        if self.stamp != other.stamp && seen.covers(self.stamp) {
+            left = Item { parts: left.parts, ..Item::default() };
+        }
+        left.parts.retain(|o, p| other.parts.contains_key(o) || !seen.covers(Stamp(p.first, *o)));
+        left
+    }
+}
+
+/// Merges the states that two clusters have of a key. Each state is an item, or none, and what the cluster has seen of the
+/// key. `now` is a commit timestamp. Returns the new item, and what was lost in a conflict.
+#[must_use]
+pub fn merge<V: Clone>(
+    now: u64,
+    mine: Option<&Item<V>>,
+    seen: &Times,
+    theirs: Option<&Item<V>>,
+    their_seen: &Times,
+) -> (Option<Item<V>>, Option<Item<V>>) {
+    let (a, b) = (mine.cloned().unwrap_or_default(), theirs.cloned().unwrap_or_default());
+    // Gone wins. But each cluster removes its own markers and expired values, because other clusters may still need them.
+    let keep = (a.has_ended(now), b.has_ended(now) && mine.is_some());
+    let left = (a.without_gone(&b, their_seen), b.without_gone(&a, seen));
+    let (a, b) = (if keep.0 { a } else { left.0 }, if keep.1 { b } else { left.1 });
+    let (mut winner, mut loser) = if b.stamp > a.stamp { (b, a) } else { (a, b) };
+    let mut parts = std::mem::take(&mut winner.parts);
+    for (origin, part) in std::mem::take(&mut loser.parts) {
+        let newest = parts.entry(origin).or_insert(part);
+        if part.last > newest.last {
+            *newest = part;
+        }
+    }
+    if loser.stamp == winner.stamp {
+        loser = Item::default();
+    }
+    // What was added before the number was set is lost with the old number.
+    (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.0);
+    let some = |item: Item<V>| (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item);
+    (some(winner), some(loser))
+}

@@ -1,0 +1,3 @@
+//! Links between clusters that all accept writes.
+
+pub mod merge;
