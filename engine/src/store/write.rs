@@ -1,5 +1,6 @@
 //! Writes: appending records in order, and the blocking write of an embedded store.
 
+use std::borrow::Borrow;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
@@ -44,6 +45,21 @@ impl Store {
     pub fn append_as(&self, id: WriteId, epoch: Epoch, batch: &Batch, conditions: &[Condition]) -> Result<Position> {
         let order = self.order_if(Some(epoch), conditions)?;
         self.append_next(id, &order.last, order.now, batch)
+    }
+
+    /// [`Store::append_as`] for a batch that depends on its commit timestamp. `make` runs with the lock that orders all
+    /// writes, so it must be quick and must not call the store. Nothing is written if it returns `None`.
+    ///
+    /// # Errors
+    /// Those of `make` and of [`Store::append`].
+    pub fn append_at_time<B: Borrow<Batch>>(
+        &self,
+        id: WriteId,
+        epoch: Epoch,
+        make: impl FnOnce(CommitTs) -> Result<Option<B>>,
+    ) -> Result<Option<Position>> {
+        let order = self.order_if(Some(epoch), &[])?;
+        make(order.now)?.map(|batch| self.append_next(id, &order.last, order.now, batch.borrow())).transpose()
     }
 
     /// Appends a batch after `last`. The caller holds the `order` lock.

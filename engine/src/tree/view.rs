@@ -65,6 +65,12 @@ impl View {
         self.ts
     }
 
+    /// Returns the same view, but with the values that have expired and that no record has deleted yet.
+    #[must_use]
+    pub fn with_expired(&self) -> Self {
+        Self::new(Arc::clone(&self.version), self.lsn, CommitTs(0))
+    }
+
     /// Returns the value of a key, or `None` if it does not exist, was deleted or has expired.
     ///
     /// # Errors

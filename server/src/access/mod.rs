@@ -26,6 +26,7 @@ pub use meter::Tally;
 use meter::{Meters, Who};
 pub use quota::WAIT_MAX;
 pub use rules::{Action, Keys, Permissions, Role};
+pub(crate) use users::secret;
 pub use users::{Accounts, Users};
 
 /// Checks the callers of a node. Cheap to clone.

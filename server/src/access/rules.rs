@@ -17,10 +17,12 @@ pub enum Role {
     Backup,
     /// See the status and the metrics
     Monitor,
+    /// Copy all keys to a linked cluster
+    Link,
 }
 
 impl Role {
-    const ALL: [Role; 5] = [Role::Admin, Role::ReadWrite, Role::ReadOnly, Role::Backup, Role::Monitor];
+    const ALL: [Role; 6] = [Role::Admin, Role::ReadWrite, Role::ReadOnly, Role::Backup, Role::Monitor, Role::Link];
 
     /// The name on the command line and in the protocol.
     #[must_use]
@@ -31,6 +33,7 @@ impl Role {
             Role::ReadOnly => "read-only",
             Role::Backup => "backup",
             Role::Monitor => "monitor",
+            Role::Link => "link",
         }
     }
 
@@ -58,6 +61,8 @@ pub enum Action {
     Write,
     /// Take a base backup, or wait for the archive.
     Backup,
+    /// Follow the changes as a linked cluster.
+    Follow,
     /// Everything else.
     Administer,
 }
@@ -99,6 +104,7 @@ impl Permissions {
             Role::ReadOnly => matches!(action, Action::Observe | Action::Read),
             Role::Backup => matches!(action, Action::Observe | Action::Backup),
             Role::Monitor => matches!(action, Action::Observe),
+            Role::Link => matches!(action, Action::Follow),
         }
     }
 
@@ -121,14 +127,15 @@ mod tests {
 
     #[test]
     fn each_role_allows_only_its_actions() {
-        use Action::{Administer, Backup, Observe, Read, Write};
-        let actions = [Observe, Read, Write, Backup, Administer];
+        use Action::{Administer, Backup, Follow, Observe, Read, Write};
+        let actions = [Observe, Read, Write, Backup, Follow, Administer];
         for (role, allowed) in [
             (Role::Admin, &actions[..]),
             (Role::ReadWrite, &[Observe, Read, Write]),
             (Role::ReadOnly, &[Observe, Read]),
             (Role::Backup, &[Observe, Backup]),
             (Role::Monitor, &[Observe]),
+            (Role::Link, &[Follow]),
         ] {
             let permissions = Permissions { role, ..Permissions::ALL };
             let found: Vec<_> = actions.into_iter().filter(|a| permissions.allow(*a)).collect();

@@ -72,6 +72,14 @@ fn delete(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
     batch.delete_in(Keyspace::SYSTEM, key).map(drop).map_err(|e| Failure::from(Error::from(e)))
 }
 
+/// Returns a new token, or another secret of the same strength.
+pub(crate) fn secret() -> Result<String, Failure> {
+    let mut secret = [0; 32];
+    let random = rustls::crypto::ring::default_provider().secure_random.fill(&mut secret);
+    random.map_err(|_| Failure::new(Code::NotReady, Class::NotExecuted, "the system returns no random numbers"))?;
+    Ok(format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(secret).to_hex()))
+}
+
 fn no_user(name: &str) -> Failure {
     Failure::bad(format!("there is no user {name:?}"))
 }
@@ -153,7 +161,7 @@ impl Accounts {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn users(&self) -> Result<Users, Failure> {
-        let (view, _) = self.service.view(ReadAt::default()).await?;
+        let (view, _) = self.service.system_view(ReadAt::default()).await?;
         Users::read(&view, self.service.timeline()?.0)
     }
 
@@ -245,10 +253,7 @@ impl Accounts {
     /// # Errors
     /// There is no such user, the user has too many tokens, or the errors of a write.
     pub async fn create_token(&self, user: &str) -> Result<(String, String), Failure> {
-        let mut secret = [0; 32];
-        let random = rustls::crypto::ring::default_provider().secure_random.fill(&mut secret);
-        random.map_err(|_| Failure::new(Code::NotReady, Class::NotExecuted, "the system returns no random numbers"))?;
-        let token = format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(secret).to_hex());
+        let token = secret()?;
         let hash = hash(token.as_bytes());
         let id = format!("{user}:{}", &blake3::Hash::from_bytes(hash).to_hex()[..8]);
         let CommitTs(created_us) = self.service.now();

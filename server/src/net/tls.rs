@@ -189,6 +189,11 @@ impl Tls {
         async move { drop(loaded.changed().await) }
     }
 
+    /// Returns the certificates of the CA, in PEM format.
+    pub(crate) fn ca(&self) -> Vec<u8> {
+        self.loaded.borrow().pem.ca.clone()
+    }
+
     /// Returns the settings for connections to other nodes, and their version.
     pub(crate) fn outgoing(&self) -> (Arc<ClientTlsConfig>, u64) {
         let loaded = self.loaded.borrow();

@@ -11,6 +11,7 @@ use mainstay_engine::Env;
 use mainstay_engine::fs::LockGuard;
 use mainstay_proto::v1::admin_server::AdminServer;
 use mainstay_proto::v1::kv_server::KvServer;
+use mainstay_proto::v1::links_server::LinksServer;
 use mainstay_proto::v1::peer_server::PeerServer;
 use mainstay_proto::v1::users_server::UsersServer;
 use tokio::sync::watch;
@@ -27,6 +28,7 @@ use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::etcd::{self, Etcd};
 use crate::protocols::forward::{self, Forwarder};
 use crate::protocols::metered::Metered;
+use crate::protocols::links::{self, LinksApi};
 use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
@@ -167,7 +169,7 @@ impl Servers {
             tokio::spawn(self.client(&limits, forwarded, listen(Port::Clients, listeners.client)?, end.clone())?);
         let http = listen(Port::Http, listeners.http)?;
         let http = tokio::spawn(http::serve(web, http, end.clone()));
-        let mut ports = vec![client, http];
+        let mut ports = vec![client, http, tokio::spawn(links::follow_links(service.clone(), end.clone()))];
         if let Some(socket) = listeners.etcd {
             let router = etcd::with_http(&api, services)?;
             ports.push(tokio::spawn(serve_etcd(router, listen(Port::Etcd, socket)?, end.clone())));
@@ -193,10 +195,13 @@ impl Servers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let admin = limits.administration(AdminServer::new(AdminApi(self.node.clone())));
         let users = limits.administration(UsersServer::new(UsersApi(self.accounts.clone())));
+        let links = LinksApi { node: self.node.clone(), accounts: self.accounts.clone(), end: end.clone() };
+        let links = LinksServer::new(links).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (health, reporting) = health::service(self.node.clone(), end.clone());
         let routes = Routes::new(Metered(limits.data(kv), native::status))
             .add_service(admin)
             .add_service(users)
+            .add_service(limits.administration(links))
             .add_service(limits.administration(health))
             .add_service(limits.administration(native::reflection()?));
         let routes = routes.into_axum_router().merge(forwarded).into();

@@ -57,6 +57,10 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         // For load balancers, supervisors, and clients that look for the primary.
         "/livez" | "/readyz" | "/primary" | "/replica" | "/mainstay.v1.Kv/FindPrimary" => return None,
         "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/Watch" => return None,
+        // The handler checks the secret of the invitation.
+        super::links::ACCEPT => return None,
+        "/mainstay.v1.Links/Follow" => Action::Follow,
+        "/mainstay.v1.Links/ListLinks" => Action::Observe,
         // The page itself contains no data. It asks for a token if the requests below need one.
         "/" | "/console.css" | "/console.js" if reads => return None,
         "/v1/cluster" | "/v1/events" | "/v1/backups" if reads => Action::Observe,

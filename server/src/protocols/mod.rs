@@ -8,4 +8,5 @@ pub(crate) mod forward;
 pub mod guard;
 pub mod http;
 pub mod metered;
+pub mod links;
 pub mod native;

@@ -11,6 +11,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position};
 
 use super::acknowledge::unknown;
+use super::links::{Clock, add_part};
 use super::metadata::Portable;
 use super::session::{self, Attempt};
 use super::system_keys::SystemKey;
@@ -46,9 +47,12 @@ impl Service {
         write: &Write,
     ) -> Result<(Position, Results), Rejected> {
         self.sessions.append(epoch, write.id, |attempt| {
-            if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
-                let position = store.append_as(write.id, epoch, &write.batch, &[]);
-                return Ok((position.map_err(|e| self.append_failed(e))?, Results::default()));
+            if attempt == Attempt::First
+                && write.conditions.is_empty()
+                && !write.has_results()
+                && let Some(position) = self.append_blind(store, epoch, write).map_err(|e| self.append_failed(e))?
+            {
+                return Ok((position, Results::default()));
             }
             let done = self.run(store, epoch, write.id, |newest, batch| {
                 if attempt == Attempt::Unknown
@@ -56,7 +60,8 @@ impl Service {
                 {
                     return Ok((Some(position), earlier_results(newest, write, &position)?));
                 }
-                Ok((None, execute(newest, write, batch)?))
+                let clock = if write.increments.is_empty() { None } else { self.link_clock(store, epoch, newest)? };
+                Ok((None, execute(newest, write, clock, batch)?))
             })?;
             let depends_on = Some((epoch, done.depends_on));
             let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
@@ -78,7 +83,7 @@ impl Service {
 }
 
 /// Checks the conditions of a write, and fills the batch.
-fn execute(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Results, Abort> {
+fn execute(newest: &Newest, write: &Write, clock: Option<Clock>, batch: &mut Batch) -> Result<Results, Abort> {
     for (number, condition) in (0..).zip(&write.conditions) {
         match newest.check(std::slice::from_ref(condition)) {
             Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
@@ -87,7 +92,7 @@ fn execute(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Results,
     }
     batch.clone_from(&write.batch);
     let skipped = rewrite(newest, write, batch)?;
-    let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, batch));
+    let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
     let results = Results { incremented: sums.collect::<Result<_, _>>()?, skipped };
     // A write needs a record for its acknowledgement, even if all its keys were skipped.
     if write.has_results() && (write.id.session != 0 || batch.is_empty()) {
@@ -153,8 +158,8 @@ fn rewrite(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Vec<u32>
     Ok(skipped)
 }
 
-/// Adds an increment as a put. Returns the new number.
-fn increment(newest: &Newest, key: &[u8], by: i64, batch: &mut Batch) -> Result<i64, Abort> {
+/// Adds an increment as a put. Returns the new number. `clock` is set in a linked cluster.
+fn increment(newest: &Newest, key: &[u8], by: i64, clock: Option<Clock>, batch: &mut Batch) -> Result<i64, Abort> {
     let read = |envelope: &[u8]| -> Result<_, Abort> {
         let value = Value::decode(envelope)?;
         Ok((add(value.data, by).map_err(Abort::Refused)?, value.expiry, Portable::of(value.metadata)?.fields))
@@ -165,6 +170,11 @@ fn increment(newest: &Newest, key: &[u8], by: i64, batch: &mut Batch) -> Result<
         None => newest.get_with(Keyspace::USER, key, |_, envelope| read(envelope))?,
     };
     let (sum, expiry, metadata) = found.transpose()?.unwrap_or((by, None, Vec::new()));
+    if let Some(clock) = clock
+        && add_part(clock, newest, key, by, batch)?
+    {
+        return Ok(sum);
+    }
     expiry::put_value(batch, key, &Value { expiry, metadata: &metadata, data: sum.to_string().as_bytes() })?;
     Ok(sum)
 }

@@ -16,12 +16,13 @@ use mainstay_engine::{Epoch, Lsn, Result};
 use tokio::sync::watch;
 
 use super::Service;
+use super::links::mark_expired;
 use super::system_keys::SystemKey;
 
 /// First byte of the index's keys in the system keyspace.
 const INDEX: u8 = SystemKey::Expiry as u8;
 /// Length of the part of an index key before the user's key: the kind of index and a number.
-const INDEX_PREFIX: usize = 9;
+pub(super) const INDEX_PREFIX: usize = 9;
 
 /// Time between two scans of the index.
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(250);
@@ -140,19 +141,24 @@ fn delete_due(store: &Store, epoch: Epoch, from: &mut Vec<u8>) -> Result<Option<
 
 /// Returns a batch that deletes index entries and the keys that they name, except keys that were written again.
 fn delete(newest: &Newest, entries: &[Entry]) -> Result<Option<Batch>> {
+    let view = newest.view().with_expired();
     let mut batch = Batch::new();
     for entry in entries {
         let key = indexed_key(entry)?;
-        // The same record wrote the entry and the key, so they have the same version. An expired value counts as absent.
-        let has_expired = newest
-            .view()
-            .changed_after(entry.lsn, Keyspace::USER, &key)
-            .and_then(|changed| Ok(!changed && newest.get_with(Keyspace::USER, &key, |_, _| ())?.is_none()));
+        let read = |_, envelope: &[u8]| {
+            Value::decode(envelope).map(|value| value.expired_at(newest.time()).then(|| value.metadata.to_vec()))
+        };
+        // The same record wrote the entry and the key, so they have the same version. Compaction may have dropped the value.
+        let expired = view.changed_after(entry.lsn, Keyspace::USER, &key).and_then(|changed| match changed {
+            true => Ok(None),
+            false => Ok(view.get_with(Keyspace::USER, &key, read)?.transpose()?.unwrap_or(Some(Vec::new()))),
+        });
         // A key that cannot be read is left for the next pass: its table may be repaired by then.
-        let Ok(has_expired) = has_expired else { continue };
+        let Ok(expired) = expired else { continue };
         batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
-        if has_expired {
+        if let Some(metadata) = expired {
             batch.delete(&key)?;
+            mark_expired(&mut batch, &key, &metadata)?;
         }
     }
     Ok((!batch.is_empty()).then_some(batch))

@@ -98,7 +98,7 @@ impl Portable {
     }
 }
 
-fn next_field<'a>(fields: &mut Cursor<'a>) -> Result<Option<(u8, &'a [u8])>, Malformed> {
+pub(super) fn next_field<'a>(fields: &mut Cursor<'a>) -> Result<Option<(u8, &'a [u8])>, Malformed> {
     if fields.is_empty() {
         return Ok(None);
     }

@@ -95,6 +95,7 @@ pub struct Service {
     /// Allows only one table at a time to be checked after a failed read.
     checking: Arc<Semaphore>,
     feed: Arc<watch::Feed>,
+    links: Arc<links::Links>,
     metrics: Metrics,
 }
 
@@ -120,6 +121,7 @@ impl Service {
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
             checking: Arc::new(Semaphore::new(1)),
             feed: Arc::default(),
+            links: Arc::default(),
             metrics: Metrics::default(),
         }
     }

@@ -108,6 +108,17 @@ impl Service {
     /// # Errors
     /// This node cannot serve the read.
     pub async fn view_for(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
+        let (view, epoch) = self.confirmed_view(at, keys).await?;
+        self.check_joined(&view)?;
+        Ok((view, epoch))
+    }
+
+    /// [`Service::view`] for system keys, which can also be read while the cluster is joining a linked one.
+    pub(crate) async fn system_view(&self, at: ReadAt) -> Result<(View, Epoch), Failure> {
+        self.confirmed_view(at, None).await
+    }
+
+    async fn confirmed_view(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let arrived = self.driver.now();
         let keys = keys.filter(|_| at.lsn.is_none() && at.time.is_none());
         loop {

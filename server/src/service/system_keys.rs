@@ -7,16 +7,26 @@
 pub enum SystemKey {
     /// A repository that was created.
     Repository = b'a',
+    /// A value that lost against a write in a linked cluster.
+    Conflict = b'c',
     /// A key that expires.
     Expiry = b'e',
+    /// An invitation to link another cluster.
+    Invitation = b'i',
     /// A key that is deleted with its lease.
     LeaseKey = b'k',
     /// A lease.
     Lease = b'l',
     /// A lease that has ended, but whose keys are not deleted yet.
     EndedLease = b'm',
+    /// A link to another cluster.
+    Link = b'n',
+    /// What a linked cluster knows about itself and its group.
+    LinkState = b'o',
     /// The revision up to which a client of etcd has compacted.
     CompactRevision = b'p',
+    /// How far a link has read.
+    LinkPosition = b'q',
     /// The results of increments.
     Increments = b'r',
     /// The result of an exactly-once write. Only the engine uses it.

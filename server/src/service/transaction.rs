@@ -119,7 +119,7 @@ impl Service {
     }
 
     /// Runs a transaction without waiting for its commit.
-    pub(super) fn run<T, E>(
+    pub(super) fn run<T, E: From<Failure>>(
         &self,
         store: &Store,
         epoch: Epoch,
@@ -129,7 +129,12 @@ impl Service {
         let done = store.transact(id, epoch, |newest| {
             let mut batch = Batch::new();
             match decide(newest, &mut batch) {
-                Ok(result) => Ok(((!batch.is_empty()).then_some(batch), Ok(result))),
+                Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
+                Ok(result) => match self.stamp(store, epoch, newest, batch) {
+                    Ok(batch) => Ok((Some(batch), Ok(result))),
+                    Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
+                    Err(Abort::Store(e)) => Err(e),
+                },
                 Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
                 Err(Abort::Store(e)) => Err(e),
             }

@@ -227,6 +227,7 @@ impl Kv for KvApi {
             is_primary: role.role == RoleName::Primary,
             epoch: role.epoch.0,
             primary_addr: role.primary_client_addr.unwrap_or_default(),
+            ..self.service.links_for_clients()
         });
         Ok(Response::new(answer.unwrap_or_default()))
     }

@@ -24,6 +24,7 @@ use super::parts::{self, Fields, Parts};
 use super::status;
 use crate::access::Caller;
 use crate::net::{Arrival, Arrivals, Connection, ReplyBudget};
+use crate::protocols::links;
 use crate::service::{Class, Code, Failure};
 
 /// Maximum size of a message from a caller that the node does not know, in bytes. So strangers cannot crowd out the large
@@ -170,7 +171,11 @@ where
         let answers = data.map(|data| if is_slow { &data.streams } else { &data.answers });
         let answers = answers.cloned().zip(request.extensions().get::<Connection>().cloned());
         let framing = Framing {
-            bytes_max: if is_known { usize::MAX } else { STRANGER_BYTES_MAX },
+            bytes_max: match request.uri().path() {
+                _ if is_known => usize::MAX,
+                links::ACCEPT => links::ACCEPT_BYTES_MAX,
+                _ => STRANGER_BYTES_MAX,
+            },
             fields: parts::fields_of(request.uri().path()),
             uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
             ..Framing::default()

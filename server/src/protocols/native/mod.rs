@@ -20,7 +20,7 @@ use super::guard;
 use crate::service::Failure;
 
 /// Describes an administrative action for the audit log. Returns the message.
-fn noted<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<T, Status> {
+pub(super) fn noted<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<T, Status> {
     let caller = guard::caller(request.extensions()).map_err(status)?;
     let message = request.into_inner();
     caller.note(object(&message));

@@ -20,7 +20,7 @@ use super::read::undone;
 use super::{Code, Failure, Service};
 pub use change::{Change, Changed, KeyRange, Stored};
 pub use effects::{Effect, Wanted};
-pub(super) use feed::Feed;
+pub(super) use feed::{Feed, read_log};
 pub use watcher::{Page, Watcher};
 
 /// The ID of the watch in a stream that has only one.

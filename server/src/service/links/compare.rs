@@ -1,0 +1,148 @@
+//! Compares the keys of two clusters, a page at a time, so that only differences are sent.
+//!
+//! The reader sends digests of groups of its keys. The other cluster answers with all items of the groups that differ. A digest
+//! covers keys, stamps and parts, which determine the values.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstay_engine::Result;
+use mainstay_engine::tree::View;
+use mainstay_proto::v1::{KeyDigest, KeyDigests, LinkItem, LinkPage};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+use super::item::{Item, Items, to_message};
+use super::stored::until;
+
+/// Maximum number of keys in a group, and of groups in a request.
+const GROUP_KEYS: u32 = 64;
+pub(super) const GROUPS: usize = 64;
+/// A request covers no further keys when their values have this many bytes.
+const REQUEST_BYTES: usize = 8 << 20;
+/// An answer ends after this many bytes or items.
+const ANSWER_BYTES: usize = 1 << 20;
+const ANSWER_ITEMS: usize = 4096;
+
+/// A request whose answer has not arrived yet.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub digests: KeyDigests,
+    /// The state that the digests describe.
+    view: View,
+}
+
+#[derive(Default)]
+struct Digest {
+    keys: u32,
+    hash: u128,
+    buffer: Vec<u8>,
+}
+
+impl Digest {
+    fn add(&mut self, key: &[u8], item: &Item) {
+        self.buffer.clear();
+        self.buffer.extend(self.hash.to_le_bytes());
+        self.buffer.extend(item.stamp.0.to_le_bytes());
+        self.buffer.extend(item.stamp.1.to_le_bytes());
+        self.buffer.push(u8::from(item.value.is_some()));
+        for (origin, part) in &item.parts {
+            self.buffer.extend(origin.to_le_bytes());
+            self.buffer.extend(part.last.to_le_bytes());
+        }
+        self.buffer.extend(key);
+        self.hash = xxh3_128_with_seed(&self.buffer, key.len() as u64);
+        self.keys += 1;
+    }
+
+    fn finish(self, end: Bytes) -> KeyDigest {
+        KeyDigest { end, keys: self.keys, digest: Bytes::copy_from_slice(&self.hash.to_le_bytes()) }
+    }
+}
+
+fn bytes(key: &[u8], item: &Item) -> usize {
+    key.len() + item.value.as_ref().map_or(0, |value| value.data.len() + value.fields.len())
+}
+
+/// Returns the request for the page that begins with `start`.
+pub(super) fn ask(items: &Items, view: View, start: Bytes) -> Result<Asked> {
+    let mut groups = Vec::new();
+    let mut digest = Digest::default();
+    let mut end = Bytes::new();
+    let mut total = 0;
+    for next in items.scan(&view, &start, b"") {
+        let (key, here) = next?;
+        let is_full = digest.keys == GROUP_KEYS;
+        if total >= REQUEST_BYTES || is_full && groups.len() + 1 == GROUPS {
+            end = key;
+            break;
+        }
+        if is_full {
+            groups.push(std::mem::take(&mut digest).finish(key.clone()));
+        }
+        digest.add(&key, &here.item);
+        total += bytes(&key, &here.item);
+    }
+    groups.push(digest.finish(end));
+    Ok(Asked { digests: KeyDigests { start, groups }, view })
+}
+
+/// Answers a request.
+pub(super) fn answer(items: &Items, view: &View, asked: &KeyDigests) -> Result<(LinkPage, Vec<LinkItem>)> {
+    let mut page = LinkPage { end: asked.start.clone(), differing: Vec::new() };
+    let mut found = Vec::new();
+    let mut total = 0;
+    for (number, group) in (0..).zip(&asked.groups) {
+        let start = std::mem::replace(&mut page.end, group.end.clone());
+        let mut digest = Digest::default();
+        // The range may have far more keys here than there.
+        for next in items.scan(view, &start, &group.end).take(group.keys.min(GROUP_KEYS) as usize + 1) {
+            let (key, here) = next?;
+            digest.add(&key, &here.item);
+        }
+        if digest.finish(group.end.clone()) == *group {
+            continue;
+        }
+        page.differing.push(number);
+        for next in items.scan(view, &start, &group.end) {
+            let (key, here) = next?;
+            if total >= ANSWER_BYTES || found.len() >= ANSWER_ITEMS {
+                page.end = key;
+                return Ok((page, found));
+            }
+            total += bytes(&key, &here.item);
+            found.push(to_message(key, Some(here.item)));
+        }
+    }
+    Ok((page, found))
+}
+
+impl Asked {
+    /// Adds the keys that only `now` has to the items of an answer, each with its state in the other cluster. Returns the
+    /// number of keys that the page covers.
+    pub(super) fn complete(
+        &self,
+        items: &Items,
+        now: &View,
+        page: &LinkPage,
+        theirs: &mut BTreeMap<Bytes, Option<Item>>,
+    ) -> Result<u64> {
+        let then = self.view.with_expired();
+        let mut groups = (0..).zip(&self.digests.groups).map(|(number, group)| (number, until(&group.end))).peekable();
+        let mut equal = 0;
+        for next in items.scan(now, &self.digests.start, &page.end) {
+            let (key, here) = next?;
+            while groups.next_if(|(_, end)| !end.contains(&key)).is_some() {}
+            let Some((number, _)) = groups.peek() else { break };
+            if page.differing.contains(number) {
+                theirs.entry(key).or_default();
+            } else if here.lsn > then.lsn() {
+                // The other cluster has what this one had when it asked. It may have seen the newer version, too.
+                let item = items.get(&then, &key)?.map(|here| here.item);
+                theirs.insert(key, item);
+            } else {
+                equal += 1;
+            }
+        }
+        Ok(equal + theirs.len() as u64)
+    }
+}

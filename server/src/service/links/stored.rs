@@ -1,0 +1,143 @@
+//! What a cluster stores about itself and its links, in the system keyspace.
+
+use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::codec::Malformed;
+use mainstay_engine::store::Identity;
+use mainstay_engine::tree::View;
+use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Result};
+use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTime, LinkedCluster, StoredLink};
+use prost::Message;
+
+use super::merge::{Seen, Times, Until};
+use crate::service::system_keys::SystemKey;
+
+/// The key of the [`LinkState`].
+pub(super) const STATE: [u8; 1] = [SystemKey::LinkState as u8];
+
+/// A link to another cluster.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Link {
+    /// Names the link in both clusters.
+    pub id: u64,
+    /// How to reach the other cluster.
+    pub contact: LinkContact,
+    /// The token with which this cluster reads there.
+    pub token: String,
+    pub(super) position: LinkPosition,
+}
+
+/// The state of a cluster and its links.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Known {
+    /// `None` if the cluster has never had a link.
+    pub(super) state: Option<LinkState>,
+    /// The links.
+    pub links: Vec<Link>,
+}
+
+impl Link {
+    /// The other cluster.
+    #[must_use]
+    pub fn cluster(&self) -> LinkedCluster {
+        self.contact.cluster.clone().unwrap_or_default()
+    }
+
+    pub(super) fn key(&self, kind: SystemKey) -> Vec<u8> {
+        key(kind, self.contact.cluster.as_ref().map_or("", |c| &c.cluster_id).as_bytes())
+    }
+
+    /// Stores everything but the position.
+    pub(super) fn put(&self, batch: &mut Batch) -> Result<()> {
+        let stored = StoredLink { id: self.id, contact: Some(self.contact.clone()), token: self.token.clone() };
+        put(batch, &self.key(SystemKey::Link), &stored)
+    }
+
+    pub(super) fn delete(&self, batch: &mut Batch) -> Result<()> {
+        batch.delete_in(Keyspace::SYSTEM, &self.key(SystemKey::Link))?;
+        batch.delete_in(Keyspace::SYSTEM, &self.key(SystemKey::LinkPosition))?;
+        Ok(())
+    }
+}
+
+impl Known {
+    pub(super) fn read(view: &View) -> Result<Self> {
+        let Some(state) = get(view, &STATE)? else { return Ok(Self::default()) };
+        let mut links = Vec::new();
+        for entry in view.scan_prefix(Keyspace::SYSTEM, &[SystemKey::Link as u8], false) {
+            let StoredLink { id, contact, token } = decode(&entry?.envelope)?;
+            let mut link = Link { id, contact: contact.unwrap_or_default(), token, ..Link::default() };
+            let start = || LinkPosition { compare_from: Some(bytes::Bytes::new()), ..LinkPosition::default() };
+            link.position = get(view, &link.key(SystemKey::LinkPosition))?.unwrap_or_else(start);
+            links.push(link);
+        }
+        Ok(Self { state: Some(state), links })
+    }
+}
+
+pub(super) fn key(kind: SystemKey, rest: &[u8]) -> Vec<u8> {
+    [&[kind as u8], rest].concat()
+}
+
+pub(super) fn decode<T: Message + Default>(envelope: &[u8]) -> Result<T> {
+    Ok(T::decode(Value::decode(envelope)?.data).map_err(|_| Malformed("the record of a link is malformed"))?)
+}
+
+pub(super) fn get<T: Message + Default>(view: &View, key: &[u8]) -> Result<Option<T>> {
+    view.get_with(Keyspace::SYSTEM, key, |_, envelope| decode(envelope))?.transpose()
+}
+
+pub(super) fn put(batch: &mut Batch, key: &[u8], message: &impl Message) -> Result<()> {
+    batch.put_with(Keyspace::SYSTEM, key, &Value::plain(&message.encode_to_vec()))?;
+    Ok(())
+}
+
+/// Whether the data was restored since the cluster drew its origin. It must draw a new one before it writes or sends anything,
+/// because it may have forgotten some of its own writes.
+pub(super) fn is_restored(state: &LinkState, identity: Identity) -> bool {
+    state.timeline != identity.timeline.0 || !is_of(state, identity)
+}
+
+/// Whether the state belongs to this cluster, and not to the one from whose backup it was created.
+pub(super) fn is_of(state: &LinkState, identity: Identity) -> bool {
+    state.cluster.as_ref().is_some_and(|c| c.cluster_id == identity.cluster.to_string())
+}
+
+/// Converts the end of a range of keys, which is empty if the range has no end.
+pub(super) fn until(end: &[u8]) -> Until {
+    if end.is_empty() { Until::End } else { Until::Key(end.to_vec()) }
+}
+
+/// What a cluster has seen of other origins.
+pub(super) fn seen(state: &LinkState) -> Seen {
+    let times = |entry: &LinkSeen| Times(entry.times.iter().map(|t| (t.origin, t.time)).collect());
+    Seen(state.seen.iter().map(|entry| (until(&entry.end), times(entry))).collect())
+}
+
+pub(super) fn set_seen(state: &mut LinkState, seen: &Seen) {
+    let entry = |(until, times): (&Until, &Times)| LinkSeen {
+        end: match until {
+            Until::Key(end) => end.clone().into(),
+            Until::End => bytes::Bytes::new(),
+        },
+        times: times.0.iter().map(|(origin, time)| LinkTime { origin: *origin, time: *time }).collect(),
+    };
+    state.seen = seen.0.iter().map(entry).collect();
+}
+
+/// Adds the writes of a cluster up to a commit timestamp to what it has seen.
+pub(super) fn with_own(mut seen: Seen, state: &LinkState, at: CommitTs) -> Seen {
+    seen.extend(&Until::End, &Seen::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
+    seen
+}
+
+/// What the other cluster had seen at a position.
+pub(super) fn seen_at(position: &LinkPosition) -> Seen {
+    let of = |state| with_own(seen(state), state, CommitTs(position.commit_ts_us));
+    position.state.as_ref().map(of).unwrap_or_default()
+}
+
+/// The keys for which a link follows the log. It still has to compare the others.
+pub(super) fn reached(position: &LinkPosition) -> Until {
+    position.compare_from.as_ref().map_or(Until::End, |key| Until::Key(key.to_vec()))
+}

@@ -1,0 +1,127 @@
+//! Clusters compare their keys when the log does not help: after a long outage, a restore, or a start from a backup.
+
+use mainstay_client::Write;
+
+use super::{Data, Region, cut, data, link, reconnect, settle};
+use crate::support::{Cluster, Scratch, json, mainstay, until};
+
+/// Writes more keys than one page of a comparison has.
+async fn fill(region: &Region) -> Data {
+    let data: Data = (0..5000).map(|n| (format!("key/{n:04}"), format!("{n:0100}"))).collect();
+    region
+        .client
+        .write(data.iter().fold(Write::new(), |write, (key, value)| write.put(&**key, &**value)))
+        .await
+        .unwrap();
+    data
+}
+
+async fn with_repository(name: &'static str) -> Region {
+    let region =
+        Region::start(name, |scratch| Cluster::new(scratch, 1, "quorum", &["--repository", &scratch.bucket()])).await;
+    let list =
+        || async { mainstay(&["backup", "list", "--repository", &region.scratch.bucket(), "-o", "json"]).stdout };
+    until("the first base backup", list, |bases| String::from_utf8_lossy(bases).contains("\"lsn\"")).await;
+    region
+}
+
+/// Prepares a cluster with one node that has the data of a backup.
+fn restored(scratch: &Scratch, from: &Region, args: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
+    let node = cluster.node(1);
+    (node.data, node.args) = (scratch.join("restored"), Vec::new());
+    let restore = ["restore", "--repository", &from.scratch.bucket(), "--data", node.data.to_str().unwrap()];
+    json(&[&restore, args].concat(), &[0]);
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
+    let short_log = |scratch: &Scratch| {
+        let config = scratch.join("small.toml");
+        let text = "[storage]\nmemtable_bytes = '1MiB'\nsegment_bytes = '21MiB'\nretained_log_bytes = '1MiB'\n";
+        std::fs::write(&config, text).unwrap();
+        Cluster::new(scratch, 1, "quorum", &["--config", config.to_str().unwrap()])
+    };
+    let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
+    let mut expected = fill(&eu).await;
+    link(&eu, &us).await;
+    us.has(&expected).await;
+    let all_bytes = us.comparison().await.bytes;
+
+    cut(&[&eu, &us]).await;
+    us.client.write(Write::new().put("key/4999", "loses").delete("key/0002").increment("count", 1)).await.unwrap();
+    let write = Write::new().put("key/4999", "wins").delete("key/0001").increment("count", 2);
+    let first = eu.client.write(write).await.unwrap().lsn;
+    let oldest = async || {
+        eu.client.put("filler", vec![b'x'; 4 << 20]).await.unwrap();
+        eu.cluster.primary().await.storage.unwrap().oldest_log_lsn
+    };
+    until("the end of the log", oldest, |oldest| *oldest > first).await;
+    eu.client.delete("filler").await.unwrap();
+    reconnect(&[&eu, &us]);
+
+    expected.retain(|key, _| key != "key/0001" && key != "key/0002");
+    expected.extend(data(&[("key/4999", "wins"), ("count", "3")]));
+    eu.has(&expected).await;
+    us.has(&expected).await;
+    settle(&[&eu, &us]).await;
+    let comparison = us.comparison().await;
+    assert!(comparison.keys >= 5000 && comparison.bytes < all_bytes / 10, "{comparison:?} of {all_bytes} bytes");
+    for region in [&eu, &us] {
+        assert_eq!(region.lost().await, [("key/4999".into(), "loses".into())]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
+    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
+    let moment = eu.client.put("same", "old").await.unwrap().lsn;
+    let later = Write::new().put("changed", "new").delete("deleted").put("created", "new").increment("count", 2);
+    eu.client.write(later).await.unwrap();
+    us.client.increment("count", 4).await.unwrap();
+    let mut expected = data(&[("changed", "new"), ("created", "new"), ("same", "old"), ("count", "7")]);
+    us.has(&expected).await;
+    // No marker is left that could keep the deleted key away.
+    settle(&[&eu, &us]).await;
+    eu.client.wait_archived().await.unwrap();
+    cut(&[&eu, &us]).await;
+    eu.cluster.node(1).stop();
+
+    let mut cluster = restored(&eu.scratch, &eu, &["--to-lsn", &moment.to_string()]);
+    cluster.node(1).client.clone_from(&eu.cluster.node(1).client);
+    cluster.start();
+    (eu.client, eu.cluster) = (cluster.client(), cluster);
+    assert_eq!(eu.client.get("deleted").await.unwrap().unwrap().value, b"old");
+    eu.client.write(Write::new().put("after", "new").increment("count", 8)).await.unwrap();
+    reconnect(&[&eu, &us]);
+    expected.extend(data(&[("after", "new"), ("count", "15")]));
+    eu.has(&expected).await;
+    us.has(&expected).await;
+    settle(&[&eu, &us]).await;
+    assert_eq!((eu.compare(&us).await, us.compare(&eu).await, us.lost().await), (0, 0, vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
+    let eu = with_repository("eu").await;
+    let mut expected = fill(&eu).await;
+    let invitation = eu.invite().await;
+    eu.client.put("stamped", "eu").await.unwrap();
+    eu.client.wait_archived().await.unwrap();
+    let us = Region::start("us", |scratch| restored(scratch, &eu, &["--new-cluster"])).await;
+    us.client.write(Write::new().put("key/0001", "us").put("own", "us").delete("key/0002")).await.unwrap();
+    eu.client.write(Write::new().put("key/4000", "new").delete("key/4001")).await.unwrap();
+
+    assert!(!us.join(&invitation, true).await.unwrap().kept_data);
+    expected.remove("key/4001");
+    expected.extend(data(&[("stamped", "eu"), ("key/4000", "new")]));
+    us.has(&expected).await;
+    settle(&[&eu, &us]).await;
+    let comparison = us.comparison().await;
+    assert!(comparison.keys >= 5000 && comparison.bytes < 50_000, "{comparison:?}");
+    eu.has(&expected).await;
+    assert_eq!(eu.lost().await, []);
+}

@@ -1,0 +1,115 @@
+//! Writes to the same key in several clusters.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mainstay_client::Write;
+use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_proto::v1;
+
+use super::{Region, cut, data, link, reconnect, settle};
+use crate::support::proxy::Fault;
+use crate::support::until;
+
+async fn take(region: &Region, key: &str, force: bool) -> Result<v1::TakeConflictResponse, String> {
+    let id = region.conflicts().await.into_iter().find(|c| c.key == key).unwrap().id;
+    let request = v1::TakeConflictRequest { id: id[..8].to_owned(), force };
+    region.call(async |mut links| links.take_conflict(request.clone()).await).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_later_write_wins_and_the_other_one_is_listed() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    let earlier = Write::new().put("put", "eu").put("deleted", "eu").delete("created").put("text", "eu");
+    eu.client.write(earlier.increment("sum", 1).increment("reset", 5)).await.unwrap();
+    let later = Write::new().put("put", "us").delete("deleted").put("created", "us").put("reset", "100");
+    us.client.write(later.increment("sum", 2).increment("text", 3)).await.unwrap();
+    // The marker must wait for the write that it does not know.
+    until("the marker", || us.list(), |list| list.markers == 1).await;
+    reconnect(&[&eu, &us]);
+
+    let mut expected = data(&[("put", "us"), ("created", "us"), ("sum", "3"), ("reset", "100"), ("text", "eu")]);
+    let lost = Vec::from_iter(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "5"), ("text", "3")]));
+    settle(&[&eu, &us]).await;
+    for region in [&eu, &us] {
+        region.has(&expected).await;
+        assert_eq!(region.lost().await, lost);
+    }
+    let conflict = us.conflicts().await.into_iter().find(|c| c.key == "put").unwrap();
+    assert_eq!((&*conflict.lost_from, &*conflict.winner_from, conflict.winner), ("eu", "us", Some("us".into())));
+
+    take(&us, "put", false).await.unwrap();
+    take(&eu, "deleted", false).await.unwrap();
+    take(&eu, "reset", false).await.unwrap();
+    assert!(take(&eu, "reset", false).await.unwrap_err().contains("has changed since"));
+    take(&eu, "reset", true).await.unwrap();
+    expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "110")]));
+    eu.has(&expected).await;
+    us.has(&expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loser_and_a_winner_that_do_not_fit_into_one_record_are_both_kept() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    let key = "k".repeat(65_535);
+    eu.client.put(&*key, vec![b'e'; 11 << 20]).await.unwrap();
+    us.client.put(&*key, vec![b'u'; 11 << 20]).await.unwrap();
+    reconnect(&[&eu, &us]);
+    settle(&[&eu, &us]).await;
+    for region in [&eu, &us] {
+        assert_eq!(region.client.get(&*key).await.unwrap().unwrap().value[0], b'u');
+        let conflicts = region.conflicts().await;
+        assert!(matches!(&conflicts[..], [c] if c.key == key && c.lost_bytes == 11 << 20 && c.lost[0] == b'e'));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_clusters_converge_after_random_writes_and_cuts() {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let seed = std::env::var("MAINSTAY_SEED").map_or(now, |seed| seed.parse().unwrap());
+    println!("MAINSTAY_SEED={seed}");
+    let rng = SeededRng::new(seed);
+    let below = |n: u64| rng.next_u64() % n;
+    let (eu, us, asia) = (Region::single("eu").await, Region::single("us").await, Region::single("asia").await);
+    let all = [&eu, &us, &asia];
+    link(&eu, &us).await;
+    link(&eu, &asia).await;
+    until("the missing link", || us.list(), |list| list.missing.iter().any(|c| c.name == "asia")).await;
+    // Until it exists, changes take the other way.
+    asia.client.put("key/0", "relayed").await.unwrap();
+    us.has(&data(&[("key/0", "relayed")])).await;
+    assert!(asia.join(&us.invite().await, false).await.unwrap().kept_data);
+
+    let mut sum = 0;
+    for step in 0..600 {
+        let region = all[below(3) as usize];
+        let key = format!("key/{}", below(8));
+        let write = match below(20) {
+            0..6 => Write::new().put(key, step.to_string()),
+            6..9 => Write::new().delete(key),
+            9 => Write::new().delete_range(key, "key/9"),
+            10 => Write::new().put_ttl(key, step.to_string(), Duration::from_secs(3600)),
+            11..16 => Write::new().increment(key, 1),
+            _ => {
+                sum += step;
+                Write::new().increment("sum", step)
+            }
+        };
+        region.client.write(write).await.unwrap();
+        if below(40) == 0 {
+            region.proxies[0].set([Fault::Reset, Fault::HoldResponses, Fault::None, Fault::None][below(4) as usize]);
+        }
+    }
+    reconnect(&all);
+    let state = || {
+        futures::future::join_all(all.map(|r| async { (r.data().await.unwrap(), BTreeSet::from_iter(r.lost().await)) }))
+    };
+    settle(&all).await;
+    let same =
+        until("the same data and conflicts", state, |states| states.iter().all(|state| *state == states[0])).await;
+    assert_eq!(same[0].0["sum"], sum.to_string());
+}
