@@ -12,6 +12,8 @@ mod copy;
 mod item;
 pub mod merge;
 mod serve;
+#[cfg(test)]
+mod simulation;
 mod stamp;
 mod status;
 mod stored;

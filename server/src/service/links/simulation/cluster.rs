@@ -1,0 +1,134 @@
+//! A simulated cluster. It is one state machine with a log, because its own replication is checked elsewhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use crate::service::links::merge::{self, Origin, Seen, Stamp, Time, Until};
+
+pub(super) type Key = u8;
+pub(super) type Lsn = u64;
+/// Number of a write in the ledger.
+pub(super) type Id = usize;
+pub(super) type Item = merge::Item<Value>;
+/// A version that lost. The ID is that of its value.
+pub(super) type Conflict = (Key, Stamp, Option<Id>);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Value {
+    pub(super) number: i64,
+    /// The write that set it. Only the checks use this.
+    pub(super) id: Id,
+}
+
+/// Returns what a client reads.
+pub(super) fn shown(item: &Item) -> Option<i64> {
+    let added: i64 = item.parts.values().map(|part| part.sum).sum();
+    (!item.is_marker()).then(|| item.value.map_or(0, |value| value.number) + added)
+}
+
+/// A set of writes in the ledger.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Ids([u64; 12]);
+
+impl Ids {
+    pub(super) fn insert(&mut self, id: Id) {
+        self.0[id / 64] |= 1 << (id % 64);
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Id> {
+        let bits = self.0;
+        (0..bits.len() * 64).filter(move |id| bits[id / 64] >> (id % 64) & 1 == 1)
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Link {
+    /// Position in the log of the other cluster, and the origin that this log belongs to.
+    pub(super) timeline: Origin,
+    pub(super) at: Lsn,
+    /// What the other cluster had seen at this position.
+    pub(super) seen: Seen,
+    /// The link follows the log for all keys below this one. It still has to compare the others.
+    pub(super) reached: Key,
+    /// State of the other cluster that is on its way.
+    pub(super) page: Option<Rc<Cluster>>,
+    /// The other cluster waits until we say what we have seen.
+    pub(super) must_report: bool,
+}
+
+/// The state of a key in a record. The last write is only for the checks.
+pub(super) type Change = (Key, Option<Item>, Option<Id>);
+
+#[derive(Default)]
+pub(super) struct Record {
+    pub(super) changes: Vec<Change>,
+    pub(super) seen: Seen,
+    /// The cluster that sent these changes, and its origin, if all of them were copied as they are.
+    pub(super) copied_from: Option<(usize, Origin)>,
+    pub(super) conflicts: BTreeSet<Conflict>,
+    pub(super) knows: Ids,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Cluster {
+    pub(super) origin: Origin,
+    pub(super) lsn: Lsn,
+    pub(super) log: BTreeMap<Lsn, Rc<Record>>,
+    /// Records up to here are no longer in the log.
+    pub(super) released: Lsn,
+    /// Whether writes get stamps, because the cluster has or had a link.
+    pub(super) stamps: bool,
+    pub(super) commit: Time,
+    /// Added to commit timestamps to get the time of a stamp.
+    pub(super) ahead: Time,
+    /// Time of our newest stamp.
+    pub(super) own: Time,
+    pub(super) items: BTreeMap<Key, Item>,
+    pub(super) seen: Seen,
+    pub(super) links: Vec<Option<Link>>,
+    /// The part of `seen`, `links` and `ahead` that is in the log, and so survives a crash.
+    pub(super) logged: (Seen, Vec<Option<Link>>),
+    pub(super) logged_ahead: Time,
+    pub(super) conflicts: BTreeSet<Conflict>,
+    /// For the checks: the newest write of each key, and all writes that were taken into account.
+    pub(super) last: BTreeMap<Key, Id>,
+    pub(super) knows: Ids,
+}
+
+impl Cluster {
+    /// Adds our own writes to what we have seen.
+    pub(super) fn with_own(&self, seen: &Seen) -> Seen {
+        let mut seen = seen.clone();
+        seen.extend(&Until::End, &Seen::all_keys(self.origin, self.own));
+        seen
+    }
+
+    pub(super) fn is_alone(&self) -> bool {
+        self.links.iter().all(Option::is_none)
+    }
+
+    /// Makes later stamps higher than those of an item.
+    pub(super) fn raise_clock(&mut self, item: &Item) {
+        self.ahead = self.ahead.max(item.newest().saturating_sub(self.commit));
+    }
+
+    /// Appends a record with the state of some keys. `log` says whether it also stores `seen` and the positions.
+    pub(super) fn append(&mut self, keys: &BTreeSet<Key>, log: bool, mut record: Record) {
+        self.lsn += 1;
+        record.changes = keys.iter().map(|k| (*k, self.items.get(k).cloned(), self.last.get(k).copied())).collect();
+        if log {
+            self.links.iter_mut().flatten().for_each(|l| l.must_report = false);
+            self.logged = (self.seen.clone(), self.links.clone());
+        }
+        self.conflicts.extend(&record.conflicts);
+        self.logged_ahead = self.ahead;
+        (record.seen, record.knows) = (self.with_own(&self.logged.0), self.knows);
+        self.log.insert(self.lsn, Rc::new(record));
+    }
+
+    pub(super) fn crash(&mut self) {
+        (self.seen, self.links) = self.logged.clone();
+        self.ahead = self.logged_ahead;
+        self.links.iter_mut().flatten().for_each(|l| l.page = None);
+    }
+}

@@ -1,0 +1,75 @@
+//! A random simulation of two to four linked clusters, which decide with the server's `merge` and `Seen`.
+//!
+//! The clusters around these two are a model: the server's code for following, comparing and storing is tested with real
+//! processes. Leases, digests and the limits of a record are not simulated.
+
+mod cluster;
+mod copy;
+mod rules;
+mod verdict;
+mod world;
+
+use std::time::Duration;
+
+use mainstay_engine::Env;
+
+use rules::{Rule, Rules};
+use world::World;
+
+/// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds.
+const NEEDED: [(Rule, u64); 19] = [
+    (Rule::GoneWins, 1),
+    (Rule::OriginBreaksTies, 2237),
+    (Rule::WinnerIsSent, 2037),
+    (Rule::LoserIsKept, 0),
+    (Rule::ConflictsAreCopied, 297),
+    (Rule::StampsGrow, 29),
+    (Rule::CopyKeepsStamp, 0),
+    (Rule::DeleteLeavesMarker, 10),
+    (Rule::MarkerWaits, 10),
+    (Rule::MarkerWaitsForComparison, 13329),
+    (Rule::OneRecord, 0),
+    (Rule::ComparedKeysCount, 34),
+    (Rule::OtherKeysAreSkipped, 5),
+    (Rule::OtherKeysDoNotCount, 0),
+    (Rule::PagesInOrder, 2),
+    (Rule::NewOrigin, 6),
+    (Rule::PositionNamesTimeline, 33),
+    (Rule::NumbersHaveParts, 0),
+    (Rule::JoinWithoutData, 26),
+];
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+#[test]
+fn linked_clusters_converge_and_lose_nothing_silently() {
+    let check = |seed, trace| {
+        if let Err(violation) = World::run(seed, Rules { without: None }, trace) {
+            panic!("{violation}; repeat it with MAINSTAY_SEED={seed} MAINSTAY_TRACE=1");
+        }
+    };
+    if let Some(seed) = variable("MAINSTAY_SEED") {
+        return check(seed, variable("MAINSTAY_TRACE").is_some());
+    }
+    let env = Env::real();
+    let first = env.rng.next_u64() >> 1;
+    println!("the first seed is {first}");
+    let time = Duration::from_secs(variable("MAINSTAY_SIM_SECONDS").unwrap_or(5));
+    let end = tokio::time::Instant::now() + time;
+    let seeds = (first..).take_while(|seed| *seed < first + 12 || tokio::time::Instant::now() < end);
+    println!("{} seeds passed", seeds.inspect(|seed| check(*seed, false)).count());
+}
+
+#[test]
+fn each_rule_is_needed() {
+    for (rule, known) in NEEDED {
+        let violation = |seed| Some((seed, World::run(seed, Rules { without: Some(rule) }, false).err()?));
+        // After a change of the simulation, the known seed may pass.
+        let (seed, violation) =
+            (known..known + 200_000).find_map(violation).unwrap_or_else(|| panic!("{rule:?} is not needed"));
+        println!("without {rule:?}, seed {seed}: {violation}");
+        assert_eq!(World::run(seed, Rules { without: None }, false), Ok(()), "seed {seed} with all rules");
+    }
+}
