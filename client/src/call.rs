@@ -138,8 +138,21 @@ impl Client {
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
+        self.at_primary_until(kind, self.end(), call).await
+    }
+
+    /// The same as [`Client::at_primary`] for a call that times out at `end`.
+    pub(crate) async fn at_primary_until<T, F>(
+        &self,
+        kind: Kind,
+        end: Instant,
+        call: impl Fn(Attempt) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<T, tonic::Status>>,
+    {
         let mut pending = kind.writes().then(|| self.outcomes().begin());
-        let done = self.open_at_primary(kind, self.end(), call).await;
+        let done = self.open_at_primary(kind, end, call).await;
         let is_unknown = done.as_ref().is_err_and(|e| e.class() == ErrorClass::Indeterminate);
         if let Some(pending) = pending.as_mut().filter(|_| !is_unknown) {
             pending.decided();

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::attempt::{Attempt, answer};
 use crate::breaker::Breaker;
 use crate::error::{Error, ErrorClass, Result};
+use crate::fallback::{Fallback, Side};
 use crate::latency::Percentile;
 use crate::leases::Leases;
 use crate::nearest::Nearest;
@@ -18,6 +19,7 @@ use crate::retry::{Budget, Retry, random};
 use crate::route::{Primary, Route, SILENCE, plain};
 use crate::session::Sessions;
 use crate::stats::{Counters, Stats};
+use crate::switch::{Switch, Switching};
 use crate::tls::Tls;
 use crate::token::Token;
 
@@ -34,6 +36,16 @@ pub struct Builder {
     limits: Limits,
     tls: Option<Tls>,
     token: Option<String>,
+    fallback: FallbackSettings,
+}
+
+/// The settings of a [`Builder`] for its second cluster.
+#[derive(Clone, Default)]
+struct FallbackSettings {
+    endpoints: Vec<String>,
+    tls: Option<Tls>,
+    token: Option<String>,
+    switching: Switching,
 }
 
 impl std::fmt::Debug for Builder {
@@ -49,6 +61,38 @@ impl Builder {
     #[must_use]
     pub fn endpoints<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
         self.endpoints = endpoints.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the client addresses of a linked cluster. Reads, writes, watches and leases go there while the first cluster has
+    /// no primary. Calls for operators always go to the first cluster.
+    ///
+    /// When the client changes its cluster, reads can miss the last writes, leases are lost, and watches end with
+    /// `CLUSTER_CHANGED`. A write that was sent but not answered fails as [`ErrorClass::Indeterminate`].
+    #[must_use]
+    pub fn fallback<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
+        self.fallback.endpoints = endpoints.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the certificates for the fallback, if they differ from those of [`Builder::tls`].
+    #[must_use]
+    pub fn fallback_tls(mut self, tls: Tls) -> Self {
+        self.fallback.tls = Some(tls);
+        self
+    }
+
+    /// Sets the token for the fallback. Each cluster has its own users, so it never gets the one of [`Builder::token`].
+    #[must_use]
+    pub fn fallback_token(mut self, token: impl Into<String>) -> Self {
+        self.fallback.token = Some(token.into());
+        self
+    }
+
+    /// Sets when the client changes to the fallback, and back.
+    #[must_use]
+    pub const fn switching(mut self, switching: Switching) -> Self {
+        self.fallback.switching = switching;
         self
     }
 
@@ -106,7 +150,22 @@ impl Builder {
     /// # Errors
     /// `BAD_REQUEST` if there is no endpoint, if one is not `HOST:PORT`, if a certificate or the token is malformed, or if
     /// there is a token but no TLS.
-    pub fn connect(self) -> Result<Client> {
+    pub fn connect(mut self) -> Result<Client> {
+        let FallbackSettings { endpoints, tls, token, switching } = std::mem::take(&mut self.fallback);
+        if endpoints.is_empty() {
+            return self.connect_one();
+        }
+        if let Some(both) = endpoints.iter().find(|e| self.endpoints.iter().any(|first| plain(first) == plain(e))) {
+            let text = format!("{both} is an endpoint and also a fallback; the fallback must be another cluster");
+            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
+        }
+        let second = Self { endpoints, tls: tls.or_else(|| self.tls.clone()), token, ..self.clone() }.connect_one()?;
+        let first = self.connect_one()?;
+        let fallback = Fallback::new(Switch::new(first.clone(), second, switching));
+        Ok(Client { fallback: Some(Arc::new(fallback)), ..first })
+    }
+
+    fn connect_one(self) -> Result<Client> {
         if self.endpoints.is_empty() {
             return Err(Error::new(
                 ErrorClass::NeverRetry,
@@ -114,7 +173,7 @@ impl Builder {
                 "the client has no endpoints; add the addresses of the nodes",
             ));
         }
-        let Self { endpoints, timeout, retry, breaker, limits, tls, token } = self;
+        let Self { endpoints, timeout, retry, breaker, limits, tls, token, .. } = self;
         if token.is_some() && tls.is_none() {
             let text = "a token needs TLS, because others could read it on an unencrypted connection";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
@@ -136,7 +195,7 @@ impl Builder {
             next_node: AtomicUsize::new(random() as usize),
             counters: Counters::default(),
         };
-        Ok(Client { inner: Arc::new(inner) })
+        Ok(Client { inner: Arc::new(inner), fallback: None })
     }
 }
 
@@ -163,6 +222,8 @@ struct Inner {
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// If this is set, `inner` is the first of two clusters.
+    fallback: Option<Arc<Fallback>>,
 }
 
 impl Client {
@@ -185,11 +246,16 @@ impl Client {
             limits: Limits::default(),
             tls: None,
             token: None,
+            fallback: FallbackSettings::default(),
         }
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {
         &self.inner.endpoints
+    }
+
+    pub(crate) fn fallback(&self) -> Option<&Fallback> {
+        self.fallback.as_deref()
     }
 
     pub(crate) fn route(&self) -> &Arc<Route> {
@@ -250,17 +316,32 @@ impl Client {
     /// mixes the data of two clusters. Call this after you have replaced the cluster.
     pub fn forget_cluster(&self) {
         self.inner.route.forget_cluster();
+        self.at_side(Side::Fallback).route().forget_cluster();
     }
 
     /// Lets the next read from the primary wait until all writes that have reached the primary are decided. Call this if a
     /// write of another process had an unknown outcome. After its own writes, the client does it by itself.
     pub fn settle_next_read(&self) {
-        drop(self.outcomes().begin());
+        drop(self.in_use().outcomes().begin());
     }
 
     /// Returns the client's counters and what it knows about the nodes.
     #[must_use]
     pub fn stats(&self) -> Stats {
+        let mut stats = self.stats_here();
+        if self.fallback.is_some() {
+            let other = self.at_side(Side::Fallback).stats_here();
+            stats.retries += other.retries;
+            stats.over_budget += other.over_budget;
+            stats.rejected += other.rejected;
+            stats.hedges += other.hedges;
+            stats.hedges_won += other.hedges_won;
+            stats.nodes.extend(other.nodes);
+        }
+        stats
+    }
+
+    fn stats_here(&self) -> Stats {
         let Counters { retries, over_budget, hedges, hedges_won } = self.counters();
         Stats {
             retries: retries.get(),

@@ -67,6 +67,11 @@ impl Cluster {
         self.start.load(Ordering::Acquire)
     }
 
+    /// Returns the ID of the cluster, if it is known.
+    pub(crate) fn id(&self) -> Option<String> {
+        self.known().as_ref().map(|known| known.id.clone())
+    }
+
     /// Adds the header to a call.
     pub(crate) fn name(&self, call: &mut MetadataMap) {
         if let Some(known) = &*self.known() {

@@ -80,6 +80,18 @@ impl Error {
         self.current.as_deref()
     }
 
+    /// Converts the version of the key whose condition was not met.
+    pub(crate) fn with_version(mut self, convert: impl FnOnce(u64) -> u64) -> Self {
+        if let Some(current) = &mut self.current {
+            current.version = current.version.map(convert);
+        }
+        self
+    }
+
+    pub(crate) fn with_note(self, note: &str) -> Self {
+        Self { message: format!("{}; {note}", self.message), ..self }
+    }
+
     /// The address and the epoch of the primary, as far as the node that failed knows them.
     pub(crate) fn hint(&self) -> Option<(&str, u64)> {
         self.primary.as_deref().map(|p| (p, self.epoch))

@@ -1,6 +1,7 @@
 //! Reads of the past: which changes a key had, and which LSN belongs to a time.
 
 use mainstay_proto::v1::{GetRequest, HistoryRequest, HistoryResponse};
+use tokio::time::Instant;
 
 use crate::attempt::Attempt;
 use crate::client::Client;
@@ -23,7 +24,14 @@ impl Client {
     ) -> Result<HistoryResponse> {
         let request = &HistoryRequest { start: start.into().into(), end: end.into().into(), since_us, limit };
         let call = |a: Attempt| async move { a.kv().history(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Read, call).await?.into_inner())
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return Ok(self.at_primary(Kind::Read, call).await?.into_inner()) };
+        Box::pin(fallback.repeat(end, |client, period| async move {
+            let mut history = client.at_primary_until(Kind::Read, end, call).await?.into_inner();
+            history.changes.iter_mut().for_each(|change| change.lsn = period.side.convert(change.lsn));
+            Ok(history)
+        }))
+        .await
     }
 
     /// Returns the LSN of the last write at or before a time, in microseconds since the Unix epoch, or 0 if there
@@ -32,8 +40,17 @@ impl Client {
     /// # Errors
     /// `HISTORY_GONE` if the data of that time can no longer be read. Otherwise the same as [`Client::get`].
     pub async fn lsn_at(&self, time_us: u64) -> Result<u64> {
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return self.lsn_here_at(time_us, end).await };
+        Box::pin(fallback.repeat(end, |client, period| async move {
+            Ok(period.side.convert(client.lsn_here_at(time_us, end).await?))
+        }))
+        .await
+    }
+
+    async fn lsn_here_at(&self, time_us: u64, end: Instant) -> Result<u64> {
         let request = &GetRequest { at_time_us: time_us, ..GetRequest::default() };
         let call = |a: Attempt| async move { a.kv().get(a.request(request.clone())).await };
-        Ok(self.at_primary(Kind::Read, call).await?.into_inner().lsn)
+        Ok(self.at_primary_until(Kind::Read, end, call).await?.into_inner().lsn)
     }
 }

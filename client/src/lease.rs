@@ -9,6 +9,7 @@ use std::time::Duration;
 use mainstay_proto::v1;
 use mainstay_proto::v1::operation::Op;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::attempt::Attempt;
 use crate::client::Client;
@@ -16,6 +17,7 @@ use crate::clock;
 use crate::error::{ErrorClass, Result};
 use crate::leases::End;
 use crate::nodes::Kind;
+use crate::switch::Period;
 use crate::write::Write;
 
 /// A lease that keeps itself alive until it is dropped. Its keys are then deleted in the background. Call
@@ -50,6 +52,8 @@ pub struct Lease {
     id: u64,
     /// Until when the lease certainly exists, as time of [`clock::now`]. The background task ends when this is dropped.
     until: watch::Receiver<Duration>,
+    /// When the lease was created. It ends when the client changes its cluster.
+    period: Period,
 }
 
 /// A lease in [`Leases`]. It disappears from there on drop.
@@ -108,9 +112,10 @@ impl Write {
     /// Sets a key that is deleted when the lease ends, unless another write changes it before. If the lease has already
     /// ended, the write fails with `LEASE_GONE`.
     #[must_use]
-    pub fn put_leased(self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: &Lease) -> Self {
+    pub fn put_leased(mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: &Lease) -> Self {
         let key = key.into().into();
         let value = value.into().into();
+        self.lease = self.lease.into_iter().chain([lease.period]).min_by_key(|period| period.number);
         self.op(Op::Put(v1::Put { key, value, lease: lease.id, ..Default::default() }))
     }
 }
@@ -122,16 +127,24 @@ impl Client {
     /// # Errors
     /// `BAD_REQUEST` if `ttl` is out of range, or no primary was found in time.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return self.lease_in(self, Period::default(), ttl, end).await };
+        // It is safe to repeat this at the other cluster, because a lease that nobody knows has no keys.
+        Box::pin(fallback.repeat(end, |client, period| client.lease_in(self, period, ttl, end))).await
+    }
+
+    /// Creates a lease at this cluster. It ends when `owner` leaves the period.
+    async fn lease_in(&self, owner: &Self, period: Period, ttl: Duration, end: Instant) -> Result<Lease> {
         let request = v1::GrantLeaseRequest { id: 0, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
         let (granted, sent) = self
-            .at_primary(Kind::Change, |a| async move {
+            .at_primary_until(Kind::Change, end, |a| async move {
                 let sent = clock::now();
                 Ok((a.kv().grant_lease(a.request(request)).await?.into_inner(), sent))
             })
             .await?;
         let (sender, until) = watch::channel(sent + ttl);
-        tokio::spawn(keep_alive(Kept::new(self, granted.id, sender), ttl));
-        Ok(Lease { id: granted.id, until })
+        tokio::spawn(keep_alive(Kept::new(self, granted.id, sender), ttl, owner.clone(), period));
+        Ok(Lease { id: granted.id, until, period })
     }
 
     /// Ends a lease and waits until its keys are deleted. Dropping a lease does the same in the background.
@@ -139,7 +152,7 @@ impl Client {
     /// # Errors
     /// No primary answered in time. The lease then ends after its time to live.
     pub async fn revoke(&self, lease: Lease) -> Result<()> {
-        self.revoke_id(lease.id).await
+        self.at_side(lease.period.side).revoke_id(lease.id).await
     }
 
     /// Ends all leases of this client and its clones, and waits until their keys are deleted. This includes leases that were
@@ -148,10 +161,11 @@ impl Client {
     /// # Errors
     /// No primary answered in time. The leases then end after their times to live.
     pub async fn revoke_all(&self) -> Result<()> {
-        let leases: Vec<_> = self.leases().all().iter().map(|(id, until)| (*id, Arc::clone(until))).collect();
+        let client = self.in_use();
+        let leases: Vec<_> = client.leases().all().iter().map(|(id, until)| (*id, Arc::clone(until))).collect();
         let revoked = leases.into_iter().map(|(id, until)| {
             until.send_replace(clock::now());
-            self.revoke_id(id)
+            client.revoke_id(id)
         });
         futures::future::join_all(revoked).await.into_iter().collect()
     }
@@ -163,7 +177,7 @@ impl Client {
     pub async fn revoke_id(&self, id: u64) -> Result<()> {
         let request = v1::RevokeLeaseRequest { id };
         let call = |a: Attempt| async move { a.kv().revoke_lease(a.request(request)).await };
-        self.at_primary(Kind::Change, call).await.map(drop)
+        self.in_use().at_primary(Kind::Change, call).await.map(drop)
     }
 
     /// Returns the time before the successful request was sent.
@@ -178,7 +192,7 @@ impl Client {
 }
 
 /// Keeps a lease alive until its handle is dropped or the lease is lost. Then revokes it, so that others need not wait.
-async fn keep_alive(lease: Kept, ttl: Duration) {
+async fn keep_alive(lease: Kept, ttl: Duration, owner: Client, period: Period) {
     let Kept { client, id, until } = &lease;
     let keep = async {
         let mut failures = 0;
@@ -209,6 +223,8 @@ async fn keep_alive(lease: Kept, ttl: Duration) {
     };
     tokio::select! {
         () = keep => drop(until.send_replace(Duration::ZERO)),
+        // The other cluster does not have the keys of the lease, so another client can get the same lock there.
+        () = owner.period_ended(period) => drop(until.send_replace(Duration::ZERO)),
         () = until.closed() => {}
     }
     // If this fails, the lease ends by itself.
@@ -222,7 +238,7 @@ mod tests {
     #[tokio::test]
     async fn a_lease_is_lost_if_the_machine_was_suspended_for_too_long() {
         let (_sender, until) = watch::channel(clock::now() + Duration::from_secs(3600));
-        let lease = Lease { id: 1, until };
+        let lease = Lease { id: 1, until, period: Period::default() };
         clock::tests::suspend(Duration::from_secs(3000));
         assert!(lease.is_alive());
         let lost = lease.lost();

@@ -21,6 +21,8 @@
 //! expires ([`Builder::timeout`], 30 seconds by default). A [watch](Client::watch) continues at the new primary after
 //! the last change that you received.
 //!
+//! If the cluster is linked to one in another region, the client can continue there: see [`Builder::fallback`].
+//!
 //! # Writes are executed once
 //!
 //! If the response to a write is lost, the client sends the write again. The cluster recognizes the retry and returns
@@ -63,11 +65,13 @@ mod cluster;
 mod compare;
 mod diagnose;
 mod error;
+mod fallback;
 mod history;
 mod increment;
 mod latency;
 mod lease;
 mod leases;
+mod links;
 mod nearest;
 mod nodes;
 mod outcomes;
@@ -79,6 +83,7 @@ mod route;
 mod session;
 mod spread;
 mod stats;
+mod switch;
 mod task;
 mod tls;
 mod tls_files;
@@ -91,7 +96,11 @@ pub use admin::{BackupProgress, LossPolicy, Scrubbing};
 pub use breaker::{Breaker, CircuitState};
 pub use client::{Builder, Client};
 pub use error::{Current, Error, ErrorClass, Result};
+pub use fallback::Side;
 pub use lease::Lease;
+pub use mainstay_proto::v1::{
+    Conflict, Invitation, JoinLinkResponse, LinkStatus, ListConflictsResponse, ListLinksResponse, TakeConflictResponse,
+};
 pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
     ListUsersResponse, LostWrites, MaxLag, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
@@ -102,6 +111,7 @@ pub use read::{Consistency, Entries, Entry, Read, ReadOptions, Scan};
 pub use retry::Retry;
 pub use rewrite::Metadata;
 pub use stats::{InProgress, NodeStats, Stats};
+pub use switch::Switching;
 pub use tls::{Tls, tls_failure};
 pub use watch::{Change, Changes, LostChanges, Operation};
 pub use write::{Ack, Condition, Write, Written};

@@ -11,6 +11,7 @@ use tonic::Streaming;
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::fallback::Side;
 use crate::nodes::{Kind, Place};
 use crate::route::Primary;
 
@@ -157,6 +158,7 @@ pub struct Entries {
     page: std::vec::IntoIter<v1::KeyValue>,
     endpoint: String,
     lsn: u64,
+    side: Side,
     _place: Place,
 }
 
@@ -175,13 +177,14 @@ impl Entries {
     /// The same as [`Entries::next`].
     pub async fn next_with_metadata(&mut self) -> Result<Option<(Entry, crate::Metadata)>> {
         loop {
-            if let Some(e) = self.page.next() {
+            if let Some(mut e) = self.page.next() {
+                e.version = self.side.convert(e.version);
                 let metadata = crate::Metadata { lease: e.lease, fields: e.metadata.to_vec() };
                 return Ok(Some((e.into(), metadata)));
             }
             match self.pages.message().await {
                 Ok(Some(page)) => {
-                    self.lsn = page.lsn;
+                    self.lsn = self.side.convert(page.lsn);
                     self.page = page.entries.into_iter();
                 }
                 Ok(None) => return Ok(None),
@@ -223,8 +226,9 @@ impl Client {
     pub async fn get_or_stale(&self, key: impl Into<Vec<u8>>) -> Result<Read> {
         let key = key.into();
         let end = self.end();
-        let is_failing = |p: Primary| !self.nodes().would_admit(&p.addr, Kind::Read, p.term);
-        let patience = if self.route().known().is_some_and(is_failing) {
+        let in_use = self.in_use();
+        let is_failing = |p: Primary| !in_use.nodes().would_admit(&p.addr, Kind::Read, p.term);
+        let patience = if in_use.route().known().is_some_and(is_failing) {
             Duration::ZERO
         } else {
             // The other nodes need time, too.
@@ -271,7 +275,20 @@ impl Client {
         self.outcomes().unsettled().filter(|_| consistency == Consistency::Primary && at_lsn == 0)
     }
 
-    async fn read(
+    async fn read(&self, request: v1::GetRequest, consistency: Consistency, end: Instant) -> Result<v1::GetResponse> {
+        let Some(fallback) = self.fallback() else { return self.read_here(request, consistency, end).await };
+        let request = &request;
+        Box::pin(fallback.repeat(end, |client, period| async move {
+            let side = period.side;
+            let request = v1::GetRequest { at_lsn: side.position(request.at_lsn)?, ..request.clone() };
+            let mut read = client.read_here(request, consistency, end).await?;
+            read.found.iter_mut().for_each(|entry| entry.version = side.convert(entry.version));
+            Ok(v1::GetResponse { lsn: side.convert(read.lsn), ..read })
+        }))
+        .await
+    }
+
+    async fn read_here(
         &self,
         mut request: v1::GetRequest,
         consistency: Consistency,
@@ -305,6 +322,18 @@ impl Client {
     /// # Errors
     /// The same as [`Client::get`]. [`Entries::next`] returns later errors.
     pub async fn scan(&self, scan: Scan) -> Result<Entries> {
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return self.scan_here(scan, end).await };
+        let scan = &scan;
+        Box::pin(fallback.repeat(end, |client, period| async move {
+            let mut scan = scan.clone();
+            scan.options.at_lsn = period.side.position(scan.options.at_lsn)?;
+            Ok(Entries { side: period.side, ..client.scan_here(scan, end).await? })
+        }))
+        .await
+    }
+
+    async fn scan_here(&self, scan: Scan, end: Instant) -> Result<Entries> {
         let mut request = scan.request;
         (request.consistency, request.max_lag_ms) = scan.options.consistency.wire();
         request.at_lsn = scan.options.at_lsn;
@@ -318,11 +347,11 @@ impl Client {
             Ok((pages.into_inner(), a.primary.addr))
         };
         let ((pages, endpoint), place) = match scan.options.consistency {
-            Consistency::Primary => self.open_at_primary(Kind::Scan, self.end(), call).await?,
-            Consistency::Stale | Consistency::MaxLag(_) => self.at_any(Kind::Scan, self.end(), call).await?,
+            Consistency::Primary => self.open_at_primary(Kind::Scan, end, call).await?,
+            Consistency::Stale | Consistency::MaxLag(_) => self.at_any(Kind::Scan, end, call).await?,
         };
         self.outcomes().settle(unsettled);
-        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, _place: place })
+        Ok(Entries { pages, page: Vec::new().into_iter(), endpoint, lsn: 0, side: Side::First, _place: place })
     }
 }
 

@@ -4,12 +4,15 @@
 //! or repeated.
 
 use mainstay_proto::v1;
+use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
+use crate::fallback::CLUSTER_CHANGED;
 use crate::nodes::{Kind, Place};
 use crate::route::Primary;
+use crate::switch::Period;
 
 /// One operation of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +61,8 @@ pub struct Changes {
     request: v1::WatchRequest,
     /// `None` after the stream broke.
     stream: Option<Stream>,
+    /// With a fallback: the client of both clusters, and the period with which the watch ends.
+    owner: Option<(Client, Period)>,
 }
 
 #[derive(Debug)]
@@ -71,15 +76,29 @@ impl Changes {
     /// Returns the next change, or `None` after the last requested LSN.
     ///
     /// # Errors
-    /// `LOG_GONE` if the log no longer contains the next change. The watch cannot continue then. After other errors,
-    /// such as a timeout, call this again to continue.
+    /// `LOG_GONE` if the log no longer contains the next change. `CLUSTER_CHANGED` if the client has changed to its
+    /// [fallback](crate::Builder::fallback), or back. The watch cannot continue then. After other errors, such as a
+    /// timeout, call this again to continue.
     pub async fn next(&mut self) -> Result<Option<Change>> {
+        let Some((owner, period)) = self.owner.clone() else { return self.next_here().await };
+        tokio::select! {
+            biased;
+            () = owner.period_ended(period) => {
+                self.stream = None;
+                let text = "the client has changed its cluster; read the keys again, and start a new watch";
+                Err(Error::new(ErrorClass::NeverRetry, CLUSTER_CHANGED, text))
+            }
+            next = self.next_here() => Ok(next?.map(|c| Change { lsn: period.side.convert(c.lsn), ..c })),
+        }
+    }
+
+    async fn next_here(&mut self) -> Result<Option<Change>> {
         loop {
             if self.request.to_lsn != 0 && self.request.from_lsn > self.request.to_lsn {
                 return Ok(None);
             }
             let Some(stream) = &mut self.stream else {
-                self.stream = Some(self.client.open_watch(&mut self.request).await?);
+                self.stream = Some(self.client.open_watch(&mut self.request, self.client.end()).await?);
                 continue;
             };
             let event = tokio::select! {
@@ -152,15 +171,27 @@ impl Client {
     /// # Errors
     /// `LOG_GONE` if the log no longer contains `from_lsn`, or no primary was found in time.
     pub async fn watch(&self, from_lsn: u64, prefix: impl Into<Vec<u8>>, to_lsn: u64) -> Result<Changes> {
-        let mut request = v1::WatchRequest { from_lsn, prefix: prefix.into().into(), to_lsn };
-        let stream = Some(self.open_watch(&mut request).await?);
-        Ok(Changes { client: self.clone(), request, stream })
+        let request = v1::WatchRequest { from_lsn, prefix: prefix.into().into(), to_lsn };
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return self.watch_here(request, end).await };
+        let request = &request;
+        Box::pin(fallback.repeat(end, |client, period| async move {
+            let (from_lsn, to_lsn) = (period.side.position(from_lsn)?, period.side.position(to_lsn)?);
+            let changes = client.watch_here(v1::WatchRequest { from_lsn, to_lsn, ..request.clone() }, end).await?;
+            Ok(Changes { owner: Some((self.clone(), period)), ..changes })
+        }))
+        .await
     }
 
-    async fn open_watch(&self, request: &mut v1::WatchRequest) -> Result<Stream> {
+    async fn watch_here(&self, mut request: v1::WatchRequest, end: Instant) -> Result<Changes> {
+        let stream = Some(self.open_watch(&mut request, end).await?);
+        Ok(Changes { client: self.clone(), request, stream, owner: None })
+    }
+
+    async fn open_watch(&self, request: &mut v1::WatchRequest, end: Instant) -> Result<Stream> {
         let wanted = &*request;
         let ((events, primary, start), place) = self
-            .open_at_primary(Kind::Watch, self.end(), |a| async move {
+            .open_at_primary(Kind::Watch, end, |a| async move {
                 let mut events = a.kv().watch(wanted.clone()).await?.into_inner();
                 // The first event has no changes. It reports the LSN before the start of the stream.
                 let start = events.message().await?.map_or(wanted.from_lsn, |e| e.lsn + 1);

@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::Kind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
+use crate::switch::Period;
 
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +69,8 @@ pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
 #[derive(Clone, Debug, Default)]
 pub struct Write {
     request: v1::WriteRequest,
+    /// The period in which the oldest of its leases was created.
+    pub(crate) lease: Option<Period>,
 }
 
 impl Write {
@@ -173,7 +176,10 @@ impl Client {
             );
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
-        let done = self.at_primary(kind, |a| async move { a.write(request.clone()).await }).await?;
+        let done = match self.fallback() {
+            None => self.at_primary(kind, |a| async move { a.write(request.clone()).await }).await?,
+            Some(fallback) => Box::pin(fallback.write(request, write.lease, kind, self.end())).await?,
+        };
         let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented, skipped } = done;
         let skipped = skipped.into_iter().map(|n| n as usize).collect();
         Ok((Written { epoch, lsn, level, degraded, commit_ts_us, incremented }, skipped))

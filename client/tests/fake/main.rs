@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "in helpers of a test, outside of its functions")]
 
 mod clusters;
+mod fallback;
 mod node;
 mod outcomes;
 mod promise;

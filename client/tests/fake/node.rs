@@ -56,6 +56,10 @@ pub(crate) struct Script {
     pub(crate) leases: Mutex<BTreeSet<u64>>,
     /// The header that names the cluster and the timeline.
     pub(crate) cluster: Mutex<Option<&'static str>>,
+    /// The linked clusters, whether the links have caught up, and how often a client has asked for that.
+    pub(crate) links: Mutex<(Vec<String>, bool, u64)>,
+    /// The conditions of all writes.
+    pub(crate) conditions: Mutex<Vec<v1::Condition>>,
     pub(crate) arrived: Notify,
     pub(crate) status: watch::Sender<v1::StatusResponse>,
 }
@@ -131,6 +135,7 @@ impl Kv for FakeApi {
     async fn write(&self, r: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let r = r.into_inner();
         self.0.ids.lock().unwrap().push((r.session, r.sequence));
+        self.0.conditions.lock().unwrap().extend(r.conditions);
         let n = self.0.writes.fetch_add(1, SeqCst) + 1;
         self.0.arrived.notify_one();
         let late = if let Act::Late(ms) | Act::Slow(ms) = *self.0.act.lock().unwrap() { ms } else { 0 };
@@ -206,7 +211,17 @@ impl Kv for FakeApi {
                 let is_primary = s.role == "primary";
                 let epoch = s.epoch;
                 let primary_addr = s.primary_addr.clone();
-                v1::FindPrimaryResponse { is_primary, epoch, primary_addr }
+                let mut links = self.0.links.lock().unwrap();
+                links.2 += 1;
+                let (linked_clusters, links_caught_up, _) = links.clone();
+                v1::FindPrimaryResponse {
+                    is_primary,
+                    epoch,
+                    primary_addr,
+                    linked_clusters,
+                    links_caught_up,
+                    ..Default::default()
+                }
             },
         );
         let mut answer = Response::new(answer);
@@ -372,6 +387,8 @@ impl Fake {
             watched_from: Mutex::default(),
             leases: Mutex::default(),
             cluster: Mutex::default(),
+            links: Mutex::default(),
+            conditions: Mutex::default(),
             arrived: Notify::new(),
             status: watch::Sender::new(status),
         });
