@@ -1,8 +1,9 @@
 //! `mainstay delete`: delete a key or a range of keys. Deleting a range needs a confirmation or
 //! `--yes`.
 
+use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_client::{Scan, Write};
+use mainstay_client::{Ack, Client, Scan, Write, Written};
 use serde::Serialize;
 
 use super::keys::{Keys, KeysArgs};
@@ -11,6 +12,11 @@ use crate::cli::failure::usage;
 use crate::cli::notation::Notation;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
+
+/// Maximum number of keys in one write, if a range has to be deleted in several writes.
+const PART_KEYS: u64 = 1000;
+/// Such a write gets no further key when its keys have this many bytes.
+const PART_BYTES: usize = 1 << 20;
 
 /// Delete a key, or all keys in a range
 #[derive(Debug, Args)]
@@ -96,10 +102,46 @@ pub(in crate::cli) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Re
         output::eprint("nothing was deleted");
         return Ok(Exit::Failed);
     }
-    show(global, &client.write(write.ack(args.ack.ack())).await?)
+    let ack = args.ack.ack();
+    match client.write(write.ack(ack)).await {
+        // A linked cluster keeps a marker for each key, and one write cannot have any number of them.
+        Err(e) if is_range && e.code() == "LIMIT" => {
+            show(global, &in_parts(&client, start, &end, ack).await?.ok_or(e)?)
+        }
+        written => show(global, &written?),
+    }
 }
 
-async fn count(client: &mainstay_client::Client, start: Vec<u8>, end: Vec<u8>) -> anyhow::Result<u64> {
+/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
+async fn in_parts(client: &Client, mut start: Vec<u8>, end: &[u8], ack: Ack) -> anyhow::Result<Option<Written>> {
+    let mut last = None;
+    let mut deleted = 0u64;
+    let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
+    while let Some(keys) = next_part(client, &start, end).await.with_context(|| partly(deleted))? {
+        let write = keys.iter().fold(Write::new().ack(ack), |write, key| write.delete(&key[..]));
+        last = Some(client.write(write).await.with_context(|| partly(deleted))?);
+        deleted += keys.len() as u64;
+        start = keys.into_iter().next_back().unwrap_or_default();
+    }
+    output::eprint(format!("deleted {deleted} keys in several writes, because one write cannot delete that many"));
+    Ok(last)
+}
+
+/// Returns the first keys of a range, or `None` if it has no keys.
+async fn next_part(client: &Client, start: &[u8], end: &[u8]) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
+    let mut entries = client.scan(Scan::range(start, end).keys_only().limit(PART_KEYS)).await?;
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    while bytes < PART_BYTES
+        && let Some(entry) = entries.next().await?
+    {
+        bytes += entry.key.len();
+        keys.push(entry.key);
+    }
+    Ok(Some(keys).filter(|keys| !keys.is_empty()))
+}
+
+async fn count(client: &Client, start: Vec<u8>, end: Vec<u8>) -> anyhow::Result<u64> {
     let mut keys = 0;
     let mut entries = client.scan(Scan::range(start, end).keys_only()).await?;
     while entries.next().await?.is_some() {

@@ -2,6 +2,7 @@
 //! For each key, the last line of the file wins. The import stops at the first error and reports
 //! which lines were imported.
 
+mod absent;
 mod csv;
 mod etcd;
 mod lines;
@@ -43,6 +44,7 @@ const IN_FLIGHT_BYTES: u64 = 4 << 20;
 Examples:
   mainstay import users.jsonl
   mainstay import users.jsonl.zst
+  mainstay import users.jsonl --if-absent
   mainstay import users.csv --key-column id --value-column email
   mainstay export --endpoints old:7400 | mainstay import - --endpoints new:7400
   mainstay import --from etcd://old:2379
@@ -68,6 +70,9 @@ pub struct ImportArgs {
     /// Maximum size of keys and values per second, such as 10MiB; default: no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     max_rate: Option<u64>,
+    /// Write only keys that do not exist, and delete nothing
+    #[arg(long, conflicts_with = "from")]
+    if_absent: bool,
     /// When a batch counts as done
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
@@ -82,6 +87,8 @@ struct Tally {
     expired: u64,
     /// Number of records that were left out, because the cluster does not have their lease.
     lease_ended: u64,
+    /// Number of records that `--if-absent` has left out.
+    left_out: u64,
     bytes: u64,
     last_lsn: u64,
     degraded: bool,
@@ -114,9 +121,18 @@ struct Sent {
     result: Result<Written, Error>,
 }
 
-async fn send(client: Client, batch: Batch, ack: AckLevel) -> Sent {
+async fn send(client: Client, batch: Batch, ack: AckLevel, if_absent: bool) -> Sent {
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys();
+    if if_absent {
+        let result = absent::write(&client, batch.operations, ack.ack()).await.map(|(written, puts, lease_ended)| {
+            tally.left_out = tally.records.saturating_sub(puts as u64);
+            tally.lease_ended = lease_ended as u64;
+            tally.records = puts.saturating_sub(lease_ended) as u64;
+            written
+        });
+        return Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
+    }
     let mut write = Write::new().ack(ack.ack());
     let empty = batch.operations.is_empty();
     for operation in batch.operations {
@@ -157,7 +173,7 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
             batch
         }
     });
-    let import = Import { client, ack: args.ack, parallel: usize::from(args.parallel), input: input.boxed() };
+    let import = Import { client, ack: args.ack, if_absent: args.if_absent, parallel: usize::from(args.parallel), input: input.boxed() };
     let (tally, failure) = import
         .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
         .await;
@@ -199,9 +215,11 @@ fn text(s: &Summary) -> String {
     } else {
         String::new()
     };
+    let left_out =
+        if t.left_out > 0 { format!("; left out {} because of --if-absent", t.left_out) } else { String::new() };
     let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
     format!(
-        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{degraded}",
+        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{degraded}",
         t.records,
         size::bytes(t.bytes),
         s.seconds,
@@ -213,6 +231,7 @@ fn text(s: &Summary) -> String {
 struct Import {
     client: Client,
     ack: AckLevel,
+    if_absent: bool,
     parallel: usize,
     input: BoxStream<'static, Result<Batch, InputError>>,
 }
@@ -247,7 +266,7 @@ impl Import {
                 is_range = batch.is_range();
                 bytes_in_flight += batch.bytes;
                 keys_in_flight.extend(batch.keys());
-                in_flight.push(send(self.client.clone(), batch, self.ack));
+                in_flight.push(send(self.client.clone(), batch, self.ack, self.if_absent));
             }
             if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
                 return (tally, failure);
@@ -282,6 +301,7 @@ fn record_result(sent: Sent, tally: &mut Tally, failure: &mut Option<Failure>) {
             tally.records += sent.tally.records;
             tally.expired += sent.tally.expired;
             tally.lease_ended += sent.tally.lease_ended;
+            tally.left_out += sent.tally.left_out;
             tally.bytes += sent.tally.bytes;
             tally.last_lsn = tally.last_lsn.max(written.lsn);
             tally.degraded |= written.degraded;
