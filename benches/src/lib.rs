@@ -59,6 +59,18 @@ impl Nodes {
         self.children.iter().map(|c| processor_time(&c.id().to_string())).sum()
     }
 
+    /// Sends a signal, such as `STOP`, to all nodes.
+    ///
+    /// # Errors
+    /// A node has ended.
+    pub fn signal(&self, name: &str) -> anyhow::Result<()> {
+        for child in &self.children {
+            let sent = Command::new("sh").arg("-c").arg(format!("kill -s {name} {}", child.id())).status()?;
+            ensure!(sent.success(), "cannot send {name} to a node");
+        }
+        Ok(())
+    }
+
     /// Starts a cluster of `n` nodes on the loopback interface and waits until all are ready.
     ///
     /// # Errors

@@ -80,6 +80,21 @@ fn a_lost_region_is_restored_from_the_bucket() {
 }
 
 #[test]
+fn linked_clusters_keep_their_promise_and_converge_after_a_restore() {
+    let (code, report) = drill(&["linked-restore", "--nodes", "1", "--mode", "async"]);
+    let run = &report["linked_runs"][0];
+    assert_eq!((code, run["verdict"].as_str()), (0, Some("pass")), "{run:#}");
+    assert!(run["first_write_s"].as_f64().unwrap() > 0.0, "{run:#}");
+}
+
+#[test]
+fn a_lost_increment_fails_the_drill_of_linked_clusters() {
+    let (code, report) = drill(&["linked-cut", "--nodes", "1", "--mode", "async", "--sabotage", "lose-acked"]);
+    let reasons = report["linked_runs"][0]["reasons"].as_array().unwrap();
+    assert!(code == 4 && reasons.len() == 1 && reasons[0].as_str().unwrap().starts_with("count is"), "{report:#}");
+}
+
+#[test]
 fn a_lost_acknowledged_write_fails_the_drill() {
     fails(&["primary-crash", "--sabotage", "lose-acked"], &["acknowledged writes are lost"]);
 }

@@ -91,6 +91,8 @@ const REGION_LOSS: [&str; 3] = [
 /// What `drill run` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
+    /// One or all of the scenarios with linked clusters.
+    Linked(Option<super::linked::Fault>),
     /// A single scenario.
     One(Scenario),
     /// The scenarios that are quick and need no privilege.
@@ -102,13 +104,20 @@ pub enum Choice {
 impl ValueEnum for Choice {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
-            Scenario::value_variants().iter().copied().map(Choice::One).chain([Choice::All, Choice::Chaos]).collect()
+            Scenario::value_variants()
+                .iter()
+                .copied()
+                .map(Choice::One)
+                .chain(super::linked::choices())
+                .chain([Choice::All, Choice::Chaos])
+                .collect()
         });
         &ALL
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
+            Choice::Linked(fault) => Some(super::linked::possible_value(*fault)),
             Choice::One(scenario) => scenario.to_possible_value(),
             Choice::All => Some(PossibleValue::new("all").help("The first six scenarios, one after the other")),
             Choice::Chaos => Some(PossibleValue::new("chaos").help("Random faults on your own cluster at --endpoints")),

@@ -9,6 +9,7 @@ mod console;
 pub mod demo;
 mod fault;
 mod ledger;
+mod linked;
 mod measure;
 mod network;
 pub mod own;
@@ -36,6 +37,7 @@ use crate::codes::Exit;
 pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;
 pub use own::chaos::ChaosArgs;
+pub use linked::Fault as LinkedFault;
 pub use report::DrillOutcome;
 pub use verdict::Verdict;
 
@@ -141,6 +143,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 impl DrillArgs {
     fn scenarios(&self) -> Vec<Scenario> {
         match self.scenario {
+            Choice::Linked(_) => Vec::new(),
             Choice::One(scenario) => vec![scenario],
             Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
             Choice::Chaos => Vec::new(),
@@ -212,7 +215,7 @@ impl DrillCommand {
 pub async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit> {
     let format = global.output;
     let DrillCommand::Run(args) = command else {
-        let rows = list();
+        let rows = [list(), linked::LIST.into()].concat();
         let body: Vec<_> = rows
             .iter()
             .map(|[name, fault, holds]| json!({ "name": name, "fault": fault, "must_hold": holds }))
@@ -255,9 +258,18 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
             }
         }
     }
+    let linked_runs = tokio::select! {
+        runs = linked::run_all(&args, &console) => runs?,
+        () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
+    };
     drop(console);
     let mut outcome = DrillOutcome {
-        verdict: runs.iter().map(|r| r.verdict).max().unwrap_or(Verdict::Partial),
+        verdict: runs
+            .iter()
+            .map(|r| r.verdict)
+            .chain(linked_runs.iter().map(|r| r.verdict))
+            .max()
+            .unwrap_or(Verdict::Partial),
         version: env!("CARGO_PKG_VERSION"),
         begun,
         host: report::Host {
@@ -269,6 +281,7 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
         },
         summary: report::summary(&runs),
         runs,
+        linked_runs,
         report: None,
     };
     if let Some(dir) = &args.report {

@@ -31,6 +31,8 @@ pub struct DrillOutcome {
     pub begun: String,
     pub(super) host: Host,
     pub(super) runs: Vec<RunReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) linked_runs: Vec<super::linked::LinkedReport>,
     /// Runs and losses for each scenario and mode.
     pub(super) summary: Vec<Summary>,
     /// Where the report was written.
@@ -260,6 +262,9 @@ impl DrillOutcome {
     pub fn table(&self) -> String {
         let table = self.runs_table();
         let mut out: Vec<String> = table.lines().map(|l| l.trim_end().trim_start_matches(' ').to_owned()).collect();
+        if !self.linked_runs.is_empty() {
+            out = super::linked::table(&self.linked_runs);
+        }
         for r in &self.runs {
             if let Some(gap) = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S) {
                 let when = "after service was back, while nodes returned";
