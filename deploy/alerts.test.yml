@@ -114,6 +114,33 @@ tests:
           - { labels: '{alertname="MainstayStandbyBehind", instance="dead"}', value: 1 }
           - { labels: '{alertname="MainstayStandbyBehind", instance="new"}', value: 1 }
 
+  - name: Links are healthy, down, behind, unconfirmed, have a wrong clock, or have conflicts
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_link_rpo_objective_seconds{job="eu", instance="a"}', values: 60x30 }
+      - { series: 'mainstay_link_up{job="eu", instance="a", link="good"}', values: 1x30 }
+      - { series: 'mainstay_link_rpo_seconds{job="eu", instance="a", link="good"}', values: 1x30 }
+      - { series: 'mainstay_link_clock_difference_seconds{job="eu", instance="a", link="good"}', values: 4x30 }
+      - { series: 'mainstay_link_copied_total{job="eu", instance="a", link="good"}', values: 0+1000x30 }
+      - { series: 'mainstay_link_conflicts_total{job="eu", instance="a", link="good"}', values: 0+9x30 }
+      - { series: 'mainstay_link_up{job="eu", instance="a", link="down"}', values: 0x30 }
+      - { series: 'mainstay_link_rpo_seconds{job="eu", instance="a", link="down"}', values: 0x30 }
+      - { series: 'mainstay_link_up{job="eu", instance="a", link="slow"}', values: 1x30 }
+      - { series: 'mainstay_link_rpo_seconds{job="eu", instance="a", link="slow"}', values: 1+30x30 }
+      - { series: 'mainstay_link_up{job="eu", instance="a", link="silent"}', values: 1x30 }
+      - { series: 'mainstay_link_clock_difference_seconds{job="eu", instance="a", link="early"}', values: 6x30 }
+      - { series: 'mainstay_link_copied_total{job="eu", instance="a", link="busy"}', values: 0+1000x30 }
+      - { series: 'mainstay_link_conflicts_total{job="eu", instance="a", link="busy"}', values: 0+11x30 }
+    promql_expr_test:
+      - expr: count by (alertname, link) (ALERTS{alertstate="firing", link!=""})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="MainstayLinkDown", link="down"}', value: 1 }
+          - { labels: '{alertname="MainstayLinkBehind", link="slow"}', value: 1 }
+          - { labels: '{alertname="MainstayLinkBehind", link="silent"}', value: 1 }
+          - { labels: '{alertname="MainstayLinkClocksDiffer", link="early"}', value: 1 }
+          - { labels: '{alertname="MainstayLinkConflicts", link="busy"}', value: 1 }
+
   - name: A lost region returns after its standby was promoted, beside a healthy cluster
     interval: 1m
     input_series:

@@ -85,6 +85,49 @@ groups:
           description: Standby {{ $labels.instance }} is more than a minute behind the archive, or does not answer.
           runbook: mainstay runbook standby-behind
 
+      - alert: MainstayLinkDown
+        # Without the instance, so that a failover does not restart the wait.
+        expr: max by (job, link) (mainstay_link_up) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A link does not copy
+          description: Cluster {{ $labels.job }} cannot read from the linked cluster {{ $labels.link }}.
+          runbook: mainstay runbook link-down
+
+      - alert: MainstayLinkBehind
+        # Also if it is unknown what the other cluster has.
+        expr: >-
+          max by (job, link) (mainstay_link_up)
+          unless on (job, link)
+          mainstay_link_rpo_seconds <= on (job, instance) group_left () mainstay_link_rpo_objective_seconds
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A linked cluster lacks more writes than link.rpo allows
+          description: If cluster {{ $labels.job }} died now, {{ $labels.link }} could miss more than link.rpo allows.
+          runbook: mainstay runbook link-behind
+
+      - alert: MainstayLinkClocksDiffer
+        expr: max by (job, link) (mainstay_link_clock_difference_seconds) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clocks of linked clusters differ
+          description: The clocks of {{ $labels.job }} and {{ $labels.link }} differ by {{ $value | humanizeDuration }}.
+          runbook: mainstay runbook link-clocks-differ
+
+      - alert: MainstayLinkConflicts
+        expr: >-
+          sum by (job, link) (increase(mainstay_link_conflicts_total[15m]))
+          > 0.01 * sum by (job, link) (increase(mainstay_link_copied_total[15m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Linked clusters often write the same keys
+          description: More than 1 % of the changes that {{ $labels.job }} copies from {{ $labels.link }} are conflicts.
+          runbook: mainstay runbook link-conflicts
+
       - alert: MainstayDegraded
         expr: mainstay_degraded == 1
         for: 5m

@@ -5,6 +5,7 @@
 
 mod lag;
 mod zones;
+pub mod links;
 
 use mainstay_client::Client;
 use mainstay_engine::Env;
@@ -41,6 +42,8 @@ pub struct Overview {
     pub(crate) sentences: [String; 2],
     #[serde(flatten)]
     pub(crate) zones: zones::Zones,
+    /// The links to other clusters, if there are any.
+    pub(crate) links: Option<links::Links>,
     /// While the nodes run different versions: until when the older one can return.
     pub(crate) upgrade: Option<String>,
     pub(crate) attention: Vec<String>,
@@ -139,6 +142,7 @@ impl Overview {
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
             sentences: [survival(lead), loss(lead)],
             zones: lead.map(zones::Zones::new).unwrap_or_default(),
+            links: lead.and_then(|s| s.links.as_ref()).map(links::Links::new),
             upgrade: upgrade(answers, lead),
             attention: attention(answers, lead),
             cluster: lead.or(first).map(|s| s.cluster_id.clone()).unwrap_or_default(),
@@ -146,6 +150,11 @@ impl Overview {
             nodes,
         }
         .for_standby(first)
+    }
+
+    /// Says for each link what the other cluster would miss if this one died now.
+    pub(crate) fn link_sentences(&self) -> impl Iterator<Item = &String> {
+        self.links.iter().flat_map(|all| &all.links).map(|link| &link.sentence)
     }
 
     /// Without a primary, a standby describes what it follows.
@@ -327,6 +336,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     };
     out.extend(clocks_differ(lead));
     out.extend(lag::attention(lead));
+    out.extend(links::problems(lead));
     if lead.degraded {
         out.push("degraded: writes have fewer copies than intended until all nodes have caught up".to_owned());
     }

@@ -1442,6 +1442,1384 @@ pub mod kv_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Names a cluster of a group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkedCluster {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 for the first cluster of the group, and from 1 to 127 for the others.
+    #[prost(uint32, tag = "3")]
+    pub number: u32,
+}
+/// How to reach a cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkContact {
+    #[prost(message, optional, tag = "1")]
+    pub cluster: ::core::option::Option<LinkedCluster>,
+    /// Addresses of its ports for clients.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its `ca.crt`, or empty if it does not use TLS.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub ca: ::prost::bytes::Bytes,
+    /// An operator has chosen the addresses. Otherwise they follow the members of the cluster.
+    #[prost(bool, tag = "4")]
+    pub fixed_addresses: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InviteRequest {
+    /// Name of this cluster. If empty, the cluster keeps its name, or uses the start of its ID.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Addresses at which the other cluster reaches this one. If empty, those that the members advertise to clients.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Invitation {
+    #[prost(message, optional, tag = "1")]
+    pub contact: ::core::option::Option<LinkContact>,
+    #[prost(string, tag = "2")]
+    pub secret: ::prost::alloc::string::String,
+    /// Microseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub expires_us: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinLinkRequest {
+    #[prost(message, optional, tag = "1")]
+    pub invitation: ::core::option::Option<Invitation>,
+    /// As in `InviteRequest`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Replace the keys of this cluster with those of the group. Otherwise a cluster with keys cannot join.
+    #[prost(bool, tag = "4")]
+    pub replace: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinLinkResponse {
+    /// Name of the other cluster.
+    #[prost(string, tag = "1")]
+    pub link: ::prost::alloc::string::String,
+    /// This cluster belonged to the group already, so it keeps its data and goes on serving clients.
+    #[prost(bool, tag = "2")]
+    pub kept_data: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLinksRequest {}
+/// Empty if the cluster has never had a link or an invitation.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLinksResponse {
+    #[prost(message, optional, tag = "1")]
+    pub cluster: ::core::option::Option<LinkedCluster>,
+    #[prost(message, repeated, tag = "2")]
+    pub links: ::prost::alloc::vec::Vec<LinkStatus>,
+    /// The cluster is getting the data of the group, and rejects reads and writes until it has all.
+    #[prost(bool, tag = "3")]
+    pub joining: bool,
+    /// Deletes that a linked cluster has not seen yet.
+    #[prost(uint64, tag = "4")]
+    pub markers: u64,
+    /// Clusters that are linked to a linked cluster, but not to this one.
+    #[prost(message, repeated, tag = "5")]
+    pub missing: ::prost::alloc::vec::Vec<LinkedCluster>,
+}
+/// Counters start at 0 when a node starts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkStatus {
+    #[prost(message, optional, tag = "1")]
+    pub cluster: ::core::option::Option<LinkedCluster>,
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How this cluster reads from the other one: "following", "comparing", "down".
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// Why the link is down.
+    #[prost(string, tag = "4")]
+    pub last_error: ::prost::alloc::string::String,
+    /// Time since the link went down or this node became the primary, or 0 if it is not down.
+    #[prost(uint64, tag = "5")]
+    pub down_ms: u64,
+    /// Whether the other cluster is reading from this one.
+    #[prost(bool, tag = "6")]
+    pub is_read: bool,
+    /// Age of the oldest write that the other cluster is not known to have, and an upper bound for the number of such writes. Both
+    /// are absent if that is unknown, as while the other cluster compares.
+    #[prost(uint64, optional, tag = "7")]
+    pub rpo_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "8")]
+    pub rpo_records: ::core::option::Option<u64>,
+    /// Time since this cluster had everything of the other one. Absent if it has not since this node became the primary.
+    #[prost(uint64, optional, tag = "9")]
+    pub behind_ms: ::core::option::Option<u64>,
+    /// How far the other cluster's clock is ahead. The delay of the link makes it lower.
+    #[prost(sint64, optional, tag = "10")]
+    pub clock_difference_ms: ::core::option::Option<i64>,
+    /// Changes that were copied, and values that lost a conflict.
+    #[prost(uint64, tag = "11")]
+    pub copied: u64,
+    #[prost(uint64, tag = "12")]
+    pub conflicts: u64,
+    /// The running comparison, or else the last one of this node.
+    #[prost(message, optional, tag = "13")]
+    pub comparison: ::core::option::Option<LinkComparison>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkComparison {
+    #[prost(bool, tag = "1")]
+    pub finished: bool,
+    /// Keys that were compared, and those of them that changed here.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+    #[prost(uint64, tag = "3")]
+    pub differences: u64,
+    /// Size of the other cluster's answers.
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveLinkRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveLinkResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareLinkRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareLinkResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListConflictsRequest {
+    /// Only keys with this prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// `next` of the previous response.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListConflictsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub conflicts: ::prost::alloc::vec::Vec<Conflict>,
+    /// Empty at the end of the list.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: ::prost::bytes::Bytes,
+}
+/// A value that lost against a write in another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Conflict {
+    /// Sixteen hexadecimal digits, the same in all clusters.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// When the conflict was found. Microseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub found_us: u64,
+    /// The first 4 KiB of the value, and its whole length.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub lost: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "5")]
+    pub lost_bytes: u64,
+    /// `lost` is the sum of increments, which a put or delete has replaced.
+    #[prost(bool, tag = "6")]
+    pub is_increment: bool,
+    /// Names of the clusters that accepted the two writes. Empty if unknown.
+    #[prost(string, tag = "7")]
+    pub lost_from: ::prost::alloc::string::String,
+    #[prost(string, tag = "8")]
+    pub winner_from: ::prost::alloc::string::String,
+    /// The first 256 bytes of the value that won. Absent if a delete won.
+    #[prost(bytes = "bytes", optional, tag = "9")]
+    pub winner: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeConflictRequest {
+    /// The ID, or its first digits if they are unique; at least six.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Write the value even if the key has changed since the conflict.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeConflictResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub lsn: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptRequest {
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+    /// The joining cluster.
+    #[prost(message, optional, tag = "2")]
+    pub contact: ::core::option::Option<LinkContact>,
+    /// Only answer, and change nothing.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+    /// The token with which the inviting cluster reads from the joining one.
+    #[prost(string, tag = "4")]
+    pub token: ::prost::alloc::string::String,
+    /// A random number that names the link in both clusters.
+    #[prost(fixed64, tag = "5")]
+    pub link_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AcceptResponse {
+    #[prost(fixed64, tag = "1")]
+    pub group: u64,
+    /// The clusters that the inviting one was linked to before this call.
+    #[prost(message, repeated, tag = "2")]
+    pub linked: ::prost::alloc::vec::Vec<LinkedCluster>,
+    /// The token with which the joining cluster reads from the inviting one.
+    #[prost(string, tag = "3")]
+    pub token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowRequest {
+    #[prost(oneof = "follow_request::Request", tags = "1, 2, 3")]
+    pub request: ::core::option::Option<follow_request::Request>,
+}
+/// Nested message and enum types in `FollowRequest`.
+pub mod follow_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Request {
+        /// The first message.
+        #[prost(message, tag = "1")]
+        Start(super::FollowStart),
+        #[prost(message, tag = "2")]
+        Report(super::FollowReport),
+        /// At most one is unanswered.
+        #[prost(message, tag = "3")]
+        Digests(super::KeyDigests),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowStart {
+    /// Version of the protocol between clusters: 1.
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+    /// The reader.
+    #[prost(string, tag = "2")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(fixed32, tag = "3")]
+    pub origin: u32,
+    #[prost(fixed64, tag = "4")]
+    pub link_id: u64,
+    /// The reader has everything up to this record. 0 asks for a comparison.
+    #[prost(fixed64, tag = "5")]
+    pub timeline: u64,
+    #[prost(uint64, tag = "6")]
+    pub lsn: u64,
+    /// The reader has not compared any key yet, so it needs the list of conflicts.
+    #[prost(bool, tag = "7")]
+    pub wants_conflicts: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowReport {
+    /// The reader has committed all changes up to this record, or 0 while it compares.
+    #[prost(uint64, tag = "1")]
+    pub lsn: u64,
+    /// After a failover, the reader continues after this record.
+    #[prost(uint64, tag = "2")]
+    pub stored_lsn: u64,
+}
+/// Digests of consecutive groups of keys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyDigests {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<KeyDigest>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyDigest {
+    /// The first key after the group. Empty means the end of the keyspace.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub keys: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub digest: ::prost::bytes::Bytes,
+}
+/// What has changed up to a record. The reader writes it as one record.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowResponse {
+    #[prost(uint64, tag = "1")]
+    pub lsn: u64,
+    #[prost(uint64, tag = "2")]
+    pub commit_ts_us: u64,
+    /// The sender's state at this record, if it has changed.
+    #[prost(message, optional, tag = "3")]
+    pub state: ::core::option::Option<LinkState>,
+    /// The state at this record of each key that has changed or, in a page, of each key in the groups that differ.
+    #[prost(message, repeated, tag = "4")]
+    pub items: ::prost::alloc::vec::Vec<LinkItem>,
+    #[prost(message, repeated, tag = "5")]
+    pub conflicts: ::prost::alloc::vec::Vec<LinkEntry>,
+    /// The log does not reach back to the reader's position, so the reader has to compare all keys.
+    #[prost(bool, tag = "6")]
+    pub restart: bool,
+    /// Set if this message answers `KeyDigests`.
+    #[prost(message, optional, tag = "7")]
+    pub page: ::core::option::Option<LinkPage>,
+    /// The records changed keys, even if there are no items.
+    #[prost(bool, tag = "8")]
+    pub had_writes: bool,
+    /// The sender has nothing newer.
+    #[prost(bool, tag = "9")]
+    pub at_end: bool,
+    /// The sender's wall clock.
+    #[prost(uint64, tag = "10")]
+    pub sent_us: u64,
+    /// The addresses of the sender's members. Only in the first message.
+    #[prost(string, repeated, tag = "11")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkPage {
+    /// The first key that the page does not cover. Empty means the end of the keyspace.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    /// Numbers of the groups that differ, from 0.
+    #[prost(uint32, repeated, tag = "2")]
+    pub differing: ::prost::alloc::vec::Vec<u32>,
+}
+/// The state of a key. With a stamp, but no value and no parts, it is the marker of a delete. With nothing, the key is absent.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkItem {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(fixed64, tag = "2")]
+    pub time: u64,
+    #[prost(fixed32, tag = "3")]
+    pub origin: u32,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub value: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The fields of the value's metadata that travel with it.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub fields: ::prost::bytes::Bytes,
+    #[prost(uint64, optional, tag = "6")]
+    pub expiry_us: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "7")]
+    pub parts: ::prost::alloc::vec::Vec<LinkPart>,
+}
+/// What one origin has added to a number.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkPart {
+    #[prost(fixed32, tag = "1")]
+    pub origin: u32,
+    #[prost(sint64, tag = "2")]
+    pub sum: i64,
+    #[prost(uint64, tag = "3")]
+    pub first: u64,
+    #[prost(uint64, tag = "4")]
+    pub last: u64,
+}
+/// A system key and its value envelope.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkEntry {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub envelope: ::prost::bytes::Bytes,
+}
+/// What a cluster knows about itself and its group. It is stored in this form.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkState {
+    #[prost(fixed64, tag = "1")]
+    pub group: u64,
+    #[prost(message, optional, tag = "2")]
+    pub cluster: ::core::option::Option<LinkedCluster>,
+    /// The origin of new stamps, and the timeline for which it was drawn.
+    #[prost(fixed32, tag = "3")]
+    pub origin: u32,
+    #[prost(fixed64, tag = "4")]
+    pub timeline: u64,
+    /// Added to a commit timestamp to get the time of a stamp.
+    #[prost(uint64, tag = "5")]
+    pub ahead_us: u64,
+    /// Values without a stamp have time 1 and this origin.
+    #[prost(fixed32, tag = "6")]
+    pub old_origin: u32,
+    /// What the cluster has seen, without the writes of its current origin.
+    #[prost(message, repeated, tag = "7")]
+    pub seen: ::prost::alloc::vec::Vec<LinkSeen>,
+    #[prost(bool, tag = "8")]
+    pub joining: bool,
+    #[prost(message, repeated, tag = "9")]
+    pub linked: ::prost::alloc::vec::Vec<LinkedCluster>,
+    /// The origins that the cluster has had, without the current one.
+    #[prost(fixed32, repeated, tag = "10")]
+    pub earlier_origins: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkSeen {
+    /// The entry counts for all keys below this one. Empty means all keys.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub end: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub times: ::prost::alloc::vec::Vec<LinkTime>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkTime {
+    #[prost(fixed32, tag = "1")]
+    pub origin: u32,
+    #[prost(uint64, tag = "2")]
+    pub time: u64,
+}
+/// A link as it is stored. It changes only when an operator changes it, or the members of the other cluster change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredLink {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub contact: ::core::option::Option<LinkContact>,
+    #[prost(string, tag = "3")]
+    pub token: ::prost::alloc::string::String,
+}
+/// How far a link has read. It is stored with each record of copies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkPosition {
+    /// The last record of the other cluster that was taken into account, and that cluster's state there.
+    #[prost(uint64, tag = "1")]
+    pub lsn: u64,
+    #[prost(uint64, tag = "2")]
+    pub commit_ts_us: u64,
+    #[prost(message, optional, tag = "3")]
+    pub state: ::core::option::Option<LinkState>,
+    /// The first key that still has to be compared. Absent if there is none.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub compare_from: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The record with this value contains only changes that were copied as they are, so they need not go back.
+    #[prost(bool, tag = "5")]
+    pub unchanged: bool,
+    /// The last `FollowReport` of the other cluster, and the timeline of this cluster that it is about.
+    #[prost(message, optional, tag = "6")]
+    pub report: ::core::option::Option<FollowReport>,
+    #[prost(fixed64, tag = "7")]
+    pub report_timeline: u64,
+}
+/// The metadata of a stored conflict. The data of the entry is the value that lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredConflict {
+    #[prost(uint64, tag = "1")]
+    pub found_us: u64,
+    /// The end of a key that is too long for the key of the entry.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_rest: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "3")]
+    pub is_increment: bool,
+    #[prost(string, tag = "4")]
+    pub lost_from: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub winner_from: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub winner: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The highest time in the state that won.
+    #[prost(uint64, tag = "7")]
+    pub winner_time: u64,
+    /// When the value that lost expires, and the fields of its metadata if they are short.
+    #[prost(uint64, optional, tag = "8")]
+    pub expiry_us: ::core::option::Option<u64>,
+    #[prost(bytes = "bytes", tag = "9")]
+    pub fields: ::prost::bytes::Bytes,
+}
+/// Generated client implementations.
+pub mod links_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
+    #[derive(Debug, Clone)]
+    pub struct LinksClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> LinksClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LinksClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LinksClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates an invitation, with which one other cluster can join within an hour.
+        pub async fn invite(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InviteRequest>,
+        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Invite");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Invite"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Links this cluster with the one that has created an invitation. Returns when both have stored the link. ListLinks shows
+        /// the progress of the first comparison.
+        pub async fn join(
+            &mut self,
+            request: impl tonic::IntoRequest<super::JoinLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::JoinLinkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Join");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Join"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the links and their state.
+        pub async fn list_links(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLinksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLinksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/ListLinks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "ListLinks"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
+        pub async fn remove_link(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveLinkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/RemoveLink",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "RemoveLink"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
+        pub async fn compare_link(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareLinkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/CompareLink",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "CompareLink"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the values that lost a conflict, in the order in which they were written.
+        pub async fn list_conflicts(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListConflictsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListConflictsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/ListConflicts",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "ListConflicts"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
+        pub async fn take_conflict(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeConflictRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeConflictResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/TakeConflict",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "TakeConflict"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
+        pub async fn accept(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptRequest>,
+        ) -> std::result::Result<tonic::Response<super::AcceptResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Accept");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Accept"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Between clusters: streams committed changes and answers comparisons, in the order of the log.
+        pub async fn follow(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::FollowRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FollowResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Follow");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Follow"));
+            self.inner.streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod links_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with LinksServer.
+    #[async_trait]
+    pub trait Links: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates an invitation, with which one other cluster can join within an hour.
+        async fn invite(
+            &self,
+            request: tonic::Request<super::InviteRequest>,
+        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status>;
+        /// Links this cluster with the one that has created an invitation. Returns when both have stored the link. ListLinks shows
+        /// the progress of the first comparison.
+        async fn join(
+            &self,
+            request: tonic::Request<super::JoinLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::JoinLinkResponse>,
+            tonic::Status,
+        >;
+        /// Lists the links and their state.
+        async fn list_links(
+            &self,
+            request: tonic::Request<super::ListLinksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLinksResponse>,
+            tonic::Status,
+        >;
+        /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
+        async fn remove_link(
+            &self,
+            request: tonic::Request<super::RemoveLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveLinkResponse>,
+            tonic::Status,
+        >;
+        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
+        async fn compare_link(
+            &self,
+            request: tonic::Request<super::CompareLinkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareLinkResponse>,
+            tonic::Status,
+        >;
+        /// Lists the values that lost a conflict, in the order in which they were written.
+        async fn list_conflicts(
+            &self,
+            request: tonic::Request<super::ListConflictsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListConflictsResponse>,
+            tonic::Status,
+        >;
+        /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
+        async fn take_conflict(
+            &self,
+            request: tonic::Request<super::TakeConflictRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TakeConflictResponse>,
+            tonic::Status,
+        >;
+        /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
+        async fn accept(
+            &self,
+            request: tonic::Request<super::AcceptRequest>,
+        ) -> std::result::Result<tonic::Response<super::AcceptResponse>, tonic::Status>;
+        /// Server streaming response type for the Follow method.
+        type FollowStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::FollowResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Between clusters: streams committed changes and answers comparisons, in the order of the log.
+        async fn follow(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::FollowRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::FollowStream>, tonic::Status>;
+    }
+    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
+    #[derive(Debug)]
+    pub struct LinksServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> LinksServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for LinksServer<T>
+    where
+        T: Links,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/mainstay.v1.Links/Invite" => {
+                    #[allow(non_camel_case_types)]
+                    struct InviteSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::InviteRequest>
+                    for InviteSvc<T> {
+                        type Response = super::Invitation;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InviteRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::invite(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InviteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/Join" => {
+                    #[allow(non_camel_case_types)]
+                    struct JoinSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::JoinLinkRequest>
+                    for JoinSvc<T> {
+                        type Response = super::JoinLinkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::JoinLinkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::join(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = JoinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/ListLinks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLinksSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::ListLinksRequest>
+                    for ListLinksSvc<T> {
+                        type Response = super::ListLinksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLinksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::list_links(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLinksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/RemoveLink" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveLinkSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::RemoveLinkRequest>
+                    for RemoveLinkSvc<T> {
+                        type Response = super::RemoveLinkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveLinkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::remove_link(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveLinkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/CompareLink" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompareLinkSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::CompareLinkRequest>
+                    for CompareLinkSvc<T> {
+                        type Response = super::CompareLinkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareLinkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::compare_link(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompareLinkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/ListConflicts" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListConflictsSvc<T: Links>(pub Arc<T>);
+                    impl<
+                        T: Links,
+                    > tonic::server::UnaryService<super::ListConflictsRequest>
+                    for ListConflictsSvc<T> {
+                        type Response = super::ListConflictsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListConflictsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::list_conflicts(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListConflictsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/TakeConflict" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeConflictSvc<T: Links>(pub Arc<T>);
+                    impl<
+                        T: Links,
+                    > tonic::server::UnaryService<super::TakeConflictRequest>
+                    for TakeConflictSvc<T> {
+                        type Response = super::TakeConflictResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakeConflictRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::take_conflict(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeConflictSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/Accept" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::UnaryService<super::AcceptRequest>
+                    for AcceptSvc<T> {
+                        type Response = super::AcceptResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::accept(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Links/Follow" => {
+                    #[allow(non_camel_case_types)]
+                    struct FollowSvc<T: Links>(pub Arc<T>);
+                    impl<T: Links> tonic::server::StreamingService<super::FollowRequest>
+                    for FollowSvc<T> {
+                        type Response = super::FollowResponse;
+                        type ResponseStream = T::FollowStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::FollowRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Links>::follow(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FollowSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for LinksServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "mainstay.v1.Links";
+    impl<T> tonic::server::NamedService for LinksServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1528,6 +2906,11 @@ pub struct StatusResponse {
     /// Set for a standby, which follows the archive of another cluster.
     #[prost(message, optional, tag = "28")]
     pub standby: ::core::option::Option<StandbyStatus>,
+    /// Set by the primary of a cluster that has links, together with the objective `link.rpo`.
+    #[prost(message, optional, tag = "115")]
+    pub links: ::core::option::Option<ListLinksResponse>,
+    #[prost(uint64, tag = "116")]
+    pub link_rpo_ms: u64,
     /// Another cluster continues the same data. Says which one, and what to do. Empty if there is none.
     #[prost(string, tag = "32")]
     pub other_cluster: ::prost::alloc::string::String,
@@ -4062,1384 +5445,6 @@ pub mod users_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "mainstay.v1.Users";
     impl<T> tonic::server::NamedService for UsersServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Names a cluster of a group.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkedCluster {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// 0 for the first cluster of the group, and from 1 to 127 for the others.
-    #[prost(uint32, tag = "3")]
-    pub number: u32,
-}
-/// How to reach a cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkContact {
-    #[prost(message, optional, tag = "1")]
-    pub cluster: ::core::option::Option<LinkedCluster>,
-    /// Addresses of its ports for clients.
-    #[prost(string, repeated, tag = "2")]
-    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Its `ca.crt`, or empty if it does not use TLS.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub ca: ::prost::bytes::Bytes,
-    /// An operator has chosen the addresses. Otherwise they follow the members of the cluster.
-    #[prost(bool, tag = "4")]
-    pub fixed_addresses: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InviteRequest {
-    /// Name of this cluster. If empty, the cluster keeps its name, or uses the start of its ID.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Addresses at which the other cluster reaches this one. If empty, those that the members advertise to clients.
-    #[prost(string, repeated, tag = "2")]
-    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Invitation {
-    #[prost(message, optional, tag = "1")]
-    pub contact: ::core::option::Option<LinkContact>,
-    #[prost(string, tag = "2")]
-    pub secret: ::prost::alloc::string::String,
-    /// Microseconds since the Unix epoch.
-    #[prost(uint64, tag = "3")]
-    pub expires_us: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JoinLinkRequest {
-    #[prost(message, optional, tag = "1")]
-    pub invitation: ::core::option::Option<Invitation>,
-    /// As in `InviteRequest`.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, repeated, tag = "3")]
-    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Replace the keys of this cluster with those of the group. Otherwise a cluster with keys cannot join.
-    #[prost(bool, tag = "4")]
-    pub replace: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JoinLinkResponse {
-    /// Name of the other cluster.
-    #[prost(string, tag = "1")]
-    pub link: ::prost::alloc::string::String,
-    /// This cluster belonged to the group already, so it keeps its data and goes on serving clients.
-    #[prost(bool, tag = "2")]
-    pub kept_data: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListLinksRequest {}
-/// Empty if the cluster has never had a link or an invitation.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListLinksResponse {
-    #[prost(message, optional, tag = "1")]
-    pub cluster: ::core::option::Option<LinkedCluster>,
-    #[prost(message, repeated, tag = "2")]
-    pub links: ::prost::alloc::vec::Vec<LinkStatus>,
-    /// The cluster is getting the data of the group, and rejects reads and writes until it has all.
-    #[prost(bool, tag = "3")]
-    pub joining: bool,
-    /// Deletes that a linked cluster has not seen yet.
-    #[prost(uint64, tag = "4")]
-    pub markers: u64,
-    /// Clusters that are linked to a linked cluster, but not to this one.
-    #[prost(message, repeated, tag = "5")]
-    pub missing: ::prost::alloc::vec::Vec<LinkedCluster>,
-}
-/// Counters start at 0 when a node starts.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkStatus {
-    #[prost(message, optional, tag = "1")]
-    pub cluster: ::core::option::Option<LinkedCluster>,
-    #[prost(string, repeated, tag = "2")]
-    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How this cluster reads from the other one: "following", "comparing", "down".
-    #[prost(string, tag = "3")]
-    pub state: ::prost::alloc::string::String,
-    /// Why the link is down.
-    #[prost(string, tag = "4")]
-    pub last_error: ::prost::alloc::string::String,
-    /// Time since the link went down or this node became the primary, or 0 if it is not down.
-    #[prost(uint64, tag = "5")]
-    pub down_ms: u64,
-    /// Whether the other cluster is reading from this one.
-    #[prost(bool, tag = "6")]
-    pub is_read: bool,
-    /// Age of the oldest write that the other cluster is not known to have, and an upper bound for the number of such writes. Both
-    /// are absent if that is unknown, as while the other cluster compares.
-    #[prost(uint64, optional, tag = "7")]
-    pub rpo_ms: ::core::option::Option<u64>,
-    #[prost(uint64, optional, tag = "8")]
-    pub rpo_records: ::core::option::Option<u64>,
-    /// Time since this cluster had everything of the other one. Absent if it has not since this node became the primary.
-    #[prost(uint64, optional, tag = "9")]
-    pub behind_ms: ::core::option::Option<u64>,
-    /// How far the other cluster's clock is ahead. The delay of the link makes it lower.
-    #[prost(sint64, optional, tag = "10")]
-    pub clock_difference_ms: ::core::option::Option<i64>,
-    /// Changes that were copied, and values that lost a conflict.
-    #[prost(uint64, tag = "11")]
-    pub copied: u64,
-    #[prost(uint64, tag = "12")]
-    pub conflicts: u64,
-    /// The running comparison, or else the last one of this node.
-    #[prost(message, optional, tag = "13")]
-    pub comparison: ::core::option::Option<LinkComparison>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkComparison {
-    #[prost(bool, tag = "1")]
-    pub finished: bool,
-    /// Keys that were compared, and those of them that changed here.
-    #[prost(uint64, tag = "2")]
-    pub keys: u64,
-    #[prost(uint64, tag = "3")]
-    pub differences: u64,
-    /// Size of the other cluster's answers.
-    #[prost(uint64, tag = "4")]
-    pub bytes: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveLinkRequest {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveLinkResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompareLinkRequest {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompareLinkResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListConflictsRequest {
-    /// Only keys with this prefix.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub prefix: ::prost::bytes::Bytes,
-    /// `next` of the previous response.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub from: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListConflictsResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub conflicts: ::prost::alloc::vec::Vec<Conflict>,
-    /// Empty at the end of the list.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub next: ::prost::bytes::Bytes,
-}
-/// A value that lost against a write in another cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Conflict {
-    /// Sixteen hexadecimal digits, the same in all clusters.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
-    /// When the conflict was found. Microseconds since the Unix epoch.
-    #[prost(uint64, tag = "3")]
-    pub found_us: u64,
-    /// The first 4 KiB of the value, and its whole length.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub lost: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "5")]
-    pub lost_bytes: u64,
-    /// `lost` is the sum of increments, which a put or delete has replaced.
-    #[prost(bool, tag = "6")]
-    pub is_increment: bool,
-    /// Names of the clusters that accepted the two writes. Empty if unknown.
-    #[prost(string, tag = "7")]
-    pub lost_from: ::prost::alloc::string::String,
-    #[prost(string, tag = "8")]
-    pub winner_from: ::prost::alloc::string::String,
-    /// The first 256 bytes of the value that won. Absent if a delete won.
-    #[prost(bytes = "bytes", optional, tag = "9")]
-    pub winner: ::core::option::Option<::prost::bytes::Bytes>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeConflictRequest {
-    /// The ID, or its first digits if they are unique; at least six.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Write the value even if the key has changed since the conflict.
-    #[prost(bool, tag = "2")]
-    pub force: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeConflictResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub lsn: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AcceptRequest {
-    #[prost(string, tag = "1")]
-    pub secret: ::prost::alloc::string::String,
-    /// The joining cluster.
-    #[prost(message, optional, tag = "2")]
-    pub contact: ::core::option::Option<LinkContact>,
-    /// Only answer, and change nothing.
-    #[prost(bool, tag = "3")]
-    pub dry_run: bool,
-    /// The token with which the inviting cluster reads from the joining one.
-    #[prost(string, tag = "4")]
-    pub token: ::prost::alloc::string::String,
-    /// A random number that names the link in both clusters.
-    #[prost(fixed64, tag = "5")]
-    pub link_id: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AcceptResponse {
-    #[prost(fixed64, tag = "1")]
-    pub group: u64,
-    /// The clusters that the inviting one was linked to before this call.
-    #[prost(message, repeated, tag = "2")]
-    pub linked: ::prost::alloc::vec::Vec<LinkedCluster>,
-    /// The token with which the joining cluster reads from the inviting one.
-    #[prost(string, tag = "3")]
-    pub token: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FollowRequest {
-    #[prost(oneof = "follow_request::Request", tags = "1, 2, 3")]
-    pub request: ::core::option::Option<follow_request::Request>,
-}
-/// Nested message and enum types in `FollowRequest`.
-pub mod follow_request {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Request {
-        /// The first message.
-        #[prost(message, tag = "1")]
-        Start(super::FollowStart),
-        #[prost(message, tag = "2")]
-        Report(super::FollowReport),
-        /// At most one is unanswered.
-        #[prost(message, tag = "3")]
-        Digests(super::KeyDigests),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FollowStart {
-    /// Version of the protocol between clusters: 1.
-    #[prost(uint32, tag = "1")]
-    pub version: u32,
-    /// The reader.
-    #[prost(string, tag = "2")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(fixed32, tag = "3")]
-    pub origin: u32,
-    #[prost(fixed64, tag = "4")]
-    pub link_id: u64,
-    /// The reader has everything up to this record. 0 asks for a comparison.
-    #[prost(fixed64, tag = "5")]
-    pub timeline: u64,
-    #[prost(uint64, tag = "6")]
-    pub lsn: u64,
-    /// The reader has not compared any key yet, so it needs the list of conflicts.
-    #[prost(bool, tag = "7")]
-    pub wants_conflicts: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FollowReport {
-    /// The reader has committed all changes up to this record, or 0 while it compares.
-    #[prost(uint64, tag = "1")]
-    pub lsn: u64,
-    /// After a failover, the reader continues after this record.
-    #[prost(uint64, tag = "2")]
-    pub stored_lsn: u64,
-}
-/// Digests of consecutive groups of keys.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct KeyDigests {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub start: ::prost::bytes::Bytes,
-    #[prost(message, repeated, tag = "2")]
-    pub groups: ::prost::alloc::vec::Vec<KeyDigest>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyDigest {
-    /// The first key after the group. Empty means the end of the keyspace.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub end: ::prost::bytes::Bytes,
-    #[prost(uint32, tag = "2")]
-    pub keys: u32,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub digest: ::prost::bytes::Bytes,
-}
-/// What has changed up to a record. The reader writes it as one record.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FollowResponse {
-    #[prost(uint64, tag = "1")]
-    pub lsn: u64,
-    #[prost(uint64, tag = "2")]
-    pub commit_ts_us: u64,
-    /// The sender's state at this record, if it has changed.
-    #[prost(message, optional, tag = "3")]
-    pub state: ::core::option::Option<LinkState>,
-    /// The state at this record of each key that has changed or, in a page, of each key in the groups that differ.
-    #[prost(message, repeated, tag = "4")]
-    pub items: ::prost::alloc::vec::Vec<LinkItem>,
-    #[prost(message, repeated, tag = "5")]
-    pub conflicts: ::prost::alloc::vec::Vec<LinkEntry>,
-    /// The log does not reach back to the reader's position, so the reader has to compare all keys.
-    #[prost(bool, tag = "6")]
-    pub restart: bool,
-    /// Set if this message answers `KeyDigests`.
-    #[prost(message, optional, tag = "7")]
-    pub page: ::core::option::Option<LinkPage>,
-    /// The records changed keys, even if there are no items.
-    #[prost(bool, tag = "8")]
-    pub had_writes: bool,
-    /// The sender has nothing newer.
-    #[prost(bool, tag = "9")]
-    pub at_end: bool,
-    /// The sender's wall clock.
-    #[prost(uint64, tag = "10")]
-    pub sent_us: u64,
-    /// The addresses of the sender's members. Only in the first message.
-    #[prost(string, repeated, tag = "11")]
-    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkPage {
-    /// The first key that the page does not cover. Empty means the end of the keyspace.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub end: ::prost::bytes::Bytes,
-    /// Numbers of the groups that differ, from 0.
-    #[prost(uint32, repeated, tag = "2")]
-    pub differing: ::prost::alloc::vec::Vec<u32>,
-}
-/// The state of a key. With a stamp, but no value and no parts, it is the marker of a delete. With nothing, the key is absent.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkItem {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(fixed64, tag = "2")]
-    pub time: u64,
-    #[prost(fixed32, tag = "3")]
-    pub origin: u32,
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    pub value: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The fields of the value's metadata that travel with it.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub fields: ::prost::bytes::Bytes,
-    #[prost(uint64, optional, tag = "6")]
-    pub expiry_us: ::core::option::Option<u64>,
-    #[prost(message, repeated, tag = "7")]
-    pub parts: ::prost::alloc::vec::Vec<LinkPart>,
-}
-/// What one origin has added to a number.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkPart {
-    #[prost(fixed32, tag = "1")]
-    pub origin: u32,
-    #[prost(sint64, tag = "2")]
-    pub sum: i64,
-    #[prost(uint64, tag = "3")]
-    pub first: u64,
-    #[prost(uint64, tag = "4")]
-    pub last: u64,
-}
-/// A system key and its value envelope.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkEntry {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub envelope: ::prost::bytes::Bytes,
-}
-/// What a cluster knows about itself and its group. It is stored in this form.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkState {
-    #[prost(fixed64, tag = "1")]
-    pub group: u64,
-    #[prost(message, optional, tag = "2")]
-    pub cluster: ::core::option::Option<LinkedCluster>,
-    /// The origin of new stamps, and the timeline for which it was drawn.
-    #[prost(fixed32, tag = "3")]
-    pub origin: u32,
-    #[prost(fixed64, tag = "4")]
-    pub timeline: u64,
-    /// Added to a commit timestamp to get the time of a stamp.
-    #[prost(uint64, tag = "5")]
-    pub ahead_us: u64,
-    /// Values without a stamp have time 1 and this origin.
-    #[prost(fixed32, tag = "6")]
-    pub old_origin: u32,
-    /// What the cluster has seen, without the writes of its current origin.
-    #[prost(message, repeated, tag = "7")]
-    pub seen: ::prost::alloc::vec::Vec<LinkSeen>,
-    #[prost(bool, tag = "8")]
-    pub joining: bool,
-    #[prost(message, repeated, tag = "9")]
-    pub linked: ::prost::alloc::vec::Vec<LinkedCluster>,
-    /// The origins that the cluster has had, without the current one.
-    #[prost(fixed32, repeated, tag = "10")]
-    pub earlier_origins: ::prost::alloc::vec::Vec<u32>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkSeen {
-    /// The entry counts for all keys below this one. Empty means all keys.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub end: ::prost::bytes::Bytes,
-    #[prost(message, repeated, tag = "2")]
-    pub times: ::prost::alloc::vec::Vec<LinkTime>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LinkTime {
-    #[prost(fixed32, tag = "1")]
-    pub origin: u32,
-    #[prost(uint64, tag = "2")]
-    pub time: u64,
-}
-/// A link as it is stored. It changes only when an operator changes it, or the members of the other cluster change.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StoredLink {
-    #[prost(fixed64, tag = "1")]
-    pub id: u64,
-    #[prost(message, optional, tag = "2")]
-    pub contact: ::core::option::Option<LinkContact>,
-    #[prost(string, tag = "3")]
-    pub token: ::prost::alloc::string::String,
-}
-/// How far a link has read. It is stored with each record of copies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkPosition {
-    /// The last record of the other cluster that was taken into account, and that cluster's state there.
-    #[prost(uint64, tag = "1")]
-    pub lsn: u64,
-    #[prost(uint64, tag = "2")]
-    pub commit_ts_us: u64,
-    #[prost(message, optional, tag = "3")]
-    pub state: ::core::option::Option<LinkState>,
-    /// The first key that still has to be compared. Absent if there is none.
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    pub compare_from: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The record with this value contains only changes that were copied as they are, so they need not go back.
-    #[prost(bool, tag = "5")]
-    pub unchanged: bool,
-    /// The last `FollowReport` of the other cluster, and the timeline of this cluster that it is about.
-    #[prost(message, optional, tag = "6")]
-    pub report: ::core::option::Option<FollowReport>,
-    #[prost(fixed64, tag = "7")]
-    pub report_timeline: u64,
-}
-/// The metadata of a stored conflict. The data of the entry is the value that lost.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StoredConflict {
-    #[prost(uint64, tag = "1")]
-    pub found_us: u64,
-    /// The end of a key that is too long for the key of the entry.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key_rest: ::prost::bytes::Bytes,
-    #[prost(bool, tag = "3")]
-    pub is_increment: bool,
-    #[prost(string, tag = "4")]
-    pub lost_from: ::prost::alloc::string::String,
-    #[prost(string, tag = "5")]
-    pub winner_from: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", optional, tag = "6")]
-    pub winner: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The highest time in the state that won.
-    #[prost(uint64, tag = "7")]
-    pub winner_time: u64,
-    /// When the value that lost expires, and the fields of its metadata if they are short.
-    #[prost(uint64, optional, tag = "8")]
-    pub expiry_us: ::core::option::Option<u64>,
-    #[prost(bytes = "bytes", tag = "9")]
-    pub fields: ::prost::bytes::Bytes,
-}
-/// Generated client implementations.
-pub mod links_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
-    #[derive(Debug, Clone)]
-    pub struct LinksClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> LinksClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> LinksClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            LinksClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Creates an invitation, with which one other cluster can join within an hour.
-        pub async fn invite(
-            &mut self,
-            request: impl tonic::IntoRequest<super::InviteRequest>,
-        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Invite");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Invite"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Links this cluster with the one that has created an invitation. Returns when both have stored the link. ListLinks shows
-        /// the progress of the first comparison.
-        pub async fn join(
-            &mut self,
-            request: impl tonic::IntoRequest<super::JoinLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::JoinLinkResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Join");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Join"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists the links and their state.
-        pub async fn list_links(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListLinksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLinksResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.v1.Links/ListLinks",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.v1.Links", "ListLinks"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
-        pub async fn remove_link(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveLinkResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.v1.Links/RemoveLink",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.v1.Links", "RemoveLink"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
-        pub async fn compare_link(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CompareLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CompareLinkResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.v1.Links/CompareLink",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.v1.Links", "CompareLink"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists the values that lost a conflict, in the order in which they were written.
-        pub async fn list_conflicts(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListConflictsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListConflictsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.v1.Links/ListConflicts",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.v1.Links", "ListConflicts"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
-        pub async fn take_conflict(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TakeConflictRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TakeConflictResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.v1.Links/TakeConflict",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.v1.Links", "TakeConflict"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
-        pub async fn accept(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AcceptRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcceptResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Accept");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Accept"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Between clusters: streams committed changes and answers comparisons, in the order of the log.
-        pub async fn follow(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::FollowRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::FollowResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Follow");
-            let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "Follow"));
-            self.inner.streaming(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod links_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with LinksServer.
-    #[async_trait]
-    pub trait Links: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates an invitation, with which one other cluster can join within an hour.
-        async fn invite(
-            &self,
-            request: tonic::Request<super::InviteRequest>,
-        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status>;
-        /// Links this cluster with the one that has created an invitation. Returns when both have stored the link. ListLinks shows
-        /// the progress of the first comparison.
-        async fn join(
-            &self,
-            request: tonic::Request<super::JoinLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::JoinLinkResponse>,
-            tonic::Status,
-        >;
-        /// Lists the links and their state.
-        async fn list_links(
-            &self,
-            request: tonic::Request<super::ListLinksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListLinksResponse>,
-            tonic::Status,
-        >;
-        /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
-        async fn remove_link(
-            &self,
-            request: tonic::Request<super::RemoveLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveLinkResponse>,
-            tonic::Status,
-        >;
-        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
-        async fn compare_link(
-            &self,
-            request: tonic::Request<super::CompareLinkRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CompareLinkResponse>,
-            tonic::Status,
-        >;
-        /// Lists the values that lost a conflict, in the order in which they were written.
-        async fn list_conflicts(
-            &self,
-            request: tonic::Request<super::ListConflictsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListConflictsResponse>,
-            tonic::Status,
-        >;
-        /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
-        async fn take_conflict(
-            &self,
-            request: tonic::Request<super::TakeConflictRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TakeConflictResponse>,
-            tonic::Status,
-        >;
-        /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
-        async fn accept(
-            &self,
-            request: tonic::Request<super::AcceptRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcceptResponse>, tonic::Status>;
-        /// Server streaming response type for the Follow method.
-        type FollowStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::FollowResponse, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Between clusters: streams committed changes and answers comparisons, in the order of the log.
-        async fn follow(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::FollowRequest>>,
-        ) -> std::result::Result<tonic::Response<Self::FollowStream>, tonic::Status>;
-    }
-    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
-    #[derive(Debug)]
-    pub struct LinksServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> LinksServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for LinksServer<T>
-    where
-        T: Links,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/mainstay.v1.Links/Invite" => {
-                    #[allow(non_camel_case_types)]
-                    struct InviteSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::InviteRequest>
-                    for InviteSvc<T> {
-                        type Response = super::Invitation;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::InviteRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::invite(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = InviteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/Join" => {
-                    #[allow(non_camel_case_types)]
-                    struct JoinSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::JoinLinkRequest>
-                    for JoinSvc<T> {
-                        type Response = super::JoinLinkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::JoinLinkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::join(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = JoinSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/ListLinks" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListLinksSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::ListLinksRequest>
-                    for ListLinksSvc<T> {
-                        type Response = super::ListLinksResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListLinksRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::list_links(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListLinksSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/RemoveLink" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveLinkSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::RemoveLinkRequest>
-                    for RemoveLinkSvc<T> {
-                        type Response = super::RemoveLinkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveLinkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::remove_link(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveLinkSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/CompareLink" => {
-                    #[allow(non_camel_case_types)]
-                    struct CompareLinkSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::CompareLinkRequest>
-                    for CompareLinkSvc<T> {
-                        type Response = super::CompareLinkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CompareLinkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::compare_link(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CompareLinkSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/ListConflicts" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListConflictsSvc<T: Links>(pub Arc<T>);
-                    impl<
-                        T: Links,
-                    > tonic::server::UnaryService<super::ListConflictsRequest>
-                    for ListConflictsSvc<T> {
-                        type Response = super::ListConflictsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListConflictsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::list_conflicts(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListConflictsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/TakeConflict" => {
-                    #[allow(non_camel_case_types)]
-                    struct TakeConflictSvc<T: Links>(pub Arc<T>);
-                    impl<
-                        T: Links,
-                    > tonic::server::UnaryService<super::TakeConflictRequest>
-                    for TakeConflictSvc<T> {
-                        type Response = super::TakeConflictResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TakeConflictRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::take_conflict(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TakeConflictSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/Accept" => {
-                    #[allow(non_camel_case_types)]
-                    struct AcceptSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::AcceptRequest>
-                    for AcceptSvc<T> {
-                        type Response = super::AcceptResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AcceptRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::accept(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AcceptSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.v1.Links/Follow" => {
-                    #[allow(non_camel_case_types)]
-                    struct FollowSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::StreamingService<super::FollowRequest>
-                    for FollowSvc<T> {
-                        type Response = super::FollowResponse;
-                        type ResponseStream = T::FollowStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::FollowRequest>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Links>::follow(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FollowSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for LinksServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mainstay.v1.Links";
-    impl<T> tonic::server::NamedService for LinksServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

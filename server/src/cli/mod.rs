@@ -10,6 +10,7 @@ mod data;
 pub mod drill;
 mod failure;
 mod inspect;
+mod link;
 mod notation;
 mod observe;
 mod one_cluster;
@@ -147,6 +148,9 @@ pub enum Command {
     /// List, add, remove and promote nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Link clusters that all accept writes
+    #[command(subcommand)]
+    Link(link::LinkCommand),
     /// Create certificates for TLS
     #[command(subcommand)]
     Cert(cert::CertCommand),
@@ -243,6 +247,7 @@ async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<
         Command::Backup(command) => backup::run(global, command).await,
         Command::Restore(args) => restore::run(global, args).await,
         Command::Cluster(command) => cluster::run(global, command).await,
+        Command::Link(command) => link::run(global, command).await,
         Command::Cert(command) => cert::run(global, command),
         Command::User(command) => user::run(global, command).await,
         Command::Config(command) => config::run(global, command),

@@ -24,6 +24,7 @@ fn needs_one_cluster(command: &Command) -> bool {
             | Command::Export(_)
             | Command::Bench(_)
             | Command::User(_)
+            | Command::Link(_)
             | Command::Backup(BackupCommand::Create(_))
             | Command::Cluster(ClusterCommand::Mode(_) | ClusterCommand::Remove(_) | ClusterCommand::Switchover(_))
     )

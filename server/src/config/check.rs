@@ -63,6 +63,8 @@ pub struct Config {
     pub read_leases: bool,
     /// Maximum rate of all copies of the data to other nodes, in bytes per second; 0 means no limit.
     pub copy_rate: u64,
+    /// Maximum age of writes that a linked cluster may lack.
+    pub link_rpo: Duration,
     /// URL of the repository, if there is one.
     pub repository: Option<String>,
     /// File with the key of an encrypted repository.
@@ -218,6 +220,7 @@ impl Config {
             backups: backups(l)?,
             hook: text(l, "events.hook").map(|_| parse(l, "events.hook")).transpose()?,
             hook_on: parse(l, "events.hook_on")?,
+            link_rpo: parse_time(text(l, "link.rpo").unwrap_or_default()).map_err(|e| invalid(l, "link.rpo", e))?,
             memory_limit,
             memtable_bytes: memtable_bytes.unwrap_or(defaults.memtable_bytes as u64),
             compaction_rate: bytes(l, "storage.compaction_rate", 0..=1024 * GIB)?,
@@ -297,6 +300,7 @@ impl Config {
             "recovery.rto" => time_text(self.backups.rto?),
             "events.hook" => self.hook.as_ref().map(|_| HIDDEN.to_owned())?,
             "events.hook_on" => self.hook_on.to_string(),
+            "link.rpo" => time_text(self.link_rpo),
             "storage.memtable_bytes" => self.memtable_bytes.to_string(),
             "storage.compaction_rate" => self.compaction_rate.to_string(),
             "storage.scrub_rate" => self.scrub_rate.to_string(),

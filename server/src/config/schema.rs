@@ -143,6 +143,7 @@ pub const KEYS: &[Key] = &[
     key("recovery.rto", None, "objective: maximum time to restore from the repository, such as 15m"),
     key("events.hook", None, "command to run, or http:// or https:// URL to call, for each chosen event"),
     key("events.hook_on", Some("role_changed,warning"), "events for the hook: names, and levels such as warning, which includes error"),
+    key("link.rpo", Some("60s"), "objective: maximum age of writes that a linked cluster may lack"),
     key(
         "storage.memory_limit",
         Some("256MiB"),

@@ -87,7 +87,7 @@ function showVerdict(view) {
   $("verdict").className = level;
   const title = sentence.replace(/\.$/, "") + ".";
   if ($("survival").textContent !== title) $("survival").textContent = title;
-  $("state").textContent = [loss, ...view.zone_sentences].join(" ");
+  $("state").textContent = [loss, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence)].join(" ");
   $("attention").replaceChildren(...view.attention.map((text) => element("li", text)));
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
   $("cluster").textContent = details ? details.replace(/\)\.?$/, "") : "";

@@ -139,6 +139,14 @@ kinds! {
     OtherCluster "other_cluster" Error,
     /// No other cluster continues the same data any more.
     OtherClusterEnded "other_cluster_ended" Info,
+    /// The primary cannot read from a linked cluster.
+    LinkLost "link_lost" Warning,
+    /// The primary reads from a linked cluster again.
+    LinkReturned "link_returned" Info,
+    /// The primary compares all keys with a linked cluster.
+    LinkCompares "link_compares" Info,
+    /// The comparison has ended.
+    LinkCompared "link_compared" Info,
     /// The cluster was restored from a backup, and this node keeps its old data aside.
     DataSetAside "data_set_aside" Warning,
     /// The disk has become fuller than 80, 90 or 95 %.

@@ -4,6 +4,7 @@
 //! statistics when somebody asks, so it costs nothing in between.
 
 pub(crate) mod callers;
+mod links;
 mod node;
 pub(crate) mod read;
 mod samples;

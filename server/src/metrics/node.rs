@@ -39,6 +39,7 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     m.gauges("lsn", "Last record that reached each stage on this node", lsns);
     if s.role == "primary" {
         add_primary(m, s);
+        super::links::add(m, s);
     }
 }
 

@@ -4,6 +4,8 @@
 //! A problem is reported once when it has lasted for a moment, and once when it is over. So a node that comes and goes
 //! within a second causes no events.
 
+mod links;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -64,6 +66,7 @@ struct Observer {
     /// For the objectives `recovery.rpo` and `recovery.rto`.
     objectives: [Alarm; 2],
     missing: BTreeMap<u64, Alarm>,
+    links: links::Links,
     /// Number of [`DISK_STEPS`] that were reported.
     disk_steps: usize,
 }
@@ -115,6 +118,7 @@ impl Observer {
             Some(false) => out.push((Kind::OtherClusterEnded, "no other cluster continues this data".to_owned())),
             None => {}
         }
+        self.links.compare(&s, now, &mut out);
         if let Some(disk) = disk {
             self.compare_disk(disk, now, &mut out);
         }

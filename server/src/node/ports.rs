@@ -124,6 +124,7 @@ impl Servers {
                 archive: archive.clone(),
                 repair: Repair::new(Arc::clone(driver), archive.clone()),
                 disk_query: DiskQuery::default(),
+                link_rpo: config.link_rpo,
                 has_caught_up: Arc::default(),
                 cluster: Cluster(Arc::clone(driver)),
                 configuration: Arc::new(config.values()),

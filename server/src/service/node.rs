@@ -17,6 +17,8 @@ use crate::net::{AddressBook, Tls};
 
 /// A replica has caught up when its data is provably at most this old.
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
+/// Maximum wait for the state of the links. A primary that has lost its quorum cannot read it.
+const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -32,6 +34,8 @@ pub struct Node {
     /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
     /// writes does not take all replicas out of service.
     pub has_caught_up: Arc<AtomicBool>,
+    /// The objective `link.rpo`.
+    pub link_rpo: Duration,
     /// Operations on the cluster.
     pub cluster: Cluster,
     /// The node's configuration, without secrets.
@@ -49,6 +53,11 @@ impl Node {
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
         let mut status = report(&self.service, &self.archive, &self.disk_query).await;
+        if status.role == "primary" && self.service.has_had_links() {
+            let links = tokio::time::timeout(LINKS_TIMEOUT, self.service.list_links()).await;
+            status.links = links.ok().and_then(Result::ok);
+            status.link_rpo_ms = u64::try_from(self.link_rpo.as_millis()).unwrap_or(u64::MAX);
+        }
         if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
             status.tolerated_failures = 0;
             status.zones.iter_mut().for_each(|zone| zone.can_fail = false);

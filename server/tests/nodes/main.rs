@@ -44,6 +44,7 @@ mod inspect;
 mod instant;
 mod joining;
 mod leases;
+mod link_commands;
 mod links;
 mod lost_writes;
 mod one_cluster;

@@ -218,7 +218,10 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         return Ok(exit);
     }
     let restored = summarize(&args, locate, &restored);
-    let text = text(&restored);
+    let mut text = text(&restored);
+    if !args.new_cluster {
+        text.push_str("\nif it has links, newer values return from there; `mainstay undo` repairs all linked clusters");
+    }
     output::print(
         global.output,
         &Outcome { plan: &plan, estimated_download_seconds: None, restored: Some(restored) },

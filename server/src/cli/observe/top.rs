@@ -133,6 +133,7 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
     let is_safe = overview.survives_node_failures.is_some_and(|n| n > 0);
     let mut out = vec![vec![(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
     out.extend(overview.zones.sentences.iter().cloned().map(plain));
+    out.extend(overview.link_sentences().cloned().map(plain));
     out.extend(overview.attention.iter().map(|text| vec![(Tone::Bad, format!("attention: {text}"))]));
     out.push(Line::new());
     out.extend(nodes(&overview.nodes));

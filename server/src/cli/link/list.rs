@@ -1,0 +1,41 @@
+//! `mainstay link list`. [`crate::overview::links`] has the wording.
+
+use mainstay_client::Client;
+use serde::Serialize;
+
+use crate::cli::{Global, output};
+use crate::codes::Exit;
+use crate::format::size;
+use crate::overview::links::{Link, Links, at_most, attention};
+
+pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit> {
+    #[derive(Serialize)]
+    struct List {
+        #[serde(flatten)]
+        links: Links,
+        attention: Vec<String>,
+    }
+    let all = client.links().await?;
+    let list = List { links: Links::new(&all), attention: attention(&all) };
+    output::print(global.output, &list, || {
+        let mut text =
+            output::table(&["link", "state", "not there yet", "behind", "conflicts"], list.links.links.iter().map(row));
+        if list.links.links.is_empty() {
+            "this cluster has no links".clone_into(&mut text);
+        }
+        text.extend(list.attention.iter().map(|what| format!("\nattention: {what}")));
+        text
+    })?;
+    Ok(if list.attention.is_empty() { Exit::Ok } else { Exit::Warnings })
+}
+
+fn row(link: &Link) -> Vec<String> {
+    let state = link.compared_keys.map_or_else(|| link.state.clone(), |keys| format!("{}, {keys} keys", link.state));
+    let lacks = match link.rpo_ms.zip(link.rpo_records) {
+        Some((_, 0)) => "nothing".to_owned(),
+        Some((ms, writes)) => format!("{}, {writes} writes", at_most(ms)),
+        None => "unknown".to_owned(),
+    };
+    let behind = link.behind_ms.map_or_else(|| "unknown".to_owned(), size::millis);
+    vec![link.name.clone(), state, lacks, behind, link.conflicts.to_string()]
+}

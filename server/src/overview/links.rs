@@ -1,0 +1,179 @@
+//! What the links of a cluster mean for its users. Only what the other cluster has confirmed counts as being there \[I13\].
+
+use mainstay_proto::v1::{LinkStatus, LinkedCluster, ListLinksResponse, StatusResponse};
+use serde::Serialize;
+
+use crate::format::size;
+
+/// Difference between the clocks of two clusters that needs attention.
+const CLOCKS_DIFFER_MS: u64 = 5000;
+
+/// The links of a cluster.
+#[derive(Debug, Serialize)]
+pub struct Links {
+    /// Name of this cluster.
+    pub(crate) name: String,
+    pub(crate) joining: bool,
+    pub(crate) markers: u64,
+    pub(crate) links: Vec<Link>,
+}
+
+/// A link. `None` means that a figure is unknown.
+#[derive(Debug, Serialize)]
+pub struct Link {
+    pub(crate) name: String,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) state: String,
+    pub(crate) last_error: String,
+    pub(crate) rpo_ms: Option<u64>,
+    pub(crate) rpo_records: Option<u64>,
+    pub(crate) behind_ms: Option<u64>,
+    pub(crate) clock_difference_ms: Option<i64>,
+    /// Progress of a running comparison.
+    pub(crate) compared_keys: Option<u64>,
+    pub(crate) copied: u64,
+    pub(crate) conflicts: u64,
+    /// What the other cluster would miss if this one died now.
+    pub(crate) sentence: String,
+}
+
+/// Returns the name of a cluster.
+#[must_use]
+pub fn name(cluster: Option<&LinkedCluster>) -> &str {
+    cluster.map_or("", |cluster| &cluster.name)
+}
+
+/// Returns how many keys a running comparison has reached.
+#[must_use]
+pub fn compared_keys(link: &LinkStatus) -> Option<u64> {
+    link.comparison.filter(|c| !c.finished).map(|c| c.keys)
+}
+
+/// Formats an upper bound for a time, so it rounds up.
+pub(crate) fn at_most(ms: u64) -> String {
+    let step = match ms {
+        0..1_000 => 1,
+        1_000..120_000 => 100,
+        120_000..7_200_000 => 60_000,
+        _ => 3_600_000,
+    };
+    size::millis(ms.div_ceil(step).saturating_mul(step))
+}
+
+impl Links {
+    /// Describes the answer of a primary.
+    #[must_use]
+    pub fn new(all: &ListLinksResponse) -> Self {
+        let here = name(all.cluster.as_ref());
+        let link = |link: &LinkStatus| Link {
+            name: name(link.cluster.as_ref()).to_owned(),
+            addresses: link.addresses.clone(),
+            state: link.state.clone(),
+            last_error: link.last_error.clone(),
+            rpo_ms: link.rpo_ms,
+            rpo_records: link.rpo_records,
+            behind_ms: link.behind_ms,
+            clock_difference_ms: link.clock_difference_ms,
+            compared_keys: compared_keys(link),
+            copied: link.copied,
+            conflicts: link.conflicts,
+            sentence: sentence(here, link),
+        };
+        let links = all.links.iter().map(link).collect();
+        Self { name: here.to_owned(), joining: all.joining, markers: all.markers, links }
+    }
+}
+
+fn sentence(here: &str, link: &LinkStatus) -> String {
+    let there = name(link.cluster.as_ref());
+    let outcome = match link.rpo_ms.zip(link.rpo_records) {
+        Some((_, 0)) => "would miss no committed write".to_owned(),
+        Some((ms, 1)) => format!("would miss at most the last {} (1 write)", at_most(ms)),
+        Some((ms, writes)) => format!("would miss at most the last {} ({writes} writes)", at_most(ms)),
+        None => "may miss any write: it has not confirmed what it has".to_owned(),
+    };
+    format!("If region {here} died now, {there} {outcome}.")
+}
+
+/// Returns the problems of a cluster's links.
+#[must_use]
+pub fn attention(all: &ListLinksResponse) -> Vec<String> {
+    let mut out = Vec::new();
+    if all.joining {
+        out.push("this cluster rejects reads and writes until it has the data of its linked cluster".to_owned());
+    }
+    for link in &all.links {
+        let there = name(link.cluster.as_ref());
+        if link.state == "down" {
+            let why = if link.last_error.is_empty() { "it is connecting" } else { &link.last_error };
+            out.push(format!("link {there}: down for {}: {why}", size::millis(link.down_ms)));
+        } else if !link.is_read {
+            out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
+        }
+        if let Some(ms) = link.clock_difference_ms.filter(|ms| ms.unsigned_abs() > CLOCKS_DIFFER_MS) {
+            let how = if ms > 0 { "ahead" } else { "behind, or its messages take that long" };
+            out.push(format!("link {there}: the clock of that cluster is {} {how}", size::millis(ms.unsigned_abs())));
+        }
+    }
+    let missing = |c: &LinkedCluster| format!("link {}: missing; run `mainstay link invite` and `link join`", c.name);
+    out.extend(all.missing.iter().map(missing));
+    out
+}
+
+/// Returns the problems of a primary's links, also those with the objective `link.rpo`.
+pub(super) fn problems(s: &StatusResponse) -> Vec<String> {
+    let Some(all) = &s.links else { return Vec::new() };
+    let late = all.links.iter().filter_map(|link| {
+        let lacks = at_most(link.rpo_ms.filter(|ms| *ms > s.link_rpo_ms)?);
+        let (there, allowed) = (name(link.cluster.as_ref()), size::millis(s.link_rpo_ms));
+        Some(format!("link {there}: that cluster lacks the last {lacks}; the objective link.rpo allows {allowed}"))
+    });
+    attention(all).into_iter().chain(late).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(name: &str) -> Option<LinkedCluster> {
+        Some(LinkedCluster { name: name.to_owned(), ..LinkedCluster::default() })
+    }
+
+    fn link(rpo: Option<(u64, u64)>) -> LinkStatus {
+        let (rpo_ms, rpo_records) = rpo.unzip();
+        LinkStatus {
+            cluster: named("us"),
+            state: "following".into(),
+            is_read: true,
+            rpo_ms,
+            rpo_records,
+            ..LinkStatus::default()
+        }
+    }
+
+    #[test]
+    fn the_sentence_promises_only_what_was_confirmed() {
+        let says = |rpo| sentence("eu", &link(rpo));
+        assert_eq!(says(Some((400, 12))), "If region eu died now, us would miss at most the last 400 ms (12 writes).");
+        assert!(says(Some((1401, 2))).contains("1.5 s") && says(Some((121_000, 2))).contains("3 min"));
+        assert!(says(Some((0, 0))).contains("no committed write"));
+        assert!(says(None).contains("may miss any write"));
+    }
+
+    #[test]
+    fn each_problem_of_a_link_needs_attention() {
+        let of = |link, missing: Option<LinkedCluster>| {
+            let all =
+                ListLinksResponse { links: vec![link], missing: missing.into_iter().collect(), ..Default::default() };
+            problems(&StatusResponse { links: Some(all), link_rpo_ms: 60_000, ..StatusResponse::default() }).join("\n")
+        };
+        let good = || LinkStatus { clock_difference_ms: Some(-5000), ..link(Some((60_000, 1))) };
+        assert_eq!(of(good(), None), "");
+        assert!(of(good(), named("asia")).starts_with("link asia: missing"));
+        assert!(of(link(Some((60_001, 1))), None).contains("link.rpo allows 60.0 s"));
+        assert!(of(LinkStatus { is_read: false, ..good() }, None).contains("does not read"));
+        assert!(of(LinkStatus { clock_difference_ms: Some(9000), ..good() }, None).ends_with("9.0 s ahead"));
+        let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };
+        assert_eq!(of(down, None), "link us: down for 5 ms: refused");
+    }
+}
