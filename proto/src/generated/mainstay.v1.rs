@@ -1933,6 +1933,9 @@ pub struct StoredConflict {
     pub expiry_us: ::core::option::Option<u64>,
     #[prost(bytes = "bytes", tag = "9")]
     pub fields: ::prost::bytes::Bytes,
+    /// The time of the last increment that was lost. An entry with a later one replaces this entry.
+    #[prost(uint64, tag = "10")]
+    pub last_increment: u64,
 }
 /// Generated client implementations.
 pub mod links_client {

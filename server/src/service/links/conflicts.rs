@@ -18,7 +18,7 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::item::{self, Item, Items};
-use super::merge::{Origin, Stamp};
+use super::merge::{Origin, Stamp, Time};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Ack, Class, Code, Failure, Operation, Service, Write, blocking, deadline};
 
@@ -46,6 +46,12 @@ fn start_of(bytes: &[u8], length: usize) -> Bytes {
     Bytes::copy_from_slice(bytes.get(..length).unwrap_or(bytes))
 }
 
+/// Whether an entry exists, and has all increments up to a time.
+fn is_listed(newest: &Newest, entry: &[u8], last_increment: Time) -> Result<bool, Error> {
+    let has_all = |_, envelope: &[u8]| decode(entry, envelope).map(|(_, c, _)| c.last_increment >= last_increment);
+    newest.get_with(Keyspace::SYSTEM, entry, has_all)?.unwrap_or(Ok(false))
+}
+
 /// Lists what a loser contains: a value, and the increments of each origin. Returns the number of new entries.
 pub(super) fn add(
     newest: &Newest,
@@ -57,15 +63,16 @@ pub(super) fn add(
 ) -> Result<u64, Error> {
     let now = newest.time().0;
     let value = loser.value.iter().filter(|_| !loser.has_ended(now));
-    let value = value.map(|value| (loser.stamp, value.data.clone(), Some(value.fields.clone())));
-    let parts = loser.parts.iter().map(|(origin, part)| (Stamp(part.last, *origin), part.sum.to_string().into(), None));
+    let value = value.map(|value| (loser.stamp, value.data.clone(), value.fields.clone(), 0));
+    let parts = loser.parts.iter();
+    let parts = parts.map(|(origin, p)| (Stamp(p.first, *origin), p.sum.to_string().into(), Bytes::new(), p.last));
     let (start, rest) = key.split_at(key.len().min(KEY_BYTES_MAX - KEY_PREFIX));
     let mut added = 0;
-    for (stamp, data, fields) in value.chain(parts) {
-        let is_increment = fields.is_none();
+    for (stamp, data, fields, last_increment) in value.chain(parts) {
+        let is_increment = last_increment > 0;
         let entry =
             [&[KIND][..], &stamp.0.to_be_bytes(), &stamp.1.to_be_bytes(), &[is_increment.into()], start].concat();
-        if newest.get_with(Keyspace::SYSTEM, &entry, |_, _| ())?.is_some() {
+        if is_listed(newest, &entry, last_increment)? {
             continue;
         }
         let conflict = StoredConflict {
@@ -77,7 +84,8 @@ pub(super) fn add(
             winner: winner.filter(|w| !w.is_marker()).map(|winner| start_of(&item::shown(winner), WINNER_BYTES)),
             winner_time: winner.map_or(0, Item::newest),
             expiry_us: loser.expiry.filter(|_| !is_increment),
-            fields: fields.filter(|fields| fields.len() <= FIELDS_BYTES).unwrap_or_default(),
+            fields: if fields.len() <= FIELDS_BYTES { fields } else { Bytes::new() },
+            last_increment,
         };
         let expiry = Some(CommitTs(now.saturating_add(KEEP_US).min(conflict.expiry_us.unwrap_or(u64::MAX))));
         batch.put_with(
@@ -97,8 +105,8 @@ pub(super) fn copy(newest: &Newest, batch: &mut Batch, entry: &LinkEntry) -> Res
     if !is_key(&entry.key) || value.expiry.is_none() {
         return Err(malformed().into());
     }
-    StoredConflict::decode(value.metadata).map_err(|_| malformed())?;
-    if !value.expired_at(newest.time()) && newest.get_with(Keyspace::SYSTEM, &entry.key, |_, _| ())?.is_none() {
+    let conflict = StoredConflict::decode(value.metadata).map_err(|_| malformed())?;
+    if !value.expired_at(newest.time()) && !is_listed(newest, &entry.key, conflict.last_increment)? {
         batch.put_with(Keyspace::SYSTEM, &entry.key, &value)?;
     }
     Ok(())

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::compare::{self, Asked};
 use super::item::{self, Here, Item, Items, MARKERS, RESENT};
-use super::merge::{Origin, merge};
+use super::merge::{Origin, Stamp, Times, merge};
 use super::stored::{self, STATE};
 use super::{Link, VERSION, conflicts};
 use crate::service::system_keys::SystemKey;
@@ -347,7 +347,7 @@ impl Copier {
             let (merged, losers) = match state.joining && seen.of(key).0.is_empty() {
                 // What a joining cluster has only saves transfers.
                 true => (theirs.clone(), Vec::new()),
-                false => settle(merge(now.0, mine, &my_seen.of(key), theirs.as_ref(), &their_seen.of(key))),
+                false => resolve(now, mine, &my_seen.of(key), theirs.as_ref(), &their_seen.of(key)),
             };
             for loser in &losers {
                 let name = |origin| self.name_of(origin, &state, work.at);
@@ -400,10 +400,27 @@ fn too_large(e: &impl std::fmt::Display) -> Failure {
     Failure::new(Code::Limit, Class::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
 }
 
-/// Resolves increments of a value that expires or is no number. They were made without knowing it. The result must not depend
-/// on the time or on the cluster. Returns the new item and the losers.
-fn settle((mut merged, loser): (Option<Item>, Option<Item>)) -> (Option<Item>, Vec<Item>) {
+/// Merges two states of a key, and handles what depends on the content of values. Returns the new item and the losers.
+fn resolve(
+    now: CommitTs,
+    mine: Option<&Item>,
+    seen: &Times,
+    theirs: Option<&Item>,
+    their_seen: &Times,
+) -> (Option<Item>, Vec<Item>) {
+    let (mut merged, loser) = merge(now.0, mine, seen, theirs, their_seen);
     let mut losers = Vec::from_iter(loser);
+    // A put or delete that knew the beginning of a part removes all of it. Later increments must not vanish without a trace.
+    for (item, other_seen) in [(mine, their_seen), (theirs, seen)] {
+        for (origin, part) in item.iter().flat_map(|item| &item.parts) {
+            let is_kept =
+                merged.iter().chain(&losers).any(|i| i.parts.get(origin).is_some_and(|p| p.first == part.first));
+            if !is_kept && !other_seen.covers(Stamp(part.last, *origin)) {
+                losers.push(Item { parts: BTreeMap::from([(*origin, *part)]), ..Item::default() });
+            }
+        }
+    }
+    // Increments may meet a value that expires or is no number. The result must not depend on the time or on the cluster.
     if let Some(item) = merged.as_mut().filter(|item| !item.parts.is_empty()) {
         let is_number = item.value.as_ref().is_none_or(|value| item::number(&value.data).is_some());
         if item.expiry.is_some_and(|expiry| item.parts.values().any(|part| part.first >= expiry)) {

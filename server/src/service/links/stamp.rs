@@ -4,7 +4,7 @@
 //! cluster that never had a link writes its batches as they are.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -162,10 +162,16 @@ fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Ba
     let leased = leased_keys(batch)?;
     let mut stamped = Batch::new();
     let mut in_ranges = 0;
-    for (number, op) in batch.iter().enumerate() {
+    // The keys that a later range of the same batch may delete.
+    let has_ranges = view.is_some() && batch.iter().any(|op| matches!(op, Op::DeleteRange { .. }));
+    let mut put = BTreeSet::<&[u8]>::new();
+    for op in batch.iter() {
         match op {
             Op::Put { keyspace, key, envelope } => {
                 let value = Value::decode(envelope)?;
+                if has_ranges && keyspace == Keyspace::USER {
+                    put.insert(key);
+                }
                 let is_leased = !leased.is_empty() && leased.contains(key);
                 // An increment has kept the stamp of its number.
                 let metadata = if keyspace != Keyspace::USER || stamp_of(value.metadata).is_some() {
@@ -190,10 +196,8 @@ fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Ba
                 }
                 let Some(view) = view else { return Ok(None) };
                 let stored = view.with_expired().scan(keyspace, start, end, false).map(|entry| entry.map(|e| e.key));
-                let just_put = batch.iter().take(number).filter_map(|earlier| match earlier {
-                    Op::Put { keyspace, key, .. } => op.change_of(keyspace, key).map(|_| Ok(key.to_vec())),
-                    _ => None,
-                });
+                let just_put =
+                    put.range(start..).take_while(|key| end.is_empty() || **key < end).map(|k| Ok(k.to_vec()));
                 for key in stored.chain(just_put) {
                     in_ranges += 1;
                     if in_ranges > RANGE_KEYS_MAX {

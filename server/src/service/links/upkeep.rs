@@ -48,6 +48,8 @@ impl Service {
         loop {
             role.mark_unchanged();
             if let Ok((_, epoch, _)) = self.primary() {
+                // A copier of an earlier epoch may have finished a message after that epoch had ended.
+                self.links.all_live(|all| all.values_mut().for_each(|live| live.position = None));
                 tokio::select! {
                     () = self.until_role_ends(epoch) => {}
                     () = self.lead_links(epoch) => {}

@@ -21,17 +21,21 @@ async fn take(region: &Region, key: &str, force: bool) -> Result<v1::TakeConflic
 async fn the_later_write_wins_and_the_other_one_is_listed() {
     let (eu, us) = (Region::single("eu").await, Region::single("us").await);
     link(&eu, &us).await;
+    eu.client.increment("known", 1).await.unwrap();
+    us.has(&data(&[("known", "1")])).await;
     cut(&[&eu, &us]).await;
+    eu.client.increment("known", 6).await.unwrap();
+    us.client.delete("known").await.unwrap();
     let earlier = Write::new().put("put", "eu").put("deleted", "eu").delete("created").put("text", "eu");
     eu.client.write(earlier.increment("sum", 1).increment("reset", 5)).await.unwrap();
     let later = Write::new().put("put", "us").delete("deleted").put("created", "us").put("reset", "100");
     us.client.write(later.increment("sum", 2).increment("text", 3)).await.unwrap();
     // The marker must wait for the write that it does not know.
-    until("the marker", || us.list(), |list| list.markers == 1).await;
+    until("the marker", || us.list(), |list| list.markers == 2).await;
     reconnect(&[&eu, &us]);
 
     let mut expected = data(&[("put", "us"), ("created", "us"), ("sum", "3"), ("reset", "100"), ("text", "eu")]);
-    let lost = Vec::from_iter(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "5"), ("text", "3")]));
+    let lost = Vec::from_iter(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "5"), ("known", "7"), ("text", "3")]));
     settle(&[&eu, &us]).await;
     for region in [&eu, &us] {
         region.has(&expected).await;

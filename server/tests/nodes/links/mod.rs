@@ -137,7 +137,9 @@ impl Region {
             Ok(differing.take(5).map(|key| (key.clone(), short(expected.get(key)), short(found.get(key)))).collect())
         };
         let what = format!("the data of {} (key, expected, found)", self.name);
-        until(&what, differences, |found: &Result<Vec<_>, String>| found.as_ref().is_ok_and(Vec::is_empty)).await;
+        until(&what, differences, |found: &Result<Vec<_>, String>| found.as_ref().is_ok_and(Vec::is_empty))
+            .await
+            .unwrap();
     }
 }
 
