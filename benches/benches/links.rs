@@ -110,8 +110,17 @@ async fn copy(args: &Args, binary: &Path) -> anyhow::Result<()> {
     for round in 0..rounds {
         us.nodes.signal("STOP")?;
         eu.write(round, puts).await?;
-        us.nodes.signal("CONT")?;
-        rates.push(Rate::of(&us.nodes, puts, eu.until_copied()).await?);
+        let last = format!("last/{round}");
+        eu.client.put(last.as_str(), "").await?;
+        // Asking for the state of the link would cost more than a read.
+        let copied = async {
+            us.nodes.signal("CONT")?;
+            while us.client.get(last.as_str()).await?.is_none() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            Ok(())
+        };
+        rates.push(Rate::of(&us.nodes, puts, copied).await?);
         us.client.get(format!("{round}/{}", puts - 1)).await?.context("a key was not copied")?;
     }
     let rate = Rate::median(&rates);

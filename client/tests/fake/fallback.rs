@@ -41,7 +41,6 @@ async fn a_write_goes_to_the_fallback_only_if_the_first_cluster_cannot_have_exec
     let unanswered = spawn("unanswered");
     until("the write to arrive", async || eu.writes() > 0).await;
     eu.die();
-    until("the port to be closed", async || std::net::TcpStream::connect(&eu.addr).is_err()).await;
     until("the client to notice it", async || c.status(&eu.addr).await.is_err_and(|e| e.code() == "UNREACHABLE")).await;
     let not_sent = spawn("not sent");
     c.get_stale("k").await.unwrap();
