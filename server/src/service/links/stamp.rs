@@ -4,7 +4,7 @@
 //! cluster that never had a link writes its batches as they are.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -159,7 +159,8 @@ const fn keyspace(op: &Op<'_>) -> Keyspace {
 /// Returns a batch with stamps and markers, or `None` if it deletes ranges and there is no view, or they have too many keys.
 fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Batch>> {
     let field = stamp_field(stamp);
-    let leased = leased_keys(batch)?;
+    // A write with a lease checks that the lease exists, so it is a transaction.
+    let leased = if view.is_some() { leased_keys(batch)? } else { BTreeSet::new() };
     let mut stamped = Batch::new();
     let mut in_ranges = 0;
     // The keys that a later range of the same batch may delete.
@@ -172,7 +173,7 @@ fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Ba
                 if has_ranges && keyspace == Keyspace::USER {
                     put.insert(key);
                 }
-                let is_leased = !leased.is_empty() && leased.contains(key);
+                let is_leased = leased.contains(key);
                 // An increment has kept the stamp of its number.
                 let metadata = if keyspace != Keyspace::USER || stamp_of(value.metadata).is_some() {
                     Cow::Borrowed(value.metadata)
@@ -212,8 +213,8 @@ fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Ba
 }
 
 /// Returns the keys that a batch gives to leases.
-fn leased_keys(batch: &Batch) -> Result<HashSet<Vec<u8>>> {
-    let mut keys = HashSet::new();
+fn leased_keys(batch: &Batch) -> Result<BTreeSet<Vec<u8>>> {
+    let mut keys = BTreeSet::new();
     for op in batch.iter() {
         if let Op::Put { keyspace: Keyspace::SYSTEM, key, envelope } = op
             && key.first() == Some(&(SystemKey::LeaseKey as u8))
@@ -244,7 +245,7 @@ pub(in crate::service) fn add_part(
         Some(_) => return Ok(false),
     };
     let mut item = match here {
-        Some(here) if here.is_leased => return Ok(false),
+        Some(here) if here.is_leased || here.etcd.is_some_and(|field| field.lease != 0) => return Ok(false),
         Some(here) => here.item,
         None => Item::default(),
     };
