@@ -4,8 +4,8 @@
 //! estimated here, and no sentence promises more than the figures prove \[I13\].
 
 mod lag;
-mod zones;
 pub mod links;
+mod zones;
 
 use mainstay_client::Client;
 use mainstay_engine::Env;

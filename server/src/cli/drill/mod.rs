@@ -36,8 +36,8 @@ use crate::codes::Exit;
 
 pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;
-pub use own::chaos::ChaosArgs;
 pub use linked::Fault as LinkedFault;
+pub use own::chaos::ChaosArgs;
 pub use report::DrillOutcome;
 pub use verdict::Verdict;
 
