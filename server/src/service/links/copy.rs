@@ -342,6 +342,11 @@ impl Copier {
         let (mut batch, mut counts, mut unchanged) = (Batch::new(), Counts::default(), true);
         for (key, theirs) in work.changes {
             let here = self.items.get(&view, key)?;
+            // A leased value outlasts a marker. Two clusters with such values would send each other the marker forever.
+            let is_known_marker = |item: &Item| item.is_marker() && my_seen.of(key).covers(item.stamp);
+            if here.as_ref().is_some_and(|here| here.is_leased) && theirs.as_ref().is_some_and(is_known_marker) {
+                continue;
+            }
             let mine = here.as_ref().map(|here| &here.item);
             state.ahead_us = state.ahead_us.max(theirs.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
             let (merged, losers) = match state.joining && seen.of(key).0.is_empty() {

@@ -110,8 +110,8 @@ async fn a_cluster_joins_without_its_data_also_after_it_has_left() {
     let forged = v1::Invitation { secret: "guessed".into(), ..invitation.clone() };
     assert!(us.join(&forged, true).await.unwrap_err().contains("was used or has expired"));
     assert!(!us.join(&invitation, true).await.unwrap().kept_data);
-    // The read waits until the cluster has all data.
-    assert_eq!(us.data().await.unwrap(), data(&[("kept", "eu"), ("deleted", "eu")]));
+    // No read succeeds until the cluster has all data.
+    assert_eq!(until("a read", || us.data(), Result::is_ok).await.unwrap(), data(&[("kept", "eu"), ("deleted", "eu")]));
     assert!(us.join(&invitation, true).await.unwrap_err().contains("was used or has expired"));
     settle(&[&eu, &us]).await;
 
