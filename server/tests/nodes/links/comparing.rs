@@ -111,7 +111,7 @@ async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
     let invitation = eu.invite().await;
     eu.client.put("stamped", "eu").await.unwrap();
     eu.client.wait_archived().await.unwrap();
-    let us = Region::start("us", |scratch| restored(scratch, &eu, &["--new-cluster"])).await;
+    let us = Region::start("us", |scratch| restored(scratch, &eu, &["--to-latest", "--new-cluster"])).await;
     us.client.write(Write::new().put("key/0001", "us").put("own", "us").delete("key/0002")).await.unwrap();
     eu.client.write(Write::new().put("key/4000", "new").delete("key/4001")).await.unwrap();
 

@@ -84,8 +84,8 @@ async fn three_clusters_converge_after_random_writes_and_cuts() {
     link(&eu, &asia).await;
     until("the missing link", || us.list(), |list| list.missing.iter().any(|c| c.name == "asia")).await;
     // Until it exists, changes take the other way.
-    asia.client.put("key/0", "relayed").await.unwrap();
-    us.has(&data(&[("key/0", "relayed")])).await;
+    asia.client.put("key/0", "1000").await.unwrap();
+    us.has(&data(&[("key/0", "1000")])).await;
     assert!(asia.join(&us.invite().await, false).await.unwrap().kept_data);
 
     let mut sum = 0;
