@@ -209,14 +209,15 @@ impl<'a> Run<'a> {
             tokio::time::sleep(self.args.duration / 2).await;
         }
         let ask = || async {
+            self.line.set_cut(fault == Fault::Cut);
             let (addr, _) = primary(eu).await?;
+            // What is on its way at the moment of the status does not arrive.
+            self.line.set_cut(true);
             let asked_us = self.clock.us();
             let link = eu.status(&addr).await.ok()?.links?.links.pop()?;
             Some((asked_us, link.rpo_ms?, link.rpo_records?))
         };
         let (asked_us, ms, writes) = wait_for("a promise in the status of eu", STEP_TIMEOUT, ask).await?;
-        // What is on its way does not arrive.
-        self.line.set_cut(true);
         let fault_us = self.clock.us();
         let cluster = &mut self.clusters[0];
         match fault {

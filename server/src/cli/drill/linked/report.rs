@@ -95,7 +95,7 @@ pub(in crate::cli::drill) fn table(runs: &[LinkedReport]) -> Vec<String> {
             r.seed.to_string(),
             r.acked.to_string(),
             tail(r.promised),
-            tail(r.missed),
+            format!("{} (+{})", tail(r.missed), r.missed_after_status),
             r.lost.map_or_else(dash, |n| n.to_string()),
             r.conflicts.to_string(),
             seconds(r.first_write_s),
