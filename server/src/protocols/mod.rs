@@ -7,6 +7,6 @@ pub mod etcd;
 pub(crate) mod forward;
 pub mod guard;
 pub mod http;
-pub mod metered;
 pub mod links;
+pub mod metered;
 pub mod native;

@@ -26,7 +26,8 @@ fn millis(duration: Duration) -> u64 {
 /// Returns the commit timestamp of the first record after `lsn` that a linked cluster needs, and at least the number of such
 /// records.
 fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u64), Error> {
-    let (cluster, last) = (link.cluster(), store.committed().get());
+    // A write can be acknowledged before it is committed.
+    let (cluster, last) = (link.cluster(), store.log().last().lsn);
     let origin = link.position.state.as_ref().map_or(0, |state| state.origin);
     let (mut first, mut records, mut bytes) = (None, 0, 0);
     let (mut read, mut read_ts) = (lsn, None);

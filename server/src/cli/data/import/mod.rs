@@ -173,7 +173,13 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
             batch
         }
     });
-    let import = Import { client, ack: args.ack, if_absent: args.if_absent, parallel: usize::from(args.parallel), input: input.boxed() };
+    let import = Import {
+        client,
+        ack: args.ack,
+        if_absent: args.if_absent,
+        parallel: usize::from(args.parallel),
+        input: input.boxed(),
+    };
     let (tally, failure) = import
         .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
         .await;
