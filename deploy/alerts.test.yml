@@ -216,6 +216,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="MainstayZoneCritical"}', value: 1 }
 
+  - name: Two of three nodes share a zone in mode async with a bound
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_tolerated_failures{job="db", instance="a"}', values: 0x60 }
+      - { series: 'mainstay_tolerated_failures_with_loss{job="db", instance="a"}', values: 1x60 }
+      - { series: 'mainstay_survives_zone_loss{job="db", instance="a"}', values: 0x60 }
+    promql_expr_test:
+      - <<: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="MainstayZoneCritical"}', value: 1 }
+
   - name: A cluster in mode async can no longer fail over by itself
     interval: 1m
     input_series:

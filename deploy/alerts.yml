@@ -47,7 +47,9 @@ groups:
 
       - alert: MainstayZoneCritical
         # If no node may fail at all, the alert above says so, or the cluster is not meant to survive a failure.
-        expr: mainstay_survives_zone_loss == 0 and mainstay_tolerated_failures > 0
+        expr: >-
+          mainstay_survives_zone_loss == 0
+          and (mainstay_tolerated_failures > 0 or mainstay_tolerated_failures_with_loss > 0)
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -53,7 +53,7 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
     add_bound(m, s);
     m.gauge(
         "survives_zone_loss",
-        "1 if any one zone can fail now without loss and without an operator",
+        "1 if any one zone can fail now without an operator, and without loss or within max_lag",
         survives_zone_loss(s).map(f64::from),
     );
     let measured = s.members.iter().filter_map(|member| Some((member.node_id, member.round_trip_us?)));
