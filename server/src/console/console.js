@@ -82,8 +82,8 @@ const ago = (us) => `${duration(Math.max(0, Date.now() - us / 1000))} ago`;
 function showVerdict(view) {
   const [survival, loss] = view.sentences;
   const [sentence, details] = survival.split(/ \((?=mode )/);
-  const level = view.survives_node_failures === null ? "bad"
-    : view.attention.length || view.survives_node_failures === 0 ? "warning" : "good";
+  const failures = (view.bounded_loss ?? view).survives_node_failures;
+  const level = failures === null ? "bad" : view.attention.length || failures === 0 ? "warning" : "good";
   $("verdict").className = level;
   const title = sentence.replace(/\.$/, "") + ".";
   if ($("survival").textContent !== title) $("survival").textContent = title;

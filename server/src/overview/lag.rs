@@ -13,7 +13,7 @@ pub(crate) struct Bound {
     /// `auto` or `never`.
     loss: &'static str,
     /// Number of nodes that can fail now without an operator, with a loss within the bound.
-    survives_node_failures: u32,
+    pub(crate) survives_node_failures: u32,
 }
 
 /// What the failover to the current primary has lost.

@@ -130,7 +130,8 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
     let overview = Overview::new(&state.answers);
     let plain = |text: String| vec![(Tone::Plain, text)];
     let [survival, loss] = &overview.sentences;
-    let is_safe = overview.survives_node_failures.is_some_and(|n| n > 0);
+    let within_bound = overview.bounded_loss.as_ref().map(|bound| bound.survives_node_failures);
+    let is_safe = within_bound.or(overview.survives_node_failures).is_some_and(|n| n > 0);
     let mut out = vec![vec![(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
     out.extend(overview.zones.sentences.iter().cloned().map(plain));
     out.extend(overview.link_sentences().cloned().map(plain));
