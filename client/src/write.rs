@@ -17,7 +17,8 @@ use crate::switch::Period;
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ack {
-    /// The write is committed by the rule of the cluster's mode.
+    /// The write is committed by the rule of the cluster's mode. In mode `async` with a bound, it may only be on the
+    /// primary's disk; [`Written::level`] says which.
     #[default]
     Committed,
     /// The write is on the primary's disk. A failover may lose it.
