@@ -152,6 +152,33 @@ impl Client {
         self.change_cluster(change_cluster_request::Change::PreferZones(zones)).await
     }
 
+    /// Makes a learner or a spare a voter.
+    ///
+    /// # Errors
+    /// `REFUSED` if the node has not caught up, or the cluster rejects the change.
+    pub async fn add_voter(&self, node: u64) -> Result<()> {
+        self.change_cluster(change_cluster_request::Change::AddVoter(node)).await
+    }
+
+    /// Makes the member `new_node` a voter and removes the voter `old_node`, in one change. You can stop the old node when this
+    /// returns.
+    ///
+    /// # Errors
+    /// `REFUSED` if the new node has not caught up, or the old one is the primary.
+    pub async fn replace_member(&self, old_node: u64, new_node: u64) -> Result<()> {
+        let replacement = mainstay_proto::v1::Replacement { old_node, new_node };
+        self.change_cluster(change_cluster_request::Change::Replace(replacement)).await
+    }
+
+    /// Sets how long a voter must be gone before a spare takes its vote.
+    ///
+    /// # Errors
+    /// `REFUSED` unless the time is 2 seconds to 7 days.
+    pub async fn set_spare_after(&self, time: Duration) -> Result<()> {
+        let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.change_cluster(change_cluster_request::Change::SpareAfterMs(ms)).await
+    }
+
     async fn change_cluster(&self, change: change_cluster_request::Change) -> Result<()> {
         let request = ChangeClusterRequest { change: Some(change) };
         let call = |a: Attempt| {

@@ -158,6 +158,7 @@ fn encode_rule(rule: &Rule, format: u32, out: &mut Vec<u8>) {
             MemberKind::Witness => 1,
             MemberKind::Learner => 2,
             MemberKind::Joining => 3,
+            MemberKind::Spare => 4,
         };
         out.extend([kind, m.in_sync.into()]);
         put_slice(out, m.addr.as_bytes());
@@ -196,6 +197,7 @@ fn decode_member(c: &mut Cursor<'_>, format: u32) -> Result<Member, Malformed> {
         1 => MemberKind::Witness,
         2 => MemberKind::Learner,
         3 => MemberKind::Joining,
+        4 if format > 1 => MemberKind::Spare,
         _ => return Err(Malformed("part of a member")),
     };
     let in_sync = flag(c)?;

@@ -15,7 +15,7 @@ pub struct Policy {
     /// Mode `async`: whether a replica may take over and lose up to `max_lag` (R27).
     pub accepts_loss: bool,
 
-    /// How long a voter must be gone before a spare takes its vote.
+    /// How long a voter must be gone before a spare takes its vote (R30); `None`: the default time.
     pub spare_after: Option<Duration>,
 
     /// The zones in which the primary should run. Empty means any.

@@ -93,6 +93,8 @@ pub enum MemberKind {
     Learner,
     /// A learner that becomes a voter once it has caught up.
     Joining,
+    /// A learner that takes the vote of a voter that has been gone for a while.
+    Spare,
 }
 
 impl MemberKind {
@@ -104,7 +106,14 @@ impl MemberKind {
             MemberKind::Witness => "witness",
             MemberKind::Learner => "learner",
             MemberKind::Joining => "joining",
+            MemberKind::Spare => "spare",
         }
+    }
+
+    /// Whether the member votes.
+    #[must_use]
+    pub const fn votes(self) -> bool {
+        matches!(self, MemberKind::Voter | MemberKind::Witness)
     }
 
     /// Whether the member receives the log.
@@ -215,7 +224,7 @@ impl Rule {
     /// The oldest format of a cluster that can store this rule.
     #[must_use]
     pub fn needed_format(&self) -> u32 {
-        let is_new = |m: &Member| !m.zone.is_empty();
+        let is_new = |m: &Member| !m.zone.is_empty() || m.kind == MemberKind::Spare;
         if self.policy != Policy::default() || self.members.iter().any(is_new) { 2 } else { 1 }
     }
 

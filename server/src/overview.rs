@@ -5,6 +5,7 @@
 
 mod lag;
 pub mod links;
+pub mod spares;
 mod zones;
 
 use mainstay_client::Client;
@@ -44,6 +45,8 @@ pub struct Overview {
     pub(crate) zones: zones::Zones,
     /// The links to other clusters, if there are any.
     pub(crate) links: Option<links::Links>,
+    /// What the spares can do, if there are any.
+    pub(crate) spares: Option<String>,
     /// While the nodes run different versions: until when the older one can return.
     pub(crate) upgrade: Option<String>,
     pub(crate) attention: Vec<String>,
@@ -143,6 +146,7 @@ impl Overview {
             sentences: [survival(lead), loss(lead)],
             zones: lead.map(zones::Zones::new).unwrap_or_default(),
             links: lead.and_then(|s| s.links.as_ref()).map(links::Links::new),
+            spares: lead.and_then(spares::sentence),
             upgrade: upgrade(answers, lead),
             attention: attention(answers, lead),
             cluster: lead.or(first).map(|s| s.cluster_id.clone()).unwrap_or_default(),

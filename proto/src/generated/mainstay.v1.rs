@@ -2903,6 +2903,9 @@ pub struct StatusResponse {
     /// All members of the cluster, as far as this node knows.
     #[prost(message, repeated, tag = "26")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// How long a voter must be gone before a spare takes its vote.
+    #[prost(uint64, tag = "70")]
+    pub spare_after_ms: u64,
     /// Set while some data of this node is still in a repository, after an instant restore.
     #[prost(message, optional, tag = "27")]
     pub remote_data: ::core::option::Option<RemoteData>,
@@ -3018,7 +3021,7 @@ pub struct RemoteData {
 pub struct Member {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// "voter", "witness", "learner", "joining".
+    /// "voter", "witness", "learner", "spare", "joining".
     #[prost(string, tag = "2")]
     pub part: ::prost::alloc::string::String,
     /// Address for clients.
@@ -3035,6 +3038,9 @@ pub struct Member {
     pub round_trip_us: ::core::option::Option<u64>,
     #[prost(bool, tag = "5")]
     pub is_primary: bool,
+    /// Whether the node answers and, if it holds data, keeps up with the log. Only the primary knows.
+    #[prost(bool, optional, tag = "70")]
+    pub caught_up: ::core::option::Option<bool>,
     /// In mode sync, whether writes wait for this node.
     #[prost(bool, tag = "6")]
     pub in_sync: bool,
@@ -3166,7 +3172,7 @@ pub struct SwitchOverResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeClusterRequest {
-    #[prost(oneof = "change_cluster_request::Change", tags = "1, 80, 60, 2")]
+    #[prost(oneof = "change_cluster_request::Change", tags = "1, 80, 60, 2, 70, 71, 72")]
     pub change: ::core::option::Option<change_cluster_request::Change>,
 }
 /// Nested message and enum types in `ChangeClusterRequest`.
@@ -3183,6 +3189,14 @@ pub mod change_cluster_request {
         /// ID of a node to remove from the cluster.
         #[prost(uint64, tag = "2")]
         Remove(u64),
+        /// ID of a learner or a spare that becomes a voter. It must have caught up.
+        #[prost(uint64, tag = "70")]
+        AddVoter(u64),
+        #[prost(message, tag = "71")]
+        Replace(super::Replacement),
+        /// How long a voter must be gone before a spare takes its vote: 2 seconds to 7 days.
+        #[prost(uint64, tag = "72")]
+        SpareAfterMs(u64),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3198,6 +3212,16 @@ pub struct BoundedModeChange {
     /// Whether a replica takes over without an operator.
     #[prost(bool, tag = "2")]
     pub automatic: bool,
+}
+/// One change that makes a member a voter and removes another voter.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replacement {
+    /// ID of the voter that leaves. It must not be the primary.
+    #[prost(uint64, tag = "1")]
+    pub old_node: u64,
+    /// ID of the member that takes its vote. It must have caught up.
+    #[prost(uint64, tag = "2")]
+    pub new_node: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ModeChange {
@@ -5827,6 +5851,7 @@ pub enum Part {
     Witness = 2,
     Learner = 3,
     Joining = 4,
+    Spare = 70,
 }
 impl Part {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -5840,6 +5865,7 @@ impl Part {
             Self::Witness => "PART_WITNESS",
             Self::Learner => "PART_LEARNER",
             Self::Joining => "PART_JOINING",
+            Self::Spare => "PART_SPARE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5850,6 +5876,7 @@ impl Part {
             "PART_WITNESS" => Some(Self::Witness),
             "PART_LEARNER" => Some(Self::Learner),
             "PART_JOINING" => Some(Self::Joining),
+            "PART_SPARE" => Some(Self::Spare),
             _ => None,
         }
     }

@@ -36,6 +36,17 @@ pub enum Change {
     PreferZones(Vec<String>),
     /// A member leaves.
     Remove(NodeId),
+    /// A learner or a spare that has caught up becomes a voter.
+    AddVoter(NodeId),
+    /// A member that has caught up becomes a voter, and another voter leaves.
+    Replace {
+        /// The voter that leaves.
+        old: NodeId,
+        /// The member that takes its vote.
+        new: NodeId,
+    },
+    /// Another time after which a spare takes the vote of a voter that is gone.
+    SpareAfter(Duration),
 }
 
 /// Why a request was refused, for the operator.
@@ -124,6 +135,9 @@ impl Core {
             Change::Mode { mode, min_in_sync } => self.change_mode(mode, min_in_sync, None, false),
             Change::Bounded { max_lag, accepts_loss } => self.change_mode(Mode::Async, 1, Some(max_lag), accepts_loss),
             Change::PreferZones(zones) => self.prefer_zones(zones),
+            Change::AddVoter(node) => self.add_voter(node),
+            Change::Replace { old, new } => self.replace(old, new),
+            Change::SpareAfter(time) => self.set_spare_after(time),
             Change::Remove(node) if node == self.me.node => {
                 Err(Refused("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
             }
@@ -187,15 +201,11 @@ impl Core {
                 );
                 return self.send(addr, Some(from.disk), Message::JoinRefused { why });
             }
+            let kind = rule.member(old).map_or(kind, |m| self.part_with_new_disk(m.kind, kind));
             // The new disk votes at once. Perhaps no write can be committed before it has caught up.
             self.propose(|rule| {
                 let in_sync = rule.commit_mode() != Mode::Sync;
                 for m in rule.members.iter_mut().filter(|m| m.disk == old) {
-                    let kind = if m.kind == MemberKind::Voter && kind == MemberKind::Joining {
-                        MemberKind::Voter
-                    } else {
-                        kind
-                    };
                     *m = Member {
                         node: from.node,
                         disk: from.disk,

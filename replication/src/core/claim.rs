@@ -49,6 +49,7 @@ mod tests {
             contacts: Vec::new(),
             kind: MemberKind::Voter,
             join: false,
+            rejoin: false,
             mode: None,
             min_in_sync: 1,
             policy: crate::policy::Policy::default(),

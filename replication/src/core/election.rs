@@ -201,11 +201,15 @@ impl Core {
         }
         let replies = self.search.fresh(now, times);
         let is_removed = self.newest(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
-        for (addr, disk) in self.others(&replies, |_| true) {
+        let others = self.others(&replies, |_| true);
+        for (addr, disk) in others.clone() {
             self.send(addr, Some(disk), Message::Probe);
         }
         // The others may have been moved while this node was down.
         self.probe_known_nodes();
+        if is_removed && self.ask_to_rejoin(others) {
+            return;
+        }
         if is_removed {
             let why = "this node was removed from the cluster; to add it again, start it with an empty data directory and \
                        --join";
@@ -223,8 +227,11 @@ impl Core {
         replies: &BTreeMap<DiskId, &Report>,
         is_asked: impl Fn(MemberKind) -> bool,
     ) -> Vec<(String, DiskId)> {
-        let everybody = self.newest(replies).into_iter().flat_map(Configuration::everybody);
-        let others = everybody.filter(|m| m.disk != self.me.disk && is_asked(m.kind));
+        let Some(configuration) = self.newest(replies) else { return Vec::new() };
+        // A voter that is becoming a spare has both parts until that is confirmed.
+        let had_kind = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.kind));
+        let has_kind = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.kind) } else { had_kind(m.disk) };
+        let others = configuration.everybody().filter(|m| m.disk != self.me.disk && has_kind(m));
         others.map(|m| (m.addr.clone(), m.disk)).collect()
     }
 
@@ -438,11 +445,19 @@ impl Core {
                 self.start_epoch(lossy || decides);
             }
             Verdict::Behind(_) => self.give_up("another node has newer records"),
+            // A spare may have become a voter without knowing it. The votes that bring that configuration are still missing.
+            Verdict::NoCandidate | Verdict::Learner if self.is_voter_by_probes() => {}
             Verdict::NoCandidate | Verdict::Learner => {
                 self.give_up("this node is no voter with data in the newest configuration");
             }
             Verdict::NoMajority | Verdict::NotBlocked => {}
         }
+    }
+
+    fn is_voter_by_probes(&self) -> bool {
+        let replies = self.search.replies.iter().map(|(peer, (_, report))| (peer.disk, report)).collect();
+        let me = self.newest(&replies).and_then(|c| c.rule.member(self.me.disk));
+        me.is_some_and(|m| m.kind == MemberKind::Voter)
     }
 
     fn give_up(&mut self, why: &str) {

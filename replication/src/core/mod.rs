@@ -15,6 +15,7 @@ mod primary;
 mod silence;
 #[cfg(test)]
 mod sim;
+mod spare;
 mod times;
 mod voter;
 mod zones;
@@ -30,6 +31,7 @@ pub use election::{Candidate, Force};
 pub use lag::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use message::{Envelope, LogEnd, Message, Peer, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
+pub use spare::{SPARE_AFTER, SPARE_AFTER_RANGE};
 pub use times::Times;
 
 use crate::configuration::{Configuration, NEWEST_FORMAT};
@@ -217,6 +219,8 @@ pub struct Start {
     pub kind: MemberKind,
     /// Whether to join an existing cluster only, never to create one.
     pub join: bool,
+    /// Whether to join again if this node was removed before it started.
+    pub rejoin: bool,
     /// Commit mode of a cluster that this node creates; `None`: by its members.
     pub mode: Option<Mode>,
     /// Mode `sync`: minimum number of copies, for a cluster that this node creates.
@@ -303,6 +307,14 @@ pub enum Omitted {
     RestartTime,
     /// R27: a new primary does not use the LSNs of lost writes.
     Skip,
+    /// R10: a candidate asks a node that votes only in a rule which is being replaced.
+    FormerVoter,
+    /// R14, R30: a node gets a vote only when it has caught up.
+    CaughtUp,
+    /// R30: a spare waits for the set time.
+    SpareWaits,
+    /// R30: a voter or a spare with a new disk keeps its part.
+    KeptPart,
     /// R22: a voter waits until its lease has ended.
     Lease,
     /// R23: a restarted voter waits.
@@ -554,7 +566,7 @@ impl Core {
             Message::TakeOver { epoch } => self.on_take_over(from, epoch),
             Message::Join { kind } => self.on_join(from, from_addr, client_addr, kind),
             Message::JoinRefused { why } => {
-                if self.promise.configuration.is_none() {
+                if self.myself().is_none() {
                     self.out.push(Effect::Refused(Refused(why)));
                 }
             }

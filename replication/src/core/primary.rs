@@ -20,6 +20,8 @@ pub struct PeerState {
     starts: u64,
     /// When the node was last heard from; `None`: not in this epoch.
     pub heard: Option<Duration>,
+    /// Since when this primary expects answers from the node as a voter.
+    pub(super) expected_since: Option<Duration>,
     /// When `durable` last advanced.
     pub(super) advanced: Duration,
     /// The configuration that the node has on disk.
@@ -236,6 +238,7 @@ impl Core {
                 self.send_heartbeats();
             }
             self.adjust_members();
+            self.use_spare();
             self.raise_format();
             self.adjust_zones();
             self.adjust_times();

@@ -59,6 +59,10 @@ impl Core {
             // On disk before the reply names it (R7).
             self.save();
         }
+        if self.configuration().is_some_and(|c| c.confirmed) && self.myself().is_some() {
+            // A node that is removed while it runs stays out.
+            self.start.rejoin = false;
+        }
         if sync_age < STALL {
             self.heard = Some(now);
             self.search.found();

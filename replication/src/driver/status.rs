@@ -78,6 +78,8 @@ pub struct ClusterView {
     pub critical_zones: Vec<String>,
     /// On a primary: the shortest recent round trip to each member that was measured.
     pub round_trips: Vec<(NodeId, Duration)>,
+    /// On a primary: the members that answer and, if they hold data, keep up with the log.
+    pub caught_up: Vec<NodeId>,
     /// Whether the primary is alive, as far as this node can tell. [`RoleView::primary`] names it until another one is elected.
     pub has_live_primary: bool,
 }
@@ -140,9 +142,11 @@ impl Driver {
         let (critical_zones, round_trips) = (core.critical_zones(), core.round_trips());
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
+        let caught_up = core.caught_up();
         self.cluster.send_if_modified(|view| {
             let is_same = view.configuration.as_ref().map(Configuration::held) == held
                 && (&view.critical_zones, &view.round_trips) == (&critical_zones, &round_trips)
+                && view.caught_up == caught_up
                 && view.has_live_primary == has_live_primary;
             if is_same && (view.tolerated_failures, view.members_read) == (tolerated_failures, members_read) {
                 return false;
@@ -152,6 +156,7 @@ impl Driver {
             *view = Arc::new(ClusterView {
                 configuration,
                 members_read,
+                caught_up,
                 is_degraded,
                 tolerated_failures,
                 critical_zones,

@@ -75,6 +75,7 @@ fn node(peers: &[u64]) -> Node {
         contacts: peers.iter().map(|n| (NodeId(*n), format!("host-{n}"))).collect(),
         kind: MemberKind::Voter,
         join: false,
+        rejoin: false,
         mode: None,
         min_in_sync: 1,
         policy: crate::policy::Policy::default(),

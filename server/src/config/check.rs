@@ -37,6 +37,8 @@ pub struct Config {
     pub peers: BTreeMap<u64, String>,
     /// Peer addresses of an existing cluster that this node joins.
     pub join: Vec<String>,
+    /// Whether this node joins again if it was removed before it started.
+    pub rejoin: bool,
     /// Role of this node in its cluster.
     pub kind: MemberKind,
     /// The building or region that this node shares with others.
@@ -186,11 +188,7 @@ impl Config {
         let memtable_bytes = given_bytes(l, "storage.memtable_bytes", 64 * KIB..=4 * GIB)?;
         let disk_reserve = given_bytes(l, "storage.disk_reserve", 0..=1024 * GIB)?;
         let segment_min = BATCH_BYTES_MAX as u64 + 64 * KIB;
-        let join = join(l)?;
-        if !join.is_empty() && !peers.is_empty() {
-            let what = "node.join joins an existing cluster, and node.peers creates one; set only one of them";
-            return Err(invalid(l, "node.join", what));
-        }
+        let join = join(l, !peers.is_empty())?;
         Ok(Self {
             node_id,
             data: PathBuf::from(text(l, "node.data").unwrap_or_default()),
@@ -199,6 +197,7 @@ impl Config {
             http_listen,
             etcd_listen: etcd_listen(l, insecure || tls.is_some())?,
             join,
+            rejoin: parse(l, "node.rejoin")?,
             kind: kind(l)?,
             zone: zone(l)?,
             moved: parse(l, "node.moved")?,
@@ -266,6 +265,7 @@ impl Config {
             "node.peers" => self.peers.iter().map(|(n, a)| format!("{n}={a}")).collect::<Vec<_>>().join(","),
             "node.join" if self.join.is_empty() => return None,
             "node.join" => self.join.join(","),
+            "node.rejoin" => self.rejoin.to_string(),
             "node.part" => self.kind.as_str().to_owned(),
             "node.zone" => self.zone.clone()?,
             "node.moved" => self.moved.to_string(),
@@ -495,11 +495,12 @@ fn kind(l: &Layers) -> Result<MemberKind, ConfigError> {
         Some("voter") => Ok(MemberKind::Voter),
         Some("witness") => Ok(MemberKind::Witness),
         Some("learner") => Ok(MemberKind::Learner),
-        _ => Err(invalid(l, "node.part", "expected voter, witness or learner")),
+        Some("spare") => Ok(MemberKind::Spare),
+        _ => Err(invalid(l, "node.part", "expected voter, witness, learner or spare")),
     }
 }
 
-fn join(l: &Layers) -> Result<Vec<String>, ConfigError> {
+fn join(l: &Layers, has_peers: bool) -> Result<Vec<String>, ConfigError> {
     let list = text(l, "node.join").unwrap_or_default();
     let addresses = list.split(',').map(str::trim).filter(|a| !a.is_empty());
     let check = |a: &str| {
@@ -508,7 +509,12 @@ fn join(l: &Layers) -> Result<Vec<String>, ConfigError> {
         let malformed = || invalid(l, "node.join", format!("{a:?} must have the form HOST:PORT"));
         port.filter(|p| *p > 0).map(|_| a.to_owned()).ok_or_else(malformed)
     };
-    addresses.map(check).collect()
+    let join: Vec<_> = addresses.map(check).collect::<Result<_, _>>()?;
+    if has_peers && !join.is_empty() {
+        let what = "node.join joins an existing cluster, and node.peers creates one; set only one of them";
+        return Err(invalid(l, "node.join", what));
+    }
+    Ok(join)
 }
 
 fn tls(l: &Layers) -> Result<Option<TlsFiles>, ConfigError> {

@@ -68,7 +68,12 @@ pub const KEYS: &[Key] = &[
     key("node.data", None, "data directory").flag("data", "DIR"),
     key("node.peers", None, "peer addresses of all nodes of a new cluster, including this one: 1=HOST:PORT,2=HOST:PORT").flag("peers", "LIST"),
     key("node.join", None, "peer addresses of an existing cluster to join: HOST:PORT,HOST:PORT").flag("join", "LIST"),
-    key("node.part", Some("voter"), "voter, witness (votes, stores no data) or learner (stores data, never leads)").flag("part", "PART"),
+    key("node.rejoin", Some("false"), "if this node was removed from its cluster before this start, join again and keep the data").switch("rejoin"),
+    key(
+        "node.part",
+        Some("voter"),
+        "voter, witness (votes, stores no data), learner (stores data, never leads) or spare (a learner that replaces a lost voter)",
+    ).flag("part", "PART"),
     key("node.zone", None, "building or region that this node shares with others, like eu-west-1b").flag("zone", "ZONE"),
     key("node.moved", Some("false"), "the data directory was moved here, and the original no longer exists").switch("moved"),
     key(

@@ -59,7 +59,7 @@ pub(super) struct View {
 struct MemberView {
     id: u64,
     addr: String,
-    /// "voter", "witness", "learner" or "joining".
+    /// "voter", "witness", "learner", "spare" or "joining".
     part: String,
     /// `None` if the node does not answer.
     role: Option<String>,

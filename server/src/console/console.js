@@ -110,7 +110,7 @@ function nodeRow(member) {
   const name = element("td", `${member.id}`);
   name.append(element("span", member.addr, "quiet"));
   const role = element("td", member.role ?? "does not answer", member.role ? "" : "bad-text");
-  if (member.part === "learner" || member.part === "joining") role.append(element("span", member.part, "quiet"));
+  if (["learner", "spare", "joining"].includes(member.part)) role.append(element("span", member.part, "quiet"));
   if (member.trouble) role.append(element("span", member.trouble, "warning-text"));
   const disk = element("td", "–", "number");
   if (member.disk_size_bytes && member.disk_free_bytes !== null) {

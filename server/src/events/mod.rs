@@ -125,6 +125,8 @@ kinds! {
     NodeLost "node_lost" Warning,
     /// Another node is connected to the primary again.
     NodeReturned "node_returned" Info,
+    /// A spare has taken the vote of a node that is gone.
+    SpareUsed "spare_used" Warning,
     /// Writes have fewer copies than intended.
     Degraded "degraded" Warning,
     /// Writes have all intended copies again.

@@ -4,7 +4,7 @@ use mainstay_engine::limits::records_between;
 use mainstay_proto::v1::{ArchiveStatus, PeerStatus, StatusResponse};
 
 use super::samples::Samples;
-use crate::overview::{Loss, primary_loss, site_loss, survives_zone_loss};
+use crate::overview::{Loss, primary_loss, site_loss, spares, survives_zone_loss};
 
 const ROLES: [&str; 6] = ["primary", "replica", "candidate", "joining", "witness", "standby"];
 
@@ -67,6 +67,7 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "1 if writes have fewer copies than the commit mode intends",
         if s.degraded { 1.0 } else { 0.0 },
     );
+    m.gauge("spares_ready", "Spares that have caught up, and can take a vote", spares::ready(s).len() as f64);
     let mut peers = |name: &str, help: &str, value: fn(&PeerStatus) -> f64| {
         m.gauges(name, help, s.peers.iter().map(|p| (vec![("node", p.node_id.to_string())], value(p))));
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
 use mainstay_replication::driver::{Driver, Ended};
+use mainstay_replication::rule::MemberKind;
 
 use super::addresses::Addresses;
 use crate::config::Config;
@@ -41,6 +42,18 @@ pub(super) fn check_owner(config: &Config, driver: &Driver) -> anyhow::Result<()
 /// promoted a learner, or leave out the flag at a restart.
 pub(super) fn check_part(config: &Config, driver: &Driver) {
     let Some(part) = driver.promise().part().filter(|part| *part != config.kind) else { return };
+    let parts = [part, config.kind];
+    if parts.contains(&MemberKind::Voter) && parts.contains(&MemberKind::Spare) {
+        // The cluster exchanges these parts by itself.
+        return;
+    }
+    if config.kind == MemberKind::Voter && part == MemberKind::Learner {
+        let id = config.node_id;
+        return tracing::warn!(
+            "this node stays a learner, because --part counts only when a node joins. To make it a voter, run `mainstay \
+             cluster add-voter {id}`"
+        );
+    }
     tracing::warn!(
         "this node stays a {}, because --part counts only when a node joins. To make it a {1}, run `mainstay cluster remove \
          {2}`, and start it with an empty data directory, --join and --part {1}",

@@ -135,7 +135,7 @@ pub(super) fn rejoin(config: &mut Config) -> anyhow::Result<()> {
     let text = String::from_utf8_lossy(&text);
     let mut lines = text.lines();
     let part = lines.next();
-    let parts = [MemberKind::Voter, MemberKind::Witness, MemberKind::Learner];
+    let parts = [MemberKind::Voter, MemberKind::Witness, MemberKind::Learner, MemberKind::Spare];
     config.kind = parts.into_iter().find(|kind| Some(kind.as_str()) == part).unwrap_or(config.kind);
     config.join.extend(lines.map(str::to_owned));
     Ok(())

@@ -265,6 +265,7 @@ fn start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) ->
         kind: config.kind,
         // A standby must never create a cluster.
         join: is_standby || !config.join.is_empty(),
+        rejoin: config.rejoin,
         mode: config.mode,
         min_in_sync: config.min_in_sync,
         policy: Policy {
@@ -382,7 +383,7 @@ fn is_only_voter(config: &Config, driver: &Driver) -> bool {
     let mut members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
     config.peers.is_empty()
         && config.join.is_empty()
-        && members.all(|m| m.node == driver.me() || m.kind == MemberKind::Learner)
+        && members.all(|m| m.node == driver.me() || matches!(m.kind, MemberKind::Learner | MemberKind::Spare))
 }
 
 /// Hands over to another node if this one is the primary, so that clients need not wait for an election.

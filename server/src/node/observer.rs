@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::events::{Kind, emit, emit_after};
 use crate::metrics::Disk;
-use crate::overview::{clocks_differ, objectives_at_risk};
+use crate::overview::{clocks_differ, objectives_at_risk, spares};
 use crate::service::Node;
 use crate::service::lag::max_lag_of;
 
@@ -222,6 +222,7 @@ impl Observer {
                 }
             }
         }
+        out.extend(spares::used(&self.before, s).map(|text| (Kind::SpareUsed, text)));
         if self.before.role == "primary" {
             out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
         }

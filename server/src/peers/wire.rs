@@ -68,6 +68,7 @@ fn from_kind(kind: MemberKind) -> i32 {
         MemberKind::Witness => v1::Part::Witness,
         MemberKind::Learner => v1::Part::Learner,
         MemberKind::Joining => v1::Part::Joining,
+        MemberKind::Spare => v1::Part::Spare,
     }
     .into()
 }
@@ -79,6 +80,7 @@ fn kind_of(part: i32) -> Option<MemberKind> {
         v1::Part::Witness => Some(MemberKind::Witness),
         v1::Part::Learner => Some(MemberKind::Learner),
         v1::Part::Joining => Some(MemberKind::Joining),
+        v1::Part::Spare => Some(MemberKind::Spare),
     }
 }
 

@@ -98,6 +98,30 @@ impl Cluster {
         self.0.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(not_done)
     }
 
+    /// Makes a learner or a spare a voter.
+    ///
+    /// # Errors
+    /// The reason why the cluster rejected the change.
+    pub async fn add_voter(&self, node: u64) -> Result<(), Failure> {
+        self.0.change(Change::AddVoter(NodeId(node))).await.map_err(not_done)
+    }
+
+    /// Gives the vote of node `old` to node `new`. Returns when the old node can be stopped.
+    ///
+    /// # Errors
+    /// The reason why the cluster rejected the change.
+    pub async fn replace(&self, old: u64, new: u64) -> Result<(), Failure> {
+        self.0.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(not_done)
+    }
+
+    /// Sets how long a voter must be gone before a spare takes its vote.
+    ///
+    /// # Errors
+    /// The reason why the cluster rejected the change.
+    pub async fn set_spare_after(&self, time: std::time::Duration) -> Result<(), Failure> {
+        self.0.change(Change::SpareAfter(time)).await.map_err(not_done)
+    }
+
     /// Removes a member. Returns when the node can be stopped.
     ///
     /// # Errors

@@ -119,7 +119,7 @@ fn is_caught_up(s: &v1::StatusResponse, data_age: Option<Duration>) -> bool {
     let is_recent = data_age.is_some_and(|age| age <= CAUGHT_UP_AGE);
     let counts = |m: &v1::Member| match m.part.as_str() {
         "witness" => true,
-        "learner" => is_recent,
+        "learner" | "spare" => is_recent,
         "voter" => is_recent && (m.in_sync || s.mode != "sync"),
         _ => false,
     };

@@ -13,8 +13,9 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
+use mainstay_replication::core::SPARE_AFTER;
 use mainstay_replication::driver::{ClockDifference, PeerProgress, RoleName};
-use mainstay_replication::rule::{Member, Rule};
+use mainstay_replication::rule::{Member, NodeId, Rule};
 use tokio::sync::Semaphore;
 
 use super::archive::test_restore::Tested;
@@ -69,7 +70,8 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
         primary_addr: role.primary_client_addr.unwrap_or_default(),
         mode: rule.map(|r| r.mode.to_string()).unwrap_or_default(),
         degraded: leads && cluster.is_degraded,
-        members: rule.map(members).unwrap_or_default(),
+        members: rule.map(|r| members(r, leads.then_some(&cluster.caught_up))).unwrap_or_default(),
+        spare_after_ms: rule.map_or(0, spare_after_ms),
         trouble: role.trouble.unwrap_or_default(),
         starts: driver.starts(),
         format: cluster.configuration.as_ref().map_or(0, |c| c.format),
@@ -240,7 +242,11 @@ fn needed_log(store: &Store, archiver: &ArchiveStatus, archived: Lsn) -> (u64, u
     (needed, store.log().lag_bytes_max())
 }
 
-fn members(rule: &Rule) -> Vec<v1::Member> {
+fn spare_after_ms(rule: &Rule) -> u64 {
+    u64::try_from(rule.policy.spare_after.unwrap_or(SPARE_AFTER).as_millis()).unwrap_or(u64::MAX)
+}
+
+fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
     let member = |m: &Member| v1::Member {
         node_id: m.node.0,
         part: m.kind.as_str().to_owned(),
@@ -249,6 +255,7 @@ fn members(rule: &Rule) -> Vec<v1::Member> {
         zone: m.zone.clone(),
         round_trip_us: None,
         is_primary: m.disk == rule.primary,
+        caught_up: caught_up.map(|nodes| nodes.contains(&m.node)),
         in_sync: m.in_sync,
     };
     rule.members.iter().map(member).collect()

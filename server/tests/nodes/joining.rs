@@ -53,12 +53,12 @@ async fn a_member_keeps_its_part_at_a_restart_and_says_so() {
     cluster.start();
     cluster.newcomer(&scratch, 2, "learner").start();
     cluster.settled().await;
-    for part in ["voter", "witness"] {
+    for (part, command) in [("voter", "add-voter"), ("witness", "remove")] {
         let node = cluster.node(2);
         node.kill();
         *node.args.last_mut().unwrap() = part.to_owned();
         node.start();
-        let advice = format!("To make it a {part}, run `mainstay cluster remove 2`");
+        let advice = format!("To make it a {part}, run `mainstay cluster {command} 2`");
         until("a warning", async || node.log(), |log| log.contains("stays a learner") && log.contains(&advice)).await;
         assert_eq!(cluster.settled().await.members[1].part, "learner");
         assert_eq!(cluster.client().status(&cluster.nodes[1].client).await.unwrap().role, "replica");

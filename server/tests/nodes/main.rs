@@ -62,6 +62,7 @@ mod retention;
 mod rewrites;
 mod s3;
 mod single_node;
+mod spares;
 mod stale_reads;
 mod standby;
 #[path = "../support/mod.rs"]

@@ -7,6 +7,7 @@ mod lag;
 mod ledger;
 mod omissions;
 mod scenario;
+mod spares;
 mod timing;
 mod world;
 mod zones;

@@ -41,6 +41,10 @@ pub(super) enum Fault {
     Bound,
     Remove,
     Join,
+    /// An operator moves a vote.
+    MoveVote,
+    /// A node is down for so long that a spare may take its vote.
+    Vanish,
     HandOver,
     /// A node is started again with the new release.
     Upgrade,
@@ -110,8 +114,13 @@ pub(super) struct Outcome {
 /// Runs the scenario of this seed. Returns the first violation.
 pub(super) fn run(seed: u64, mix: &Mix, omitted: Option<Omitted>) -> Result<Outcome, String> {
     let mut w = World::new(seed, omitted);
-    let mix = *mix;
-    create(&mut w, &mix);
+    create(&mut w, mix);
+    go_through(w, *mix)
+}
+
+/// Lets a cluster go through faults, and checks that it recovers.
+pub(super) fn go_through(mut w: World, mix: Mix) -> Result<Outcome, String> {
+    let omitted = w.omitted;
     clients(&mut w);
     if !w.run(ms(5000), |w| w.ledger.acknowledged() > 5)? {
         return Err("the new cluster does not accept writes".into());
@@ -237,6 +246,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             contacts: founders.clone(),
             kind: if n > data && n <= data + witnesses { MemberKind::Witness } else { MemberKind::Voter },
             join: n > data + witnesses,
+            rejoin: false,
             mode: Some(mode),
             min_in_sync,
             policy: super::lag::first_policy(mix, mode),
@@ -288,7 +298,7 @@ fn some_time(w: &World) -> Duration {
     w.time_below(longest)
 }
 
-fn restart_later(w: &mut World, i: usize, time: Duration) {
+pub(super) fn restart_later(w: &mut World, i: usize, time: Duration) {
     let life = w.nodes[i].life;
     w.after(time, move |w| {
         if w.nodes[i].life == life && w.nodes[i].process.is_none() {
@@ -373,6 +383,8 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
             w.nodes[i].reads = 2;
             restart_later(w, i, time);
         }
+        Fault::MoveVote => super::spares::move_vote(w, i, &primaries),
+        Fault::Vanish => super::spares::vanish(w, i),
         Fault::Promote => w.event(i, Event::Force(Force::default())),
         Fault::PrimaryGone => w.event(i, Event::PrimaryGone),
         Fault::ChangeMode | Fault::Remove | Fault::Join | Fault::HandOver => change(w, fault, i, &primaries),
@@ -382,7 +394,7 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
 }
 
 /// Ends a node and gives it an empty disk.
-fn lose_disk(w: &mut World, i: usize) {
+pub(super) fn lose_disk(w: &mut World, i: usize) {
     w.crash(i);
     let fresh = new_disk(w);
     let disk = w.nodes[i].disk.promise.disk;

@@ -3,6 +3,7 @@
 
 mod lost_writes;
 mod prefer_zones;
+mod votes;
 
 use clap::{Args, Subcommand};
 use mainstay_client::LossPolicy;
@@ -17,6 +18,7 @@ use crate::codes::Exit;
 use crate::config::{check_bound, parse_loss, parse_max_lag};
 use crate::service::lag::max_lag_message;
 use lost_writes::LostWritesArgs;
+use votes::{AddVoterArgs, ReplaceArgs, SpareAfterArgs};
 
 /// Show and change the members, the commit mode and the primary
 #[derive(Debug, Subcommand)]
@@ -26,6 +28,7 @@ Examples:
   mainstay cluster mode sync --min-in-sync 2
   mainstay cluster switchover --to 3
   mainstay cluster remove 4
+  mainstay cluster replace 2 --with 4
   mainstay cluster lost-writes
 
 A cluster replaces a failed primary by itself, and takes nodes back when they return. To add a node, start
@@ -41,6 +44,12 @@ Examples:
     Mode(ModeArgs),
     /// Remove a node; you can switch it off once the command has finished
     Remove(RemoveArgs),
+    /// Make a learner or a spare a voter
+    AddVoter(AddVoterArgs),
+    /// Give the vote of a node to another one, and remove the first
+    Replace(ReplaceArgs),
+    /// Set how long a voter must be gone before a spare takes its vote
+    SpareAfter(SpareAfterArgs),
     /// Move the primary's role to another node without losing a write
     Switchover(SwitchoverArgs),
     /// Choose the zones in which the primary runs
@@ -159,6 +168,8 @@ struct Member {
     peer_addr: String,
     zone: Option<String>,
     round_trip_ms: Option<f64>,
+    /// Unknown without a primary.
+    caught_up: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -194,6 +205,9 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
                 format!("node {} has left the cluster and can be switched off", args.node)
             })
         }
+        ClusterCommand::AddVoter(args) => votes::add_voter(global, args).await,
+        ClusterCommand::Replace(args) => votes::replace(global, args).await,
+        ClusterCommand::SpareAfter(args) => votes::spare_after(global, args).await,
         ClusterCommand::Switchover(args) => {
             let primary = connect::client(global)?.switch_over(args.to.unwrap_or(0)).await?;
             print(global, Changed { primary: Some(primary), ..Changed::default() }, || {
@@ -250,16 +264,21 @@ async fn members(global: &Global) -> anyhow::Result<Exit> {
         peer_addr: m.peer_addr.clone(),
         zone: Some(m.zone.clone()).filter(|zone| !zone.is_empty()),
         round_trip_ms: m.round_trip_us.map(|us| us as f64 / 1000.0),
+        caught_up: m.caught_up,
     };
     let members = Members { members: newest.into_iter().flat_map(|s| &s.members).map(member).collect() };
     output::print(global.output, &members, || {
         let row = |m: &Member| {
             let part = if m.primary { "primary".to_owned() } else { m.part.clone() };
+            let caught_up = m.caught_up.map_or("-", |yes| if yes { "yes" } else { "no" });
             let zone = m.zone.as_deref().unwrap_or("-").to_owned();
             let round_trip = m.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
-            vec![m.node.to_string(), part, m.addr.clone(), m.peer_addr.clone(), zone, round_trip]
+            vec![m.node.to_string(), part, m.addr.clone(), m.peer_addr.clone(), caught_up.to_owned(), zone, round_trip]
         };
-        output::table(&["node", "part", "addr", "peer addr", "zone", "round trip"], members.members.iter().map(row))
+        output::table(
+            &["node", "part", "addr", "peer addr", "caught up", "zone", "round trip"],
+            members.members.iter().map(row),
+        )
     })?;
     Ok(Exit::Ok)
 }

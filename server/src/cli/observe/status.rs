@@ -74,6 +74,7 @@ fn text(r: &Overview) -> String {
         .zones
         .sentences
         .iter()
+        .chain(&r.spares)
         .chain(r.link_sentences())
         .chain(failover)
         .chain(&r.test_restore)

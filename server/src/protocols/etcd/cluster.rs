@@ -38,5 +38,5 @@ impl Cluster for Etcd {
 
 /// Whether a member has no vote.
 pub(super) fn is_learner(member: &v1::Member) -> bool {
-    matches!(member.part.as_str(), "learner" | "joining")
+    matches!(member.part.as_str(), "learner" | "spare" | "joining")
 }

@@ -75,6 +75,9 @@ impl Admin for AdminApi {
             }
             Some(Change::PreferZones(p)) => format!("prefer zones {:?}", p.zones),
             Some(Change::Remove(node)) => format!("remove node {node}"),
+            Some(Change::AddVoter(node)) => format!("make node {node} a voter"),
+            Some(Change::Replace(r)) => format!("replace node {} with node {}", r.old_node, r.new_node),
+            Some(Change::SpareAfterMs(ms)) => format!("use a spare after {ms} ms"),
             None => String::new(),
         };
         let request = noted(request, describe)?;
@@ -84,6 +87,9 @@ impl Admin for AdminApi {
             Change::BoundedMode(m) => self.0.cluster.set_bounded_mode(m).await,
             Change::PreferZones(p) => self.0.cluster.prefer_zones(p.zones).await,
             Change::Remove(node) => self.0.cluster.remove(node).await,
+            Change::AddVoter(node) => self.0.cluster.add_voter(node).await,
+            Change::Replace(r) => self.0.cluster.replace(r.old_node, r.new_node).await,
+            Change::SpareAfterMs(ms) => self.0.cluster.set_spare_after(Duration::from_millis(ms)).await,
         }
         .map_err(status)?;
         Ok(Response::new(v1::ChangeClusterResponse {}))

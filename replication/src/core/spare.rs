@@ -1,0 +1,165 @@
+//! Gives a vote to a node that follows the log: to a spare when a voter is gone (R30), or as an operator asks (R14).
+//!
+//! One configuration moves the vote, so the old and the new rule both apply until it is confirmed (R10). A node gets a vote only
+//! when it has caught up. Otherwise the cluster would count a copy that does not exist.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
+
+use super::{Core, Refused, Role, omits};
+use crate::rule::{DiskId, Member, MemberKind, NodeId, Rule};
+
+/// How long a voter must be gone before a spare takes its vote, unless the cluster has another time.
+pub const SPARE_AFTER: Duration = Duration::from_secs(60);
+/// The times that an operator can choose. After a shorter one, each restart of a voter would move its vote.
+pub const SPARE_AFTER_RANGE: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(2)..=Duration::from_secs(7 * 86_400);
+
+impl Core {
+    /// The members that answer and, if they hold data, keep up with the log. Only a primary knows them.
+    #[must_use]
+    pub fn caught_up(&self) -> Vec<NodeId> {
+        let members = self.rule().into_iter().flat_map(|rule| &rule.members);
+        members.filter(|m| self.has_caught_up(m)).map(|m| m.node).collect()
+    }
+
+    fn has_caught_up(&self, member: &Member) -> bool {
+        let Role::Primary(state) = &self.role else { return false };
+        let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
+        let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
+        // If the first commit of this epoch needs the voter that is gone, there is no commit LSN to keep up with.
+        let has_log = if state.is_settled {
+            peer.kept_up_since.is_some()
+        } else {
+            state.start > Lsn::ZERO && peer.durable >= state.start
+        };
+        member.disk == self.me.disk || is_here && (has_log || !member.kind.has_data())
+    }
+
+    fn may_get_vote(&self, member: &Member) -> bool {
+        self.has_caught_up(member) || omits!(self, CaughtUp)
+    }
+
+    /// Lets a spare and a voter that has been gone for long enough exchange their parts (R30).
+    pub(super) fn use_spare(&mut self) {
+        let now = self.facts.now;
+        let me = self.me.disk;
+        let timeout = self.times().timeout;
+        let waits = !omits!(self, SpareWaits);
+        let (Role::Primary(state), Some(configuration)) = (&mut self.role, &self.promise.configuration) else { return };
+        let rule = &configuration.rule;
+        let after = rule.policy.spare_after.unwrap_or(SPARE_AFTER).max(timeout);
+        let mut gone = None;
+        for voter in rule.members.iter().filter(|m| m.kind == MemberKind::Voter && m.disk != me) {
+            let peer = state.peers.entry(voter.disk).or_default();
+            // A new disk of a voter has never answered, but it has not been gone since this epoch began.
+            let expected = *peer.expected_since.get_or_insert(now);
+            let silence = now.saturating_sub(peer.heard.unwrap_or(expected));
+            if silence >= if waits { after } else { timeout } {
+                gone = gone.or(Some(voter.clone()));
+            }
+        }
+        let Some(gone) = gone.filter(|_| self.may_change().is_ok()) else { return };
+        let Some(spare) = self.best_spare(&gone) else { return };
+        // If it is refused now, the next tick tries again.
+        let _ = self.propose(|rule| {
+            set_kind(rule, spare, MemberKind::Voter);
+            set_kind(rule, gone.disk, MemberKind::Spare);
+        });
+    }
+
+    /// Prefers the zone of the voter that is gone, and then a zone with few voters, so that the voters stay spread.
+    fn best_spare(&self, gone: &Member) -> Option<DiskId> {
+        let members = &self.rule()?.members;
+        let voters_in = |zone: &str| members.iter().filter(|m| m.kind.votes() && m.zone == zone).count();
+        let spares = members.iter().filter(|m| m.kind == MemberKind::Spare && self.may_get_vote(m));
+        spares.min_by_key(|m| (Reverse(m.zone == gone.zone), voters_in(&m.zone), m.node)).map(|m| m.disk)
+    }
+
+    /// The part of a member that asks to join with a new disk. A voter and a spare may have exchanged their parts since their
+    /// settings were written, so each keeps the one that it has (R30).
+    pub(super) fn part_with_new_disk(&self, old: MemberKind, wanted: MemberKind) -> MemberKind {
+        match (old, wanted) {
+            (MemberKind::Voter, MemberKind::Joining) => old,
+            (MemberKind::Voter, MemberKind::Spare) | (MemberKind::Spare, MemberKind::Joining)
+                if !omits!(self, KeptPart) =>
+            {
+                old
+            }
+            _ => wanted,
+        }
+    }
+
+    pub(super) fn set_spare_after(&mut self, time: Duration) -> Result<(), Refused> {
+        if !SPARE_AFTER_RANGE.contains(&time) {
+            return Err(Refused("the time after which a spare takes a vote must be 2 seconds to 7 days".into()));
+        }
+        self.propose(|rule| rule.policy.spare_after = Some(time))
+    }
+
+    pub(super) fn add_voter(&mut self, node: NodeId) -> Result<(), Refused> {
+        if self.member(node)?.kind == MemberKind::Voter {
+            return Ok(());
+        }
+        let disk = self.next_voter(node)?;
+        self.propose(|rule| set_kind(rule, disk, MemberKind::Voter))
+    }
+
+    /// Makes `new` a voter, unless it is one, and removes the voter `old`.
+    pub(super) fn replace(&mut self, old: NodeId, new: NodeId) -> Result<(), Refused> {
+        let kind = self.member(old)?.kind;
+        if old == new {
+            return Err(Refused(format!("node {old} cannot replace itself; give the new node another ID")));
+        }
+        if kind != MemberKind::Voter {
+            return Err(Refused(format!(
+                "node {old} is no voter with data (its part is {}); remove it with `mainstay cluster remove {old}`",
+                kind.as_str()
+            )));
+        }
+        if old == self.me.node {
+            return Err(Refused(format!("node {old} is the primary; hand over first (`mainstay cluster switchover`)")));
+        }
+        let disk = self.next_voter(new)?;
+        self.propose(|rule| {
+            set_kind(rule, disk, MemberKind::Voter);
+            rule.members.retain(|m| m.node != old);
+        })
+    }
+
+    fn member(&self, node: NodeId) -> Result<&Member, Refused> {
+        let member = self.rule().and_then(|rule| rule.by_node(node));
+        member.ok_or_else(|| Refused(format!("there is no node {node} in this cluster")))
+    }
+
+    /// The disk of a node that can be a voter with data now.
+    fn next_voter(&self, node: NodeId) -> Result<DiskId, Refused> {
+        let member = self.member(node)?;
+        if !member.kind.has_data() {
+            return Err(Refused(format!("node {node} is a witness, and holds no data")));
+        }
+        if !self.may_get_vote(member) {
+            return Err(Refused(format!("node {node} has not caught up; `mainstay status` shows why")));
+        }
+        Ok(member.disk)
+    }
+
+    /// Asks the primary to take this node in again, if it was removed before it started and is set to rejoin. Its votes and its
+    /// log are intact, so it keeps them. Returns whether it asked.
+    pub(super) fn ask_to_rejoin(&mut self, members: Vec<(String, DiskId)>) -> bool {
+        // If another disk has the number of this node now, this one must stay out.
+        let asks = self.start.rejoin && self.rule().is_some_and(|rule| rule.by_node(self.me.node).is_none());
+        if asks {
+            self.ask_to_join(members, true);
+        }
+        asks
+    }
+}
+
+fn set_kind(rule: &mut Rule, disk: DiskId, kind: MemberKind) {
+    for member in rule.members.iter_mut().filter(|m| m.disk == disk) {
+        (member.kind, member.in_sync) = (kind, kind == MemberKind::Voter);
+    }
+}

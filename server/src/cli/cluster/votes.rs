@@ -1,0 +1,158 @@
+//! `mainstay cluster add-voter`, `replace` and `spare-after`. The primary refuses a vote to a node that is behind, so the
+//! commands wait until the node has caught up.
+
+use std::time::Duration;
+
+use clap::Args;
+use mainstay_proto::v1::Member;
+use mainstay_replication::core::SPARE_AFTER_RANGE;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::print;
+use crate::cli::failure::{Hint, usage};
+use crate::cli::observe::status::{ask, primary};
+use crate::cli::{Global, connect, output};
+use crate::codes::Exit;
+use crate::format::size;
+use crate::format::time::parse_duration;
+
+/// Time between two questions whether a node has caught up.
+const POLL: Duration = Duration::from_millis(200);
+/// Maximum wait for a node that was just started to become a member.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Make a learner or a spare a voter
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster add-voter 4
+
+An even number of voters survives no more failures than the odd number below it.")]
+pub struct AddVoterArgs {
+    /// ID of the node
+    node: u64,
+    /// Maximum time to wait until the node has caught up
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    wait: Duration,
+}
+
+/// Give the vote of a node to another one, and remove the first
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster replace 2 --with 4
+
+First start the new node with `mainstay server --join HOST:PORT --part learner`. The old node stays a member
+until the new one has caught up. If the old node is the primary, it hands over to the new one.")]
+pub struct ReplaceArgs {
+    /// ID of the voter that leaves
+    node: u64,
+    /// ID of the node that takes its vote
+    #[arg(long, value_name = "N")]
+    with: u64,
+    /// Maximum time to wait until the new node has caught up
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    wait: Duration,
+}
+
+/// Set how long a voter must be gone before a spare takes its vote
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster spare-after 5m
+
+A new cluster waits for 60s. To add a spare, start it with `mainstay server --join HOST:PORT --part spare`.")]
+pub struct SpareAfterArgs {
+    /// 2s to 7d
+    #[arg(value_name = "DURATION", value_parser = parse_spare_after)]
+    time: Duration,
+}
+
+fn parse_spare_after(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    if SPARE_AFTER_RANGE.contains(&time) { Ok(time) } else { Err("must be 2s to 7d".to_owned()) }
+}
+
+pub(super) async fn add_voter(global: &Global, AddVoterArgs { node, wait }: AddVoterArgs) -> anyhow::Result<Exit> {
+    until_caught_up(global, node, wait).await?;
+    connect::client(global)?.add_voter(node).await?;
+    print(global, json!({ "voter": node }), || format!("node {node} is a voter"))
+}
+
+pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Result<Exit> {
+    let ReplaceArgs { node: old, with: new, wait } = args;
+    if old == new {
+        return Err(usage("a node cannot replace itself; to replace its disk, start it with an empty data directory"));
+    }
+    // The primary checks this, too, but only after the long wait.
+    let part = member(global, old).await?.0.part;
+    if part != "voter" {
+        let what = format!("node {old} is no voter with data (its part is {part})");
+        return Err(hint(what, &format!("remove it with `mainstay cluster remove {old}`")));
+    }
+    let client = connect::client(global)?;
+    if until_caught_up(global, new, wait).await? == old {
+        // The new node may be the only other one, and only a voter can take over.
+        client.add_voter(new).await?;
+        client.switch_over(new).await?;
+    }
+    client.replace_member(old, new).await?;
+    print(global, json!({ "voter": new, "removed": old }), || {
+        format!("node {new} is a voter; node {old} has left the cluster and can be switched off")
+    })
+}
+
+pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
+    connect::client(global)?.set_spare_after(time).await?;
+    let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    print(global, json!({ "spare_after_ms": ms }), || {
+        format!("a spare now takes the vote of a node that has been gone for {}", size::millis(ms))
+    })
+}
+
+/// Returns what the primary knows about a node, and the ID of the primary.
+async fn member(global: &Global, node: u64) -> anyhow::Result<(Member, u64)> {
+    let began = Instant::now();
+    loop {
+        let answers = ask(global).await?;
+        let lead = primary(&answers).map(|(_, s)| s);
+        match lead.map(|s| (s.members.iter().find(|m| m.node_id == node), s.node_id)) {
+            Some((Some(member), primary)) => return Ok((member.clone(), primary)),
+            Some(_) if began.elapsed() >= JOIN_TIMEOUT => {
+                let what = format!("there is no node {node} in this cluster");
+                return Err(hint(what, "`mainstay cluster members` lists the nodes; start a new one with --join"));
+            }
+            None if began.elapsed() >= global.timeout => {
+                let (what, next) = ("the cluster has no primary now".into(), "look at `mainstay status`".into());
+                return Err(Hint { what, next, exit: Exit::Unavailable }.into());
+            }
+            _ => tokio::time::sleep(POLL).await,
+        }
+    }
+}
+
+/// Waits until the primary says that a node has caught up. Returns the ID of the primary.
+async fn until_caught_up(global: &Global, node: u64, wait: Duration) -> anyhow::Result<u64> {
+    let began = Instant::now();
+    let mut has_told = false;
+    loop {
+        let (member, primary) = member(global, node).await?;
+        match member.caught_up {
+            Some(true) => return Ok(primary),
+            None => return Err(hint("the primary runs a release without this command".into(), "upgrade all nodes")),
+            Some(false) if began.elapsed() >= wait => {
+                let what = format!("node {node} has not caught up in time");
+                return Err(hint(what, "look at `mainstay status`, and run the command again"));
+            }
+            Some(false) if !std::mem::replace(&mut has_told, true) => {
+                output::eprint(format!("waiting until node {node} has caught up"));
+            }
+            Some(false) => tokio::time::sleep(POLL).await,
+        }
+    }
+}
+
+fn hint(what: String, next: &str) -> anyhow::Error {
+    Hint { what, next: next.to_owned(), exit: Exit::Failed }.into()
+}
