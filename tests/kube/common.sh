@@ -44,6 +44,7 @@ finish() {
   local status=$? file
   # Background loops end when they see this file.
   touch "$dir/end"
+  ${before_finish:-} || true
   wait
   for file in "$dir"/*.pid; do
     [ ! -e "$file" ] || crash "$(basename "$file" .pid)"

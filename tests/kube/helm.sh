@@ -1,44 +1,36 @@
 #!/usr/bin/env bash
-# Installs the Helm chart on a real kube-apiserver. There is no kubelet, so this script creates the pods and runs their
-# containers as local processes. It changes only their addresses and paths.
+# Installs, upgrades and scales the Helm chart with a real kube-apiserver and controller-manager. kubelet.py runs the pods.
+#
+# The first installation uses the chart of the last release.
 source "$(dirname "$0")/common.sh"
-need kube-apiserver kubectl helm jq
+need kube-apiserver kube-controller-manager kubectl helm jq
 export HELM_CACHE_HOME=$dir/helm HELM_CONFIG_HOME=$dir/helm HELM_DATA_HOME=$dir/helm
 chart=$here/../../deploy/helm/mainstay
-start_store 1
-start_apiserver
-eventually kubectl get namespace default
-read -ra pod_ports < <(free_ports 9)
+RELEASE=3da5262
 
 same() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }
+ok() { echo "ok: $1 (${SECONDS}s)"; }
 
-# variables N CONTAINER: prints the environment of a container in pod N.
-variables() {
-  local n=$1
-  jq -r --argjson c "$2" '.spec.containers[$c].env[] | "\(.name)=\(.value // .valueFrom.fieldRef.fieldPath)"' "$dir/pod.json" |
-    sed -E "s|=metadata.name$|=orders-$n|; s|=metadata.labels.*pod-index.*|=$n|; s|\\$\(POD\)|orders-$n|
-      s|=/tls/|=$dir/tls/|; s|=/data/|=$dir/pod$n/|; s|kubernetes.default.svc|$(address 0)|
-      s|orders-1.orders:7401|127.0.0.1:${pod_ports[3]}|
-      s|orders-2.orders:7401|127.0.0.1:${pod_ports[4]}|
-      s|orders-3.orders:7401|127.0.0.1:${pod_ports[5]}|
-      s|orders-$n.orders.default.svc|127.0.0.1|; s|=0\.0\.0\.0:|=127.0.0.1:|
-      s|:7400|:${pod_ports[n - 1]}|; s|:7401|:${pod_ports[n + 2]}|; s|:7402|:${pod_ports[n + 5]}|"
+ip_of() { kubectl get pod "orders-$1" -o 'jsonpath={.status.podIP}'; }
+
+# at N ARGUMENT...: runs a command of an administrator against pod N.
+at() {
+  "$MAINSTAY" "${@:2}" --tls-cert "$dir/tls/admin.crt" --endpoints "$(ip_of "$1"):7400"
 }
 
-start_pod() {
-  jq --arg name "orders-$1" '. * {apiVersion: "v1", kind: "Pod", metadata: {name: $name}} | .spec.volumes += [{name: "data"}]' \
-    "$dir/pod.json" | kubectl create -f -
-  mapfile -t env < <(variables "$1" 0)
-  spawn "pod$1" env "${env[@]}" "$MAINSTAY" server
-  mapfile -t env < <(variables "$1" 1)
-  spawn "label$1" env -C "$dir/account" "${env[@]}" bash -c "$(jq -r '.spec.containers[1].command[2]' "$dir/pod.json")"
+# has_members TEXT: all members have caught up, and these are their IDs and parts.
+has_members() {
+  same "$(at 2 cluster members -o json | jq -r '[.members[] | "\(.node):\(.part)\(if .caught_up then "" else "?" end)"] | join(" ")')" "$1"
 }
 
-# in_pod N ARGUMENT...: like `kubectl exec orders-N -- mainstay ARGUMENT...`.
-in_pod() {
-  mapfile -t env < <(variables "$1" 0)
-  env "${env[@]}" MAINSTAY_ENDPOINTS="127.0.0.1:${pod_ports[$1 - 1]}" "$MAINSTAY" "${@:2}"
+# runs N: there are exactly N pods, and all are ready and have the newest template.
+runs() {
+  kubectl get statefulset orders -o json | jq -ec --argjson n "$1" '(.status | [.replicas, .readyReplicas // 0, .updatedReplicas // 0])
+    == [$n, $n, $n] and .status.observedGeneration == .metadata.generation'
 }
+
+upgrade() { helm upgrade orders "$chart" --reuse-values "$@" >/dev/null; }
+scale() { kubectl scale statefulset orders --replicas "$1" >/dev/null; }
 
 # selected SERVICE: prints the pods that a Service selects.
 selected() {
@@ -47,35 +39,112 @@ selected() {
   kubectl get pods -l "$labels" -o 'jsonpath={.items[*].metadata.name}'
 }
 
-probe() { curl -fsSk -m 5 "https://127.0.0.1:${pod_ports[$1 + 5]}$2"; }
-
 selects_the_primary() {
-  [[ $(selected orders-primary) =~ ^orders-([123])$ ]] && probe "${BASH_REMATCH[1]}" /primary && echo "${BASH_REMATCH[1]}" >"$dir/primary"
+  [[ $(selected orders-primary) =~ ^orders-([0-9])$ ]] && echo "${BASH_REMATCH[1]}" >"$dir/primary" &&
+    curl -fsSk -m 5 "https://$(ip_of "$(cat "$dir/primary")"):7402/primary"
 }
 
-"$MAINSTAY" cert create-ca --dir "$dir/tls" >/dev/null
-for n in 1 2 3; do "$MAINSTAY" cert create-node "orders-$n" --dir "$dir/tls" >/dev/null; done
-helm lint --quiet --strict "$chart"
-helm install plain "$chart" --set settings.listen.insecure=true,primaryService=false >/dev/null
-echo 'settings: { storage.memory_limit: 134217728 }' |
-  helm install orders "$chart" --values - --set tlsSecret=orders-tls,certificatePerPod=true \
-    --set "settings.archive.repository=file://$dir/orders" >/dev/null
-kubectl get statefulset orders -o 'jsonpath={.spec.template}' >"$dir/pod.json"
-variables 1 0 | grep -x MAINSTAY__STORAGE__MEMORY_LIMIT=134217728
-echo "ok: the apiserver accepts the chart"
+# leads N: moves the primary to node N.
+leads() { at 2 cluster switchover --to "$1" || at 2 cluster members | grep "^$1 *primary"; }
 
-mkdir "$dir/account"
-kubectl create token orders >"$dir/account/token"
-cp "$dir/apiserver.crt" "$dir/account/ca.crt"
-for n in 1 2 3; do start_pod $n; done
-for n in 1 2 3; do eventually probe $n /readyz; done
-eventually in_pod 2 put key value --ack archived
-eventually in_pod 2 status
-echo "ok: the pods become ready, and commands work in them"
+# The pods were stopped one after the other.
+stopped_alone() {
+  same "$(xargs -d '\n' <"$dir/stops")" "$1"
+  rm "$dir/stops"
+}
+
+mkdir "$dir/image" "$dir/released"
+ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
+if git -C "$here/../.." archive "$RELEASE:deploy/helm/mainstay" | tar -x -C "$dir/released"; then
+  released=$dir/released
+else
+  echo "left out: the chart of the last release, because the history does not go back to $RELEASE"
+  released=$chart
+fi
+{
+  "$MAINSTAY" cert create-ca --dir "$dir/tls"
+  "$MAINSTAY" cert create-client admin --admin --dir "$dir/tls"
+  for name in node orders-{1..5}; do "$MAINSTAY" cert create-node "$name" --dir "$dir/tls"; done
+} >"$dir/certs.log" 2>&1
+
+start_store 1
+start_apiserver
+eventually kubectl get namespace default
+spawn controllers kube-controller-manager --kubeconfig="$KUBECONFIG" --secure-port=0 --leader-elect=false \
+  --controllers=statefulset,serviceaccount --flex-volume-plugin-dir="$dir/plugins"
+# Not with `spawn`: after SIGTERM, it ends the processes of its pods.
+python3 -B "$here/kubelet.py" "$dir" >"$dir/kubelet.log" 2>&1 &
+before_finish="kill $!"
+
+helm lint --quiet --strict "$chart"
+helm install plain "$chart" --set settings.listen.insecure=true,primaryService=false,replicas=1 >/dev/null
+kubectl get statefulset plain -o json | grep '"1=plain-1.plain:7401"' >/dev/null
+eventually kubectl auth can-i --quiet get statefulsets/plain --subresource scale --as system:serviceaccount:default:default
+for wrong in replicas=17 replicas=many voters=4; do
+  { helm template "$chart" --set $wrong 2>&1 || true; } | grep -q "${wrong%=*} must be"
+done
+ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
+
+kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
+echo "settings: { archive.repository: 'file://$dir/orders' }" |
+  helm install orders "$released" --values - --set tlsSecret=orders-tls >/dev/null
+eventually runs 3
+eventually at 2 put first value --ack archived
+# The old values lack all keys that are new.
+upgrade --dry-run=server
+echo 'settings: { storage.memory_limit: 134217728 }' | upgrade --values - --set certificatePerPod=true,primaryService=true
+kubectl get statefulset orders -o json | grep '"134217728"' >/dev/null
+eventually runs 3
+eventually has_members "1:voter 2:voter 3:voter"
+stopped_alone "orders-3 orders-2 orders-1"
+ok "an installation of the last release is upgraded, one pod after the other"
 
 same "$(selected orders-read)" "orders-1 orders-2 orders-3"
+scale 5
+eventually has_members "1:voter 2:voter 3:voter 4:learner 5:learner"
+eventually runs 5
+eventually curl -fsSk -m 5 "https://$(ip_of 5):7402/replica?max_lag=5s"
+ok "more pods join as learners, and serve reads"
+
+eventually leads 1
 eventually selects_the_primary
-crash "label$(cat "$dir/primary")"
-crash "pod$(cat "$dir/primary")"
+touch "$dir/orders-1.dead"
+eventually has_members "1:voter? 2:voter 3:voter 4:learner 5:learner"
 eventually selects_the_primary
-echo "ok: the Service follows the primary when its machine dies"
+ok "the Service follows the primary when its machine dies"
+
+# Kubernetes replaces the pods from the last one down, although the first one is dead.
+upgrade --set settings.storage.scrub_rate=1MiB
+eventually grep "waiting for other voters; behind: .*1" "$dir/orders-3.log"
+eventually at 3 put second value
+rm "$dir/stops" "$dir/orders-1.dead"
+eventually runs 5
+stopped_alone "orders-3 orders-2 orders-1"
+ok "an upgrade keeps the number of pods, and stops no voter while another one is behind"
+
+scale 4
+eventually runs 4
+eventually has_members "1:voter 2:voter 3:voter 4:learner"
+upgrade --set voters=5
+scale 5
+eventually runs 5
+eventually has_members "1:voter 2:voter 3:voter 4:voter 5:voter"
+ok "a pod leaves and joins again with its old volume, and a learner becomes a voter"
+
+eventually leads 5
+touch "$dir/orders-4.dead"
+scale 3
+eventually runs 3
+eventually has_members "1:voter 2:voter 3:voter"
+ok "a primary hands over and leaves, and a dead pod is removed"
+
+scale 0
+eventually runs 0
+scale 3
+eventually runs 3
+eventually has_members "1:voter 2:voter 3:voter"
+scale 2
+eventually runs 2
+eventually has_members "1:voter 2:voter"
+for key in first second; do eventually at 2 get $key; done
+ok "the data and the members survive a time without pods"

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: mainstay
-description: Three nodes of Mainstay, a replicated key-value store
+description: A cluster of Mainstay, a replicated key-value store
 type: application
-version: 0.2.0
+version: 0.3.0
 kubeVersion: ">=1.28.0-0"

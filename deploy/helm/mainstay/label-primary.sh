@@ -1,6 +1,7 @@
 # While the node in this pod is the primary, gives the pod the label mainstay/role=primary, and takes it from the others.
 # They cannot do that themselves if their machine is dead. A wrong label is safe: only the real primary commits writes.
-trap exit TERM
+stopping=
+trap stopping=yes TERM
 
 label() {
   curl --silent --show-error --fail --max-time 5 --output /dev/null --cacert ca.crt --request PATCH \
@@ -11,11 +12,16 @@ label() {
 due=0
 while sleep 1; do
   # The check stays inside the pod, and the certificate does not name its loopback address.
-  if ! curl --silent --fail --insecure --max-time 2 --output /dev/null "$CHECK_URL"; then
+  curl --silent --fail --insecure --max-time 2 --output /dev/null "$CHECK_URL"
+  result=$?
+  # The node may run for minutes after the signal, and lead. 7 means that its port is closed.
+  if [ -n "$stopping" ] && ((result == 7)); then exit; fi
+  if ((result != 0)); then
     due=0
   elif ((SECONDS >= due)) && label "$POD" '"primary"'; then
     for other in $PODS; do
-      [ "$other" = "$POD" ] || label "$other" null
+      # There may be fewer pods than voters.
+      [ "$other" = "$POD" ] || label "$other" null 2>/dev/null
     done
     # Repeat it, because a request of the former primary may arrive late.
     due=$((SECONDS + 10))

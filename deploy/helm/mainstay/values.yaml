@@ -1,13 +1,20 @@
 # Build the image from deploy/Dockerfile, and push it to your registry.
 image: mainstay
 
+# The number of pods, at most 16. Each needs a machine of its own. If it is null, a new release has 3, and an upgrade keeps the
+# current number. Leave it null if an autoscaler or `kubectl scale` chooses the number.
+replicas: null
+# How many of the first pods vote: 1, 3, 5, 7 or 9. The others are learners, which serve stale reads. Before you lower it, scale
+# down to the new number.
+voters: 3
+
 # A Secret with ca.crt and the certificates and keys from `mainstay cert create-node`. Without it, the nodes start only with
 # the setting `listen.insecure: true`. Then everybody in this network can read and write all keys.
 tlsSecret: ""
 # If true, each pod uses the files with its name, such as orders-1.crt and orders-1.key. If false, all use node.crt and node.key.
 certificatePerPod: false
 
-# Creates the Service NAME-primary. This adds a small container to each pod, and a Role that lets it patch the three pods.
+# Creates the Service NAME-primary. This adds a small container to each pod, and a Role that lets it patch the voting pods.
 primaryService: true
 
 # Any keys that `mainstay config print` lists, nested or with dots: `archive.repository: s3://my-bucket/prod`.

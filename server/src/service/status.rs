@@ -80,7 +80,6 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
         ..Default::default()
     };
     super::zones::add(&cluster, leads, &mut out);
-    let known = driver.peers();
     let archived = archive.status();
     let now_us = driver.store().map_or(0, |store| store.env().clock.wall().0);
     let mut unarchived = None;
@@ -102,8 +101,8 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
     if let Some(rule) = rule.filter(|_| leads) {
         out.tolerated_failures = u32::try_from(cluster.tolerated_failures).unwrap_or(0);
         let others = rule.members.iter().filter(|m| m.node != driver.me() && m.kind.has_data());
-        let known = |m: &Member| known.get(&m.node).cloned().unwrap_or_default();
-        let row = |m: &Member| peer(m, known(m), out.appended_lsn, CommitTs(now_us));
+        let known = driver.peers();
+        let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn, CommitTs(now_us));
         out.peers = others.map(row).collect();
     }
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
@@ -261,7 +260,8 @@ fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
     rule.members.iter().map(member).collect()
 }
 
-fn peer(m: &Member, p: PeerProgress, head: u64, now: CommitTs) -> v1::PeerStatus {
+fn peer(m: &Member, known: Option<&PeerProgress>, head: u64, now: CommitTs) -> v1::PeerStatus {
+    let p = known.cloned().unwrap_or_default();
     let lag_records = records_between(p.durable.0, head);
     let state = match (p.connected, lag_records > 10_000) {
         (false, _) => "disconnected",

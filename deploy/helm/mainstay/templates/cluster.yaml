@@ -1,5 +1,10 @@
 {{- $name := .Release.Name }}
-{{- $certificate := ternary "/tls/$(POD).crt" "/tls/node.crt" .Values.certificatePerPod }}
+{{- $certificate := ternary "/tls/$(POD).crt" "/tls/node.crt" (default false .Values.certificatePerPod) }}
+{{- $replicas := include "mainstay.replicas" . | int }}
+{{- $voters := include "mainstay.voters" . | int }}
+{{- /* The pods that create the cluster. From three pods on, scaling does not change the pod template, so it restarts nothing. */}}
+{{- $founders := min 3 $voters (default 3 $replicas) | int }}
+{{- $checkUrl := printf "%s://127.0.0.1:7402/primary" (ternary "http" "https" (empty .Values.tlsSecret)) }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -39,7 +44,7 @@ metadata:
   name: {{ $name }}
 spec:
   serviceName: {{ $name }}
-  replicas: 3
+  replicas: {{ $replicas }}
   # Pod NAME-1 is node 1.
   ordinals: { start: 1 }
   podManagementPolicy: Parallel
@@ -54,8 +59,8 @@ spec:
       serviceAccountName: {{ $name }}
       {{- end }}
       automountServiceAccountToken: false
-      # A primary hands over to another node before it stops.
-      terminationGracePeriodSeconds: 60
+      # A pod stops within seconds, unless it waits for another voter that is behind.
+      terminationGracePeriodSeconds: 600
       securityContext: { runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000 }
       # Each node needs a machine of its own, so that the cluster survives the loss of one.
       affinity:
@@ -66,6 +71,9 @@ spec:
       containers:
         - name: mainstay
           image: {{ .Values.image }}
+          command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "start.sh") | toJson }}]
+          lifecycle:
+            preStop: { exec: { command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "stop.sh") | toJson }}] } }
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }
@@ -76,11 +84,20 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
             - { name: MAINSTAY__NODE__DATA, value: /data/mainstay }
             - name: MAINSTAY__NODE__PEERS
-              value: {{ range $n := list 1 2 3 }}{{ if gt $n 1 }},{{ end }}{{ $n }}={{ $name }}-{{ $n }}.{{ $name }}:7401{{ end }}
+              value: {{ range $n := untilStep 1 (add1 $founders | int) 1 }}{{ if gt $n 1 }},{{ end }}{{ $n }}={{ $name }}-{{ $n }}.{{ $name }}:7401{{ end }}
             - { name: MAINSTAY__LISTEN__CLIENT, value: "0.0.0.0:7400" }
             - { name: MAINSTAY__LISTEN__PEER, value: "0.0.0.0:7401" }
             - { name: MAINSTAY__LISTEN__HTTP, value: "0.0.0.0:7402" }
             - { name: MAINSTAY__LISTEN__ADVERTISE, value: $(POD).{{ $name }}.{{ .Release.Namespace }}.svc }
+            # For start.sh and stop.sh.
+            - { name: MAINSTAY_ENDPOINTS, value: "127.0.0.1:7400" }
+            - { name: VOTERS, value: {{ quote $voters }} }
+            - { name: POD_ADDRESS, value: "{{ $name }}-#.{{ $name }}.{{ .Release.Namespace }}.svc:7400" }
+            - { name: POD_LOG, value: /proc/1/fd/2 }
+            - { name: ACCOUNT, value: /account }
+            - { name: CHECK_URL, value: {{ quote $checkUrl }} }
+            - name: SCALE_URL
+              value: https://kubernetes.default.svc/apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ $name }}/scale
             {{- if .Values.tlsSecret }}
             - { name: MAINSTAY__TLS__CERT, value: {{ $certificate }} }
             # For commands that run in the pod.
@@ -96,6 +113,7 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: account, mountPath: /account, readOnly: true }
             {{- if .Values.tlsSecret }}
             - { name: tls, mountPath: /tls, readOnly: true }
             {{- end }}
@@ -105,9 +123,9 @@ spec:
           command: [bash, -c, {{ .Files.Get "label-primary.sh" | toJson }}]
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: PODS, value: {{ $name }}-1 {{ $name }}-2 {{ $name }}-3 }
+            - { name: PODS, value: {{ include "mainstay.votingPods" . }} }
             - { name: PODS_URL, value: "https://kubernetes.default.svc/api/v1/namespaces/{{ .Release.Namespace }}/pods" }
-            - { name: CHECK_URL, value: "http{{ if .Values.tlsSecret }}s{{ end }}://127.0.0.1:7402/primary" }
+            - { name: CHECK_URL, value: {{ quote $checkUrl }} }
           resources: { requests: { cpu: 20m, memory: 16Mi } }
           workingDir: /account
           volumeMounts:
@@ -117,13 +135,11 @@ spec:
         {{- with .Values.tlsSecret }}
         - { name: tls, secret: { secretName: {{ . }}, defaultMode: 0440 } }
         {{- end }}
-        {{- if .Values.primaryService }}
         - name: account
           projected:
             sources:
               - serviceAccountToken: { path: token }
               - configMap: { name: kube-root-ca.crt }
-        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

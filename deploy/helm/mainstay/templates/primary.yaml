@@ -25,7 +25,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [pods]
-    resourceNames: [{{ $name }}-1, {{ $name }}-2, {{ $name }}-3]
+    resourceNames: {{ include "mainstay.votingPods" . | splitList " " | toJson }}
     verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
