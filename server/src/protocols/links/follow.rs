@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_proto::v1::follow_request::Request;
 use mainstay_proto::v1::{FollowReport, FollowRequest, FollowResponse};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
@@ -20,6 +20,8 @@ use crate::service::{Class, Code, Failure, Service};
 /// Time between two rounds over the addresses of a cluster. It is longer if the cluster has refused the link.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// A new link reports no failure for this long, because the joining cluster stores its side a moment after the inviting one.
+const JOIN_TIME: Duration = Duration::from_secs(5);
 /// Maximum time until a node accepts a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time between two messages. A broken connection is noticed earlier, but a node may hang on its disk.
@@ -59,7 +61,7 @@ async fn follow(service: Service, id: u64) {
         }
     };
     let name = copier.link().cluster().name;
-    let mut first = 0;
+    let (mut first, began) = (0, Instant::now());
     loop {
         let addresses = copier.link().contact.addresses.clone();
         let mut worst = None;
@@ -78,7 +80,9 @@ async fn follow(service: Service, id: u64) {
             worst = ended.err();
             break;
         }
-        if let Some(failure) = worst {
+        if worst.is_some() && copier.is_new() && began.elapsed() < JOIN_TIME {
+            sleep(RETRY_PAUSE).await;
+        } else if let Some(failure) = worst {
             if service.note_link_down(id, failure.message.clone()) {
                 tracing::warn!(link = name, error = %failure, "cannot read from a linked cluster; trying again");
             }

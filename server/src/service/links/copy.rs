@@ -123,6 +123,12 @@ impl Copier {
         &self.link
     }
 
+    /// Whether the link has never read anything.
+    #[must_use]
+    pub const fn is_new(&self) -> bool {
+        self.link.position.state.is_none()
+    }
+
     /// Whether some keys still have to be compared.
     #[must_use]
     pub const fn is_comparing(&self) -> bool {
