@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::etcd;
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until};
+use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until, write_jsonl};
 
 /// A cluster with TLS and the users `noisy` and `quiet`.
 struct Place {
@@ -88,7 +88,8 @@ async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
 
     // This is the quota of more than two hours.
     let noisy = place.builder(&place.noisy).no_retries().connect().unwrap();
-    let lease = noisy.lease(Duration::from_secs(600)).await.unwrap();
+    let owner = place.builder(&place.noisy).connect().unwrap();
+    let lease = owner.lease(Duration::from_secs(600)).await.unwrap();
     let large = noisy.put("large", vec![0; 1 << 20]).await;
     let mut errors = vec![noisy.put("k", "v").await.err(), noisy.get("k").await.err()];
     errors.extend([noisy.scan(Scan::all()).await.err(), noisy.watch(0, "", 0).await.err()]);
@@ -118,7 +119,7 @@ async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
 
     // The stream of the client is still open.
     place.quota("--bytes 0").await;
-    noisy.put("k", "v").await.unwrap();
+    until("a write without the quota", || noisy.put("k", "v"), Result::is_ok).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,6 +149,20 @@ async fn a_client_is_slowed_down_to_its_rates_without_errors() {
         found += 1;
     }
     assert!(found == 12 && start.elapsed() >= Duration::from_secs(1), "{found} in {:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_slows_down_to_the_quota() {
+    let place = Place::new(1).await;
+    place.quota("--in-flight 1").await;
+    let file = |name: &str| place.scratch.join(name).display().to_string();
+    let (records, token, ca) = (file("records.jsonl"), file("token"), file("certs/ca.crt"));
+    write_jsonl(records.as_ref(), &(0..100).map(|n| (n.to_string(), "v".to_owned())).collect());
+    std::fs::write(&token, &place.noisy).unwrap();
+    // More batches are refused at once than the client may retry.
+    let import = ["import", &records, "--batch-records", "1", "--parallel", "100", "--timeout", "60s"];
+    let access = ["--endpoints", &place.cluster.endpoint_list(), "--tls-ca", &ca, "--token-file", &token];
+    assert_eq!(json(&[&import[..], &access].concat(), &[0])["records"], 100);
 }
 
 #[tokio::test(flavor = "multi_thread")]

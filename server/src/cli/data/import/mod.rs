@@ -6,6 +6,7 @@ mod absent;
 mod csv;
 mod etcd;
 mod lines;
+mod quota;
 mod read;
 mod record;
 
@@ -32,6 +33,7 @@ use crate::format::size;
 use csv::Columns;
 use etcd::EtcdArgs;
 use lines::Lines;
+use quota::Queue;
 use read::{Batch, BatchSize, InputError, Reader};
 use record::Kind;
 
@@ -121,7 +123,7 @@ struct Sent {
     result: Result<Written, Error>,
 }
 
-async fn send(client: Client, batch: Batch, ack: AckLevel, if_absent: bool) -> Sent {
+async fn send(client: Client, queue: &Queue, batch: Batch, ack: AckLevel, if_absent: bool) -> Sent {
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys();
     if if_absent {
@@ -146,7 +148,7 @@ async fn send(client: Client, batch: Batch, ack: AckLevel, if_absent: bool) -> S
     let result = match empty {
         // All records had expired.
         true => Ok(Written::default()),
-        false => client.write_skipping(write).await.map(|(written, skipped)| {
+        false => queue.write(&client, write).await.map(|(written, skipped)| {
             tally.lease_ended = skipped.len() as u64;
             tally.records = tally.records.saturating_sub(tally.lease_ended);
             written
@@ -247,6 +249,7 @@ impl Import {
     async fn run(mut self, mut progress: impl FnMut(&Tally)) -> (Tally, Option<Failure>) {
         let mut tally = Tally::default();
         let mut failure: Option<Failure> = None;
+        let queue = Queue::default();
         let mut in_flight = FuturesUnordered::new();
         // Hashes of the keys in flight. A batch that shares a key with one of them waits, so that
         // writes to the same key stay in order. A hash collision only causes an unnecessary wait.
@@ -260,6 +263,10 @@ impl Import {
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
         loop {
             let is_failed = failure.is_some();
+            // The lines before an invalid one are still imported.
+            if matches!(failure, Some(Failure::Batch { .. } | Failure::Interrupted)) {
+                queue.stop.cancel();
+            }
             let may_run = |b: &Batch| {
                 let is_free = if b.is_range() {
                     keys_in_flight.is_empty()
@@ -272,7 +279,7 @@ impl Import {
                 is_range = batch.is_range();
                 bytes_in_flight += batch.bytes;
                 keys_in_flight.extend(batch.keys());
-                in_flight.push(send(self.client.clone(), batch, self.ack, self.if_absent));
+                in_flight.push(send(self.client.clone(), &queue, batch, self.ack, self.if_absent));
             }
             if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
                 return (tally, failure);
@@ -293,7 +300,7 @@ impl Import {
                     Some(Err(error)) => failure = Some(Failure::Input(error)),
                     None => ended = true,
                 },
-                _ = &mut interrupt, if !is_failed => failure = Some(Failure::Interrupted),
+                _ = &mut interrupt, if !queue.stop.is_cancelled() => failure = Some(Failure::Interrupted),
                 _ = tick.tick() => progress(&tally),
             }
         }
@@ -302,6 +309,9 @@ impl Import {
 
 /// Adds an acknowledged batch to the totals, or keeps the failure with the lowest line number.
 fn record_result(sent: Sent, tally: &mut Tally, failure: &mut Option<Failure>) {
+    if matches!(failure, Some(Failure::Interrupted)) && quota::is_refused(&sent.result) {
+        return;
+    }
     match sent.result {
         Ok(written) => {
             tally.records += sent.tally.records;
