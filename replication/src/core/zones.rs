@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{Core, Refused, Role, omits};
-use crate::rule::{DiskId, Member, MemberKind, Rule};
+use crate::rule::{DiskId, Member, MemberKind, NodeId, Rule};
 
 /// How long a node in a preferred zone must keep up before the primary hands over to it.
 const RETURN_AFTER: Duration = Duration::from_secs(5);
@@ -87,6 +87,14 @@ impl Core {
             self.returns.push(now);
             self.on_hand_over(Some(node));
         }
+    }
+
+    /// On a primary: the node that it has asked to take over, if it did so for a preferred zone.
+    #[must_use]
+    pub fn returns_to(&self) -> Option<NodeId> {
+        let Role::Primary(state) = &self.role else { return None };
+        let asked = state.hand_over.as_ref().filter(|h| h.sent.is_some() && self.returns.last() == Some(&h.since))?;
+        Some(self.rule()?.member(asked.to)?.node)
     }
 
     /// On a primary: the zones without which the cluster would stop, or need an operator. Counts only nodes that have answered

@@ -23,6 +23,8 @@ pub enum Sign {
     Paused(Duration),
     /// This node has stepped down while it reached too few nodes.
     CutOff,
+    /// This node has stepped down for a node in a preferred zone.
+    Returned(NodeId),
     /// The port of the primary refuses connections.
     PrimaryGone(NodeId),
     /// The primary has asked this node to take over.
@@ -61,7 +63,7 @@ impl Signs {
         let primary = || core.follows().map(|(primary, _)| primary.node);
         let sign = match (core.role(), event) {
             (_, Event::Ack { .. } | Event::Durable(_)) => return None,
-            (Role::Primary(state), _) if state.is_handing_over() => return None,
+            (Role::Primary(state), _) if state.is_handing_over() => Sign::Returned(core.returns_to()?),
             // After a pause, the disk and the other nodes look silent, too.
             (Role::Primary(_), _) => match self.pause {
                 Some((end, reason)) if now.saturating_sub(end) < STALL => reason,

@@ -95,7 +95,7 @@ kinds! {
     RoleChanged "role_changed" Info,
     /// The node has replaced another primary, and measured how long writes had to wait.
     TookOver "took_over" Info,
-    /// The primary has handed over to another node, because an operator asked for it.
+    /// The primary has handed over to another node, because an operator asked for it, or for a preferred zone.
     HandedOver "handed_over" Info,
     /// An operator has made the node the primary, although acknowledged writes may be missing.
     PromotedWithLoss "promoted_with_loss" Warning,

@@ -48,6 +48,7 @@ fn describe(sign: Sign) -> (Kind, String) {
         }
         Sign::Paused(t) => (Kind::Paused, format!("this node stepped down, because it did not run for {}", time(t))),
         Sign::CutOff => (Kind::CutOff, "this node stepped down, because it reached too few other nodes".to_owned()),
+        Sign::Returned(node) => (Kind::HandedOver, format!("handed over to node {node}, which is in a preferred zone")),
         Sign::PrimaryGone(node) => {
             (Kind::PrimaryGone, format!("the port of the primary, node {node}, refuses connections"))
         }

@@ -120,7 +120,9 @@ fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
         })
     };
     own.iter().find_map(|e| Some((cause(e)?, *e))).or_else(|| {
-        let is_room = |e: &Merged| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted);
+        // A node that is started with room on its disk does not report `writes_accepted`.
+        let is_restart = |e: &Merged| is(e, Kind::Started) && e.time_us <= began;
+        let is_room = |e: &Merged| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted) || is_restart(e);
         let last = own.iter().rfind(|e| is_room(e) && e.time_us < ended.saturating_add(SLACK_US))?;
         is(last, Kind::WritesRefused).then_some((Cause::DiskFull, *last))
     })
@@ -243,6 +245,7 @@ mod tests {
             (&["101 2 promoted_with_loss", gone], Cause::Killed),
             (&[asked, "99 1 disk_stuck (epoch 4)"], Cause::DiskStuck),
             (&[asked, "95 1 writes_refused"], Cause::DiskFull),
+            (&[follows, asked, "2 1 writes_refused", "5 1 started"], Cause::Automatic),
             (&[gone, "99 1 cut_off (epoch 4)", "200 1 crash_detected"], Cause::NetworkCut),
             (&["50 1 cut_off (epoch 4)", "98 2 started"], Cause::OthersDown),
             (&["300 1 paused (epoch 4)"], Cause::Paused),

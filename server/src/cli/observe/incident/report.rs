@@ -46,7 +46,7 @@ pub(super) struct Facts {
 struct Interruption {
     from_us: u64,
     to_us: u64,
-    /// An operator asked for the change that caused it.
+    /// The old primary has handed over: for an operator, or for a preferred zone.
     is_planned: bool,
     is_over: bool,
     what: String,
