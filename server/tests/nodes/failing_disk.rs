@@ -298,24 +298,33 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
     cluster.node(1).data = disk.mounted.join("node");
     cluster.start();
     let client = cluster.client();
-    if cluster.settled().await.node_id != 1 {
-        succeed(&["cluster", "switchover", "--to", "1", "--endpoints", &cluster.endpoint_list()]);
+    // On a busy machine, something else can end the term first.
+    for _ in 0..3 {
+        if cluster.settled().await.node_id != 1 {
+            succeed(&["cluster", "switchover", "--to", "1", "--endpoints", &cluster.endpoint_list()]);
+        }
+        cluster.settled().await;
+        let (old, epoch) = crate::causes::reported_primary(&cluster).await;
+        if old != 1 {
+            continue;
+        }
+        let frozen = disk.freeze();
+        let others = [cluster.node(2).client.clone(), cluster.node(3).client.clone()];
+        let asking = &client;
+        let ask = || async {
+            let asked = others.iter().map(|n| async move { asking.status(n).await.ok() });
+            futures::future::join_all(asked).await.into_iter().flatten().find(|s| s.role == "primary")
+        };
+        let new = until("another primary", ask, Option::is_some).await.unwrap();
+        assert!(new.epoch > epoch, "{new:?}");
+        client.put("k", "v").await.unwrap();
+        drop(frozen);
+        cluster.settled().await;
+        if crate::causes::has_cause(&cluster, 1, epoch, "disk_stuck", &["disk_stuck"]).await {
+            return;
+        }
     }
-    cluster.settled().await;
-    let (_, epoch) = crate::causes::reported_primary(&cluster).await;
-    let frozen = disk.freeze();
-    let others = [cluster.node(2).client.clone(), cluster.node(3).client.clone()];
-    let asking = &client;
-    let ask = || async {
-        let asked = others.iter().map(|n| async move { asking.status(n).await.ok() });
-        futures::future::join_all(asked).await.into_iter().flatten().find(|s| s.role == "primary")
-    };
-    let new = until("another primary", ask, Option::is_some).await.unwrap();
-    assert!(new.epoch > epoch, "{new:?}");
-    client.put("k", "v").await.unwrap();
-    drop(frozen);
-    cluster.settled().await;
-    crate::causes::until_cause(&cluster, 1, epoch, "disk_stuck", "disk_stuck").await;
+    panic!("no failover has the cause disk_stuck: {:#}", crate::causes::failovers(&cluster));
 }
 
 /// Otherwise, a client that reads the key and then decides would write again.

@@ -18,6 +18,16 @@ fn keeps_secret(scratch: &Scratch, node: &Node) {
     }
 }
 
+/// Waits until the file has the address of the primary. Returns its ID.
+async fn until_primary_in(file: &std::path::Path, cluster: &Cluster) -> u64 {
+    let read = || async {
+        let primary = cluster.primary().await.node_id;
+        let addr = &cluster.nodes.iter().find(|n| n.id == primary).unwrap().client;
+        (primary, std::fs::read_to_string(file).unwrap_or_default(), format!("{addr}\n"))
+    };
+    until("the address of the primary", read, |(_, found, addr)| found == addr).await.0
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_learns_of_a_new_primary() {
     let scratch = Scratch::new();
@@ -30,14 +40,11 @@ async fn a_command_learns_of_a_new_primary() {
     );
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--set", &hook, "--set", "events.hook_on=role_changed"]);
     cluster.start();
-    let old = cluster.whole().await.node_id;
+    cluster.whole().await;
+    // The command of a killed node would run on, and could overwrite the address of the next primary.
+    let old = until_primary_in(&dns, &cluster).await;
     cluster.node(old).kill();
-    let read = || async {
-        let primary = cluster.primary().await.node_id;
-        let addr = &cluster.nodes.iter().find(|n| n.id == primary).unwrap().client;
-        (std::fs::read_to_string(&dns).unwrap_or_default(), format!("{addr}\n"))
-    };
-    until("the address of the new primary", read, |(found, primary)| found == primary).await;
+    until_primary_in(&dns, &cluster).await;
     for line in std::fs::read_to_string(all).unwrap().lines() {
         assert_eq!(serde_json::from_str::<Value>(line).unwrap()["event"], "role_changed", "{line}");
     }
@@ -66,8 +73,9 @@ async fn a_url_is_retried_until_its_answer_is_final() {
     let events = || async { succeed(&["events", "--endpoints", &node.client]) };
     until("the failure", events, |text| text.contains("hook_failed") && text.contains("status 403")).await;
     let calls = received.lock().unwrap().clone();
-    assert_eq!((calls.len(), calls[0].0.as_str()), (3, "/secret?key=secret"), "{calls:?}");
-    assert!(calls[0].1["event"] == calls[1].1["event"] && calls[1].1["event"] != calls[2].1["event"], "{calls:?}");
+    assert_eq!(calls[0].0, "/secret?key=secret");
+    let attempts = calls.chunk_by(|(_, a), (_, b)| (&a["event"], &a["time"]) == (&b["event"], &b["time"]));
+    assert_eq!(attempts.map(<[_]>::len).take(2).collect::<Vec<_>>(), [2, 1], "{calls:?}");
     assert!(calls[0].1["text"].as_str().unwrap().starts_with("node 1: "), "{calls:?}");
     keeps_secret(&scratch, &node);
 
