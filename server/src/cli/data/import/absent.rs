@@ -5,12 +5,14 @@ use std::collections::HashSet;
 
 use mainstay_client::{Ack, Client, Condition, Error, ReadOptions, Write, Written};
 
+use super::quota::Queue;
 use super::record::{Kind, Operation};
 
 /// Writes the puts whose keys do not exist, and leaves out all deletes. Returns the write, the number of puts in it, and how
 /// many of those were skipped because their lease has ended.
 pub(super) async fn write(
     client: &Client,
+    queue: &Queue,
     mut puts: Vec<Operation>,
     ack: Ack,
 ) -> Result<(Written, usize, usize), Error> {
@@ -23,7 +25,7 @@ pub(super) async fn write(
                 write = write.rewrite(&key[..], &value[..], *ttl, metadata).condition(Condition::absent(&key[..]));
             }
         }
-        let error = match client.write_skipping(write).await {
+        let error = match queue.write(client, write).await {
             Ok((written, skipped)) => return Ok((written, puts.len(), skipped.len())),
             Err(error) => error,
         };

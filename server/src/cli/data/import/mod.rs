@@ -127,12 +127,13 @@ async fn send(client: Client, queue: &Queue, batch: Batch, ack: AckLevel, if_abs
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys();
     if if_absent {
-        let result = absent::write(&client, batch.operations, ack.ack()).await.map(|(written, puts, lease_ended)| {
-            tally.left_out = tally.records.saturating_sub(puts as u64);
-            tally.lease_ended = lease_ended as u64;
-            tally.records = puts.saturating_sub(lease_ended) as u64;
-            written
-        });
+        let result =
+            absent::write(&client, queue, batch.operations, ack.ack()).await.map(|(written, puts, lease_ended)| {
+                tally.left_out = tally.records.saturating_sub(puts as u64);
+                tally.lease_ended = lease_ended as u64;
+                tally.records = puts.saturating_sub(lease_ended) as u64;
+                written
+            });
         return Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
     }
     let mut write = Write::new().ack(ack.ack());
