@@ -19,6 +19,10 @@ fn drill(args: &[&str]) -> (i32, serde_json::Value) {
 
 fn passes(args: &[&str]) {
     let (code, report) = drill(args);
+    has_passed(code, &report);
+}
+
+fn has_passed(code: i32, report: &serde_json::Value) {
     let run = &report["runs"][0];
     let reasons = run["reasons"].as_array().unwrap();
     if !reasons.is_empty() && reasons.iter().all(|why| why.as_str().unwrap().contains("of the planned load")) {
@@ -92,6 +96,46 @@ fn a_lost_increment_fails_the_drill_of_linked_clusters() {
     let (code, report) = drill(&["linked-cut", "--nodes", "1", "--mode", "async", "--sabotage", "lose-acked"]);
     let reasons = report["linked_runs"][0]["reasons"].as_array().unwrap();
     assert!(code == 4 && reasons.len() == 1 && reasons[0].as_str().unwrap().starts_with("count is"), "{report:#}");
+}
+
+#[test]
+fn the_strategies_of_recovery_are_compared() {
+    let (code, report) = drill(&["strategies", "--rpo-seconds", "60"]);
+    let rows = report["strategies"].as_array().unwrap();
+    let reasons = report["runs"].as_array().unwrap().iter().flat_map(|run| run["reasons"].as_array().unwrap());
+    let reasons: Vec<_> = reasons.filter(|why| !why.to_string().contains("of the planned load")).collect();
+    assert!([0, 3].contains(&code) && reasons.is_empty(), "{reasons:?}");
+    let copies =
+        |row: &serde_json::Value| ["all", "elsewhere", "running_elsewhere"].map(|n| row["copies"][n].as_u64().unwrap());
+    assert_eq!(rows.iter().map(copies).collect::<Vec<_>>(), [[4, 1, 0], [5, 2, 0], [5, 2, 1], [4, 3, 2]]);
+    assert!(rows.iter().all(|row| row["first_write_s"].is_f64()) && rows[3]["lost_writes"] == 0, "{rows:#?}");
+}
+
+#[test]
+fn a_lost_bucket_is_replaced() {
+    passes(&["bucket-loss"]);
+}
+
+#[test]
+fn a_full_disk_and_a_slow_disk_lose_nothing() {
+    for scenario in ["disk-full", "slow-disk"] {
+        let (code, report) = drill(&[scenario]);
+        if let Some(skipped) = report.get("skipped") {
+            assert!(code == 3 && std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_none(), "{skipped}");
+            println!("skipped: {skipped}");
+        } else {
+            has_passed(code, &report);
+        }
+    }
+}
+
+#[test]
+fn a_scenario_that_cannot_mount_its_disk_is_skipped_visibly() {
+    let nothing = Scratch::new();
+    let mut drill = std::process::Command::new(crate::support::BINARY);
+    let out = drill.args(["drill", "run", "slow-disk"]).env("PATH", nothing.path()).output().unwrap();
+    let says = String::from_utf8_lossy(&out.stdout);
+    assert!(out.status.code() == Some(3) && says.starts_with("slow-disk is skipped: it needs Linux, root"), "{out:?}");
 }
 
 #[test]

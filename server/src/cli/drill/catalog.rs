@@ -6,6 +6,8 @@ use std::sync::LazyLock;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 
+use super::volume::FileSystem;
+
 /// A scenario on a scratch cluster. Its name on the command line comes from the variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
@@ -21,6 +23,18 @@ pub enum Scenario {
     FatFinger,
     /// All nodes and disks are lost; the cluster is restored from the bucket
     RegionLoss,
+    /// As region-loss, but a stopped standby is started and promoted
+    PilotLight,
+    /// As region-loss, but a running standby is promoted
+    WarmStandby,
+    /// One of three zones is lost, with the primary; try --nodes 5
+    ZoneLoss,
+    /// The bucket is deleted; the nodes are restarted with a new one
+    BucketLoss,
+    /// The disk of the primary is full for a while; needs root or user namespaces
+    DiskFull,
+    /// The disk of the primary is slow, and then stops; needs root
+    SlowDisk,
 }
 
 /// The description of a scenario.
@@ -49,6 +63,12 @@ impl Scenario {
             Scenario::RollingRestart => ROLLING_RESTART,
             Scenario::FatFinger => FAT_FINGER,
             Scenario::RegionLoss => REGION_LOSS,
+            Scenario::PilotLight => PILOT_LIGHT,
+            Scenario::WarmStandby => WARM_STANDBY,
+            Scenario::ZoneLoss => ZONE_LOSS,
+            Scenario::BucketLoss => BUCKET_LOSS,
+            Scenario::DiskFull => DISK_FULL,
+            Scenario::SlowDisk => SLOW_DISK,
         };
         About { name, fault, must_hold }
     }
@@ -59,7 +79,23 @@ impl Scenario {
 
     /// Whether the same cluster can be used for another fault.
     pub(super) const fn keeps_cluster(self) -> bool {
-        !matches!(self, Scenario::FatFinger | Scenario::RegionLoss)
+        !matches!(self, Scenario::FatFinger | Scenario::ZoneLoss | Scenario::BucketLoss)
+            && !self.loses_region()
+            && self.file_system().is_none()
+    }
+
+    /// Whether all nodes and their disks are lost.
+    pub(super) const fn loses_region(self) -> bool {
+        matches!(self, Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby)
+    }
+
+    /// Returns the file system that the scenario has to mount.
+    pub(super) const fn file_system(self) -> Option<FileSystem> {
+        match self {
+            Scenario::DiskFull => Some(FileSystem::Tmpfs),
+            Scenario::SlowDisk => Some(FileSystem::Ext4),
+            _ => None,
+        }
     }
 }
 
@@ -87,6 +123,36 @@ const REGION_LOSS: [&str; 3] = [
     "all nodes and their disks are gone",
     "the cluster is restored from the bucket, except for writes not yet archived",
 ];
+const PILOT_LIGHT: [&str; 3] = [
+    "pilot-light",
+    "all nodes and their disks are gone; a stopped standby has an old copy",
+    "it starts, catches up and takes over, except for writes not yet archived",
+];
+const WARM_STANDBY: [&str; 3] = [
+    "warm-standby",
+    "all nodes and their disks are gone; a standby follows the bucket",
+    "it takes over, except for writes not yet archived",
+];
+const ZONE_LOSS: [&str; 3] = [
+    "zone-loss",
+    "SIGSTOP to all nodes in the primary's zone, one of three",
+    "the status promises to survive it, another zone takes over, and no acknowledged write is lost",
+];
+const BUCKET_LOSS: [&str; 3] = [
+    "bucket-loss",
+    "the bucket is deleted under load",
+    "writes continue, the status shows the loss, and a new bucket gets all data",
+];
+const DISK_FULL: [&str; 3] = [
+    "disk-full",
+    "the primary's file system is filled (needs root or user namespaces)",
+    "the status shows it, another node takes over, and the node catches up when there is space",
+];
+const SLOW_DISK: [&str; 3] = [
+    "slow-disk",
+    "the primary's file system stalls again and again, and then stops (needs root)",
+    "writes continue, another node takes over from the stopped disk, and nothing is lost",
+];
 
 /// What `drill run` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +163,8 @@ pub enum Choice {
     One(Scenario),
     /// The scenarios that are quick and need no privilege.
     All,
+    /// A scenario for each strategy of recovery.
+    Strategies,
     /// Faults on the user's own cluster.
     Chaos,
 }
@@ -109,7 +177,7 @@ impl ValueEnum for Choice {
                 .copied()
                 .map(Choice::One)
                 .chain(super::linked::choices())
-                .chain([Choice::All, Choice::Chaos])
+                .chain([Choice::All, Choice::Strategies, Choice::Chaos])
                 .collect()
         });
         &ALL
@@ -120,6 +188,9 @@ impl ValueEnum for Choice {
             Choice::Linked(fault) => Some(super::linked::possible_value(*fault)),
             Choice::One(scenario) => scenario.to_possible_value(),
             Choice::All => Some(PossibleValue::new("all").help("The first six scenarios, one after the other")),
+            Choice::Strategies => {
+                Some(PossibleValue::new("strategies").help("Compare four ways to survive a lost region"))
+            }
             Choice::Chaos => Some(PossibleValue::new("chaos").help("Random faults on your own cluster at --endpoints")),
         }
     }

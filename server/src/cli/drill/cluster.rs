@@ -33,6 +33,8 @@ const EXIT_WARNINGS: i32 = 3;
 #[derive(Debug)]
 pub(super) struct Scratch {
     path: PathBuf,
+    /// Name of the directory that serves as the bucket.
+    bucket: &'static str,
     keep: bool,
 }
 
@@ -47,7 +49,7 @@ impl Scratch {
         for n in 0..1000 {
             let path = parent.join(format!("mainstay-drill-{}-{n}", std::process::id()));
             match std::fs::create_dir(&path) {
-                Ok(()) => return Ok(Self { path, keep }),
+                Ok(()) => return Ok(Self { path, bucket: "bucket", keep }),
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(e).with_context(|| format!("cannot create {}", path.display())),
             }
@@ -73,7 +75,12 @@ impl Scratch {
     }
 
     pub(super) fn bucket(&self) -> PathBuf {
-        self.join("bucket")
+        self.join(self.bucket)
+    }
+
+    /// From now on, another directory is the bucket.
+    pub(super) const fn replace_bucket(&mut self) {
+        self.bucket = "new-bucket";
     }
 
     pub(super) fn repository(&self) -> anyhow::Result<String> {
@@ -91,7 +98,8 @@ impl Scratch {
         for entry in std::fs::read_dir(&self.path)? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default();
-            if path.is_file() {
+            // The image of a volume is large, and no evidence.
+            if path.is_file() && path.extension().is_none_or(|e| e != "image") {
                 std::fs::copy(&path, to.join(name)).with_context(|| format!("cannot copy {}", path.display()))?;
             }
         }
@@ -110,7 +118,16 @@ impl Drop for Scratch {
 
 /// Returns a command for this binary, without the `MAINSTAY_` variables of the user's shell.
 fn this_binary() -> anyhow::Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("cannot find this binary")?);
+    this_binary_under(&[])
+}
+
+/// The same as [`this_binary`], but as the last argument of another command, if there is one.
+fn this_binary_under(other: &[String]) -> anyhow::Result<Command> {
+    let binary = std::env::current_exe().context("cannot find this binary")?;
+    let mut command = Command::new(other.first().map_or(binary.as_path(), Path::new));
+    if let Some((_, args)) = other.split_first() {
+        command.args(args).arg(binary);
+    }
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("MAINSTAY_") && name != "MAINSTAY_LOG" {
             command.env_remove(name);
@@ -160,6 +177,8 @@ pub(super) struct Node {
     /// Address of its console, once it has started.
     pub(super) http: Option<String>,
     pub(super) data: PathBuf,
+    /// A command that prepares the process and then becomes the node, with the same process ID.
+    pub(super) under: Vec<String>,
     args: Vec<String>,
     log: PathBuf,
     child: Option<Child>,
@@ -174,7 +193,7 @@ impl Node {
     /// Fails with the end of the node's log.
     pub(super) async fn start(&mut self) -> anyhow::Result<()> {
         let log = std::fs::File::options().create(true).append(true).open(&self.log)?;
-        let mut child = this_binary()?.args(&self.args).stdout(Stdio::piped()).stderr(log).spawn()?;
+        let mut child = this_binary_under(&self.under)?.args(&self.args).stdout(Stdio::piped()).stderr(log).spawn()?;
         self.pid.store(child.id().unwrap_or(0), Relaxed);
         let stdout = child.stdout.take().context("no standard output")?;
         self.child = Some(child);
@@ -189,6 +208,23 @@ impl Node {
             }
             _ => bail!("node {} does not start; its log ends with:\n{}", self.id, self.log_end()),
         }
+    }
+
+    /// Sets a flag for the next start.
+    pub(super) fn set_flag(&mut self, name: &str, value: String) {
+        match self.args.iter_mut().skip_while(|arg| *arg != name).nth(1) {
+            Some(old) => *old = value,
+            None => self.args.extend([name.to_owned(), value]),
+        }
+    }
+
+    /// Returns the process ID of the last start.
+    pub(super) fn pid(&self) -> u32 {
+        self.pid.load(Relaxed)
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        self.child.is_some()
     }
 
     fn log_end(&self) -> String {
@@ -292,7 +328,7 @@ impl Cluster {
                 flag("--archive-interval-ms", options.archive_interval_ms.to_string());
             }
             let log = scratch.join(&format!("{name}.log"));
-            Node { id, client, etcd, http: None, data, args, log, child: None, pid: Arc::default() }
+            Node { id, client, etcd, http: None, data, under: Vec::new(), args, log, child: None, pid: Arc::default() }
         };
         let nodes: Vec<Node> = numbered().map(node).collect();
         let proxied_node = |((node, port), proxy_port): ((&Node, &u16), &u16)| ProxiedNode {

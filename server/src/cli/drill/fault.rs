@@ -31,6 +31,15 @@ pub(super) async fn lose_region(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Deletes the bucket in one step, as far as the nodes can see.
+pub(super) fn lose_bucket(bucket: &Path) -> anyhow::Result<()> {
+    let away = bucket.with_extension("deleted");
+    std::fs::rename(bucket, &away).with_context(|| format!("cannot remove {}", bucket.display()))?;
+    // An upload may still be writing there. What is left is deleted with the scratch directory.
+    let _ = std::fs::remove_dir_all(&away);
+    Ok(())
+}
+
 /// Deletes the first log object that starts after LSN `above`. Returns its name.
 pub(super) fn drop_archive_object(bucket: &Path, above: u64) -> anyhow::Result<String> {
     let mut objects = Vec::new();

@@ -16,7 +16,9 @@ pub mod own;
 pub mod ports;
 mod report;
 mod scenario;
+mod strategies;
 mod verdict;
+mod volume;
 mod workload;
 
 use std::path::PathBuf;
@@ -68,7 +70,8 @@ Examples:
   mainstay drill run partition --mode sync --repeat 5
   mainstay drill run all --mode quorum --report ./report
   mainstay drill run region-loss --archive-interval-ms 250 --rpo-seconds 1 -o json
-  mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo systemctl kill -s KILL mainstay'
+  mainstay drill run strategies --repeat 5
+  mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo ./crash.sh'
 
 A drill runs in a new directory, which it deletes at the end. Only chaos touches a live cluster, and it asks first.
 Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check failed.")]
@@ -100,7 +103,7 @@ pub struct DrillArgs {
     /// Seed for keys, values and the mix of writes; repeated runs use the next seeds
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub seed: u64,
-    /// Number of times each fault is injected. Node and network faults repeat on one cluster, others on a new cluster
+    /// Number of times each fault is injected. Crashes, pauses and cuts repeat on one cluster, others on a new one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
     pub repeat: u32,
     /// Write report.json into this directory
@@ -146,6 +149,7 @@ impl DrillArgs {
             Choice::Linked(_) => Vec::new(),
             Choice::One(scenario) => vec![scenario],
             Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
+            Choice::Strategies => strategies::STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
             Choice::Chaos => Vec::new(),
         }
     }
@@ -172,7 +176,20 @@ impl DrillArgs {
         if scenarios.contains(&Scenario::Partition) && !CAN_CUT {
             bail!("partition needs Linux");
         }
-        if let Some(scenario) = scenarios.iter().find(|s| s.keeps_cluster()) {
+        if self.scenario == Choice::Strategies && self.mode.len() > 1 {
+            bail!("strategies compares them in one mode; give only one");
+        }
+        if scenarios.contains(&Scenario::ZoneLoss) {
+            if self.nodes == 4 {
+                bail!("zone-loss cannot use 4 nodes: one of three zones would have half of them");
+            }
+            if self.mode.iter().any(|mode| mode == "async") {
+                bail!("zone-loss needs a mode that fails over without loss, which async does not");
+            }
+        }
+        let needs_failover =
+            |s: &&Scenario| s.keeps_cluster() || s.file_system().is_some() || **s == Scenario::ZoneLoss;
+        if let Some(scenario) = scenarios.iter().find(needs_failover) {
             let name = scenario.as_str();
             if self.nodes < 3 {
                 bail!("{name} needs at least 3 nodes: with two, the remaining node cannot take over");
@@ -244,7 +261,14 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
     let begun = Timestamp::now().to_string();
     let console = console::Console::new();
     let mut runs = Vec::new();
+    let mut skipped = Vec::new();
     for scenario in args.scenarios() {
+        if let Some(file_system) = scenario.file_system()
+            && let Some(why) = file_system.obstacle(&args.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
+        {
+            skipped.push(report::Skipped { scenario: scenario.as_str(), why });
+            continue;
+        }
         for mode in &args.mode {
             let runs_of_this = if scenario.keeps_cluster() { 1 } else { args.repeat };
             for n in 0..u64::from(runs_of_this) {
@@ -268,6 +292,7 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
             .iter()
             .map(|r| r.verdict)
             .chain(linked_runs.iter().map(|r| r.verdict))
+            .chain(skipped.iter().map(|_| Verdict::Partial))
             .max()
             .unwrap_or(Verdict::Partial),
         version: env!("CARGO_PKG_VERSION"),
@@ -280,6 +305,8 @@ pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
             note: "all nodes, clients, ledger and bucket share one machine, its disk and its loopback",
         },
         summary: report::summary(&runs),
+        skipped,
+        strategies: if args.scenario == Choice::Strategies { strategies::compare(&runs) } else { Vec::new() },
         runs,
         linked_runs,
         report: None,
@@ -328,6 +355,8 @@ mod tests {
             &["all", "--sabotage", "drop-archive-object"],
             &["fat-finger", "--rpo-seconds", "-1"],
             &["primary-crash", "--for", "1h"],
+            &["zone-loss", "--nodes", "4"],
+            &["strategies", "--mode", "async"],
             &["chaos", "--mode", "async"],
             &["chaos", "--faults", "true"],
             &["chaos", "--heal", "echo {id}"],

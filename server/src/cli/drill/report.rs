@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::compare::{Counts, Rpo};
 use super::fault::Sabotage;
 use super::measure::{Latency, Step};
+use super::strategies::{self, Strategy};
 use super::verdict::{Objectives, Verdict};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
@@ -35,6 +36,12 @@ pub struct DrillOutcome {
     pub(super) linked_runs: Vec<super::linked::LinkedReport>,
     /// Runs and losses for each scenario and mode.
     pub(super) summary: Vec<Summary>,
+    /// Scenarios that this machine cannot run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) skipped: Vec<Skipped>,
+    /// The comparison of `strategies`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) strategies: Vec<Strategy>,
     /// Where the report was written.
     #[serde(skip)]
     pub report: Option<PathBuf>,
@@ -47,6 +54,22 @@ pub(super) struct Host {
     pub(super) cpus: usize,
     pub(super) debug_build: bool,
     pub(super) note: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Skipped {
+    pub(super) scenario: &'static str,
+    pub(super) why: String,
+}
+
+/// The copies of the data right before a region or zone is lost. The bucket counts as one.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Copies {
+    pub(super) all: usize,
+    /// Those outside that region or zone.
+    pub(super) elsewhere: usize,
+    /// Those of them that belong to a running node.
+    pub(super) running_elsewhere: usize,
 }
 
 /// An event, with the time on the drill's clock.
@@ -170,6 +193,11 @@ pub(super) struct RunReport {
     pub(super) timeline: Vec<Event>,
     pub(super) findings: Vec<String>,
     pub(super) notes: Vec<String>,
+    /// Measurements that only this scenario has.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) results: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) copies: Option<Copies>,
     pub(super) series: Vec<Step>,
 }
 
@@ -260,11 +288,15 @@ impl DrillOutcome {
     /// Returns the table and the reasons as text.
     #[must_use]
     pub fn table(&self) -> String {
-        let table = self.runs_table();
-        let mut out: Vec<String> = table.lines().map(|l| l.trim_end().trim_start_matches(' ').to_owned()).collect();
+        let mut out: Vec<String> = Vec::new();
         if !self.linked_runs.is_empty() {
             out = super::linked::table(&self.linked_runs);
+        } else if !self.strategies.is_empty() {
+            out.push(strategies::table(&self.strategies));
+        } else if !self.runs.is_empty() {
+            out.extend(self.runs_table().lines().map(|l| l.trim_end().trim_start_matches(' ').to_owned()));
         }
+        out.extend(self.skipped.iter().map(|s| format!("{} is skipped: {}", s.scenario, s.why)));
         for r in &self.runs {
             if let Some(gap) = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S) {
                 let when = "after service was back, while nodes returned";
@@ -274,7 +306,7 @@ impl DrillOutcome {
                 ));
             }
             let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
-            for why in r.reasons.iter().cloned().chain(sabotage) {
+            for why in r.results.iter().chain(&r.reasons).cloned().chain(sabotage) {
                 out.push(format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed));
             }
         }

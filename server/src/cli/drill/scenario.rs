@@ -2,10 +2,14 @@
 //! the fault ends the drill. An error after it fails the run. Nodes are observed only from outside.
 
 mod bounded_loss;
+mod bucket_loss;
+mod disk;
 mod failover;
 mod fat_finger;
 pub(super) mod live;
 mod region_loss;
+mod standby;
+mod zone_loss;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +18,15 @@ use anyhow::Context;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
 use serde_json::Value;
 
-use super::cluster::{Cluster, ClusterOptions, POLL_EVERY, Scratch, wait_for};
+use super::cluster::{Cluster, ClusterOptions, Node, POLL_EVERY, Scratch, wait_for};
 use super::compare::{Contents, Expected, Found, compare, rpo};
 use super::console::Console;
-use super::fault::{Sabotage, archive_size};
+use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{self, Entry, Ledger, Recorded, Reply};
 use super::measure::{Clock, Kind, latency, longest_gap, rate, series, sustained};
-use super::report::{Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
+use super::report::{Copies, Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
-use super::workload::{Load, Workload, connect};
+use super::workload::{Load, Workload, connect, preload_key};
 use super::{DrillArgs, Scenario};
 
 /// Timeout of a step that is not a recovery.
@@ -40,6 +44,9 @@ struct Run<'a> {
     console: &'a Console,
     timeline: Vec<Event>,
     notes: Vec<String>,
+    /// Measurements that only this scenario has.
+    results: Vec<String>,
+    copies: Option<Copies>,
     broken: Vec<String>,
     skipped: Vec<String>,
     /// Time of each fault.
@@ -84,7 +91,11 @@ pub(super) async fn run_once(
             failover::execute(&mut run).await
         }
         Scenario::FatFinger => fat_finger::execute(&mut run).await,
-        Scenario::RegionLoss => region_loss::execute(&mut run).await,
+        Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => region_loss::execute(&mut run).await,
+        Scenario::ZoneLoss => zone_loss::execute(&mut run).await,
+        Scenario::BucketLoss => bucket_loss::execute(&mut run).await,
+        Scenario::DiskFull => disk::full(&mut run).await,
+        Scenario::SlowDisk => disk::slow(&mut run).await,
     };
     run.work.check()?;
     let read_back = match result {
@@ -123,6 +134,8 @@ impl<'a> Run<'a> {
             console,
             timeline: Vec::new(),
             notes: Vec::new(),
+            results: Vec::new(),
+            copies: None,
             broken: Vec::new(),
             skipped: Vec::new(),
             faults_us: Vec::new(),
@@ -150,6 +163,23 @@ impl Run<'_> {
     fn note(&mut self, text: String) {
         self.console.line(format!("{} {}: {text}", self.scenario.as_str(), self.mode));
         self.notes.push(text);
+    }
+
+    fn result(&mut self, text: String) {
+        self.mark(text.clone());
+        self.results.push(text);
+    }
+
+    /// Counts the copies of the data right before a fault: those of all nodes, and of those that the fault will spare.
+    fn count_copies<'n>(&mut self, all: impl Iterator<Item = &'n Node>, spared: impl Iterator<Item = &'n Node>) {
+        let has_data = |node: &&Node| node.data.join("IDENTITY").exists();
+        let spared: Vec<&Node> = spared.filter(has_data).collect();
+        let bucket = usize::from(self.scratch.bucket().exists());
+        self.copies = Some(Copies {
+            all: all.filter(has_data).count() + bucket,
+            elsewhere: spared.len() + bucket,
+            running_elsewhere: spared.iter().filter(|node| node.is_running()).count(),
+        });
     }
 
     /// Records the fault, which the caller injects right after.
@@ -187,6 +217,12 @@ impl Run<'_> {
     /// Starts a cluster, and loads the data set.
     async fn build(&mut self) -> anyhow::Result<(Cluster, Client)> {
         let mut cluster = Cluster::new(&self.scratch, &self.options("node"), None)?;
+        let client = self.start(&mut cluster).await?;
+        Ok((cluster, client))
+    }
+
+    /// The same as [`Run::build`], for a cluster that the scenario has prepared.
+    async fn start(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
         super::cluster::wait_for_full_recovery(&client, self.args.nodes, true, STEP_TIMEOUT).await?;
@@ -196,7 +232,7 @@ impl Run<'_> {
         if self.args.sabotage == Some(Sabotage::SkipLedgerWrites) {
             self.work.skip_ledger();
         }
-        Ok((cluster, client))
+        Ok(client)
     }
 
     fn load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
@@ -233,6 +269,35 @@ impl Run<'_> {
         Ok((addr, status.node_id, status.epoch))
     }
 
+    /// Switches over to a node, unless it is the primary. Returns its epoch.
+    async fn make_primary(&mut self, client: &Client, node: u32) -> anyhow::Result<u64> {
+        let leads = || async {
+            let (_, status) = super::cluster::primary(client).await?;
+            if status.node_id != u64::from(node) {
+                // The next look shows whether it has worked.
+                let _ = client.switch_over(node.into()).await;
+                return None;
+            }
+            status.peers.iter().all(|p| p.state == "streaming").then_some(status.epoch)
+        };
+        let epoch = wait_for(&format!("node {node} to become the primary"), STEP_TIMEOUT, leads).await?;
+        if self.faults_us.is_empty() {
+            self.epoch_before = epoch;
+        }
+        Ok(epoch)
+    }
+
+    /// Waits until all nodes and the archive have caught up, and records when.
+    async fn await_reprotected(&mut self, client: &Client) {
+        match super::cluster::wait_for_full_recovery(client, self.args.nodes, true, STEP_TIMEOUT).await {
+            Ok(()) => {
+                let at = self.mark("all nodes and the archive have caught up");
+                self.rto.reprotected_s = Some(self.since_fault(at));
+            }
+            Err(e) => self.broken.push(format!("the cluster did not recover completely: {e:#}")),
+        }
+    }
+
     /// Waits for sustained service, and records when it began.
     async fn await_sustained(&mut self, since_us: u64) -> Option<u64> {
         // Allow extra time to see that service lasts.
@@ -252,6 +317,22 @@ impl Run<'_> {
         load.stop().await;
         self.mark("load has ended");
         self.check_gap(end_us);
+    }
+
+    /// Ends the load of a cluster that must have lost nothing. Checks its reads and its nodes, and reads all keys.
+    async fn conclude(&mut self, cluster: &mut Cluster, client: &Client, load: Load) -> anyhow::Result<ReadBack> {
+        self.end_load(load).await;
+        let stale = self.work.stale_reads();
+        if let Some(first) = stale.first() {
+            self.broken.push(format!("{} reads are stale; {first}", stale.len()));
+        }
+        if self.args.sabotage == Some(Sabotage::LoseAcked) {
+            lose_acked(client, &preload_key(0)).await?;
+        }
+        let (found, lsn) = self.read_back(client).await?;
+        self.compare_replicas(cluster, &found, lsn).await?;
+        self.check_processes(cluster);
+        Ok(ReadBack { found, upto: None })
     }
 
     /// Checks for interruptions between sustained service and `end_us`.
@@ -357,19 +438,18 @@ impl Run<'_> {
 
     fn allowed(&self) -> Allowed {
         match self.scenario {
-            Scenario::RegionLoss => Allowed::Tail,
+            Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => Allowed::Tail,
             Scenario::PrimaryCrash if self.args.max_lag.is_some() => Allowed::Tail,
             _ => Allowed::Nothing,
         }
     }
 
-    fn evaluate(mut self, seed: u64, read_back: ReadBack) -> anyhow::Result<RunReport> {
+    fn evaluate(mut self, seed: u64, ReadBack { found, upto }: ReadBack) -> anyhow::Result<RunReport> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if !self.recoveries.is_empty() {
             self.rto = Rto::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
-        let ReadBack { found, upto } = read_back;
         let expected = Expected { seed, upto, epoch_before: self.epoch_before };
         let compared = compare(&recorded.attempts, &found, expected);
         let bounded = bounded_loss::judge(&mut self, &recorded.attempts, &found, &compared);
@@ -430,6 +510,8 @@ impl Run<'_> {
             mode: self.mode,
             timeline: self.timeline,
             notes: self.notes,
+            results: self.results,
+            copies: self.copies,
         })
     }
 

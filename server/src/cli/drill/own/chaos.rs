@@ -213,15 +213,18 @@ async fn check_cluster(client: &Client, args: &ChaosArgs, timeout: Duration) -> 
 fn question(primary: &StatusResponse, args: &DrillArgs) -> String {
     let chaos = &args.chaos;
     let nodes: Vec<_> = primary.members.iter().map(|m| format!("{} at {}", m.node_id, m.client_addr)).collect();
-    let mut faults = vec!["switchovers".to_owned()];
-    faults
-        .extend(chaos.faults.iter().map(|command| format!("`{command}` on up to {} nodes at once", chaos.max_down())));
-    let time = chaos.time.map_or_else(
-        || format!("{} times each", args.repeat),
-        |time| format!("for {}", size::millis(time.as_millis().try_into().unwrap_or(u64::MAX))),
-    );
-    let cluster = &primary.cluster_id;
-    format!("Break the live cluster {cluster} (nodes {}) with {}, {time}?", nodes.join(", "), faults.join(" and "))
+    let at_once =
+        if chaos.max_down() > 1 { format!("up to {} nodes", chaos.max_down()) } else { "one node".to_owned() };
+    let mut lines = vec![format!("cluster  {}: nodes {}", primary.cluster_id, nodes.join(", "))];
+    lines.extend((count(primary, &["voter"]) > 1).then(|| "fault    switchover".to_owned()));
+    lines.extend(chaos.faults.iter().map(|command| format!("fault    {command}   (on {at_once} at a time)")));
+    lines.extend(chaos.heal.iter().map(|command| format!("heal     {command}")));
+    let limit = match (chaos.time, args.repeat) {
+        (Some(time), _) => format!("for {}", size::millis(time.as_millis().try_into().unwrap_or(u64::MAX))),
+        (None, 1) => "once with each fault".to_owned(),
+        (None, times) => format!("{times} times with each fault"),
+    };
+    format!("This breaks a live cluster {limit}.\n{}\nContinue?", lines.join("\n"))
 }
 
 /// Why no further fault may follow.
@@ -308,10 +311,10 @@ impl<'a> Chaos<'a> {
         if self.stop.is_cancelled() || chaos.time.is_some_and(|time| begun.elapsed() >= time) {
             return None;
         }
-        let (command, name) = self.kinds.get(kind).map(|(command, k)| (*command, k.fault.clone()))?;
+        let (command, name, times) = self.kinds.get(kind).map(|(command, k)| (*command, k.fault.clone(), k.times))?;
         let primary = before.primary.node_id;
         let members = &before.primary.members;
-        let victims = if command.is_some() { self.victims(&before) } else { Vec::new() };
+        let victims = if command.is_some() { self.victims(&before, times.is_multiple_of(2)) } else { Vec::new() };
         let nodes = if command.is_some() { victims.iter().map(|m| m.node_id).collect() } else { vec![primary] };
         let at = time::utc_seconds(time::now_us());
         self.console.line(format!("{at}  {name} on node {nodes:?}; the primary is node {primary}"));
@@ -342,12 +345,12 @@ impl<'a> Chaos<'a> {
         Some(Fault { at, fault: name, nodes, hit_primary, had_effect, longest_gap_s: 0.0, reprotected_s, lost: 0 })
     }
 
-    /// Chooses up to `--max-down` members. Every second time, on average, the primary is one of them.
-    fn victims(&self, cluster: &Healthy) -> Vec<Member> {
+    /// Chooses up to `--max-down` members.
+    fn victims(&self, cluster: &Healthy, with_primary: bool) -> Vec<Member> {
         let (mut victims, mut others): (Vec<_>, Vec<_>) =
             cluster.primary.members.iter().cloned().partition(|m| m.node_id == cluster.primary.node_id);
         let count = 1 + self.random.below(self.args.chaos.max_down().into());
-        if self.random.below(2) == 0 {
+        if !with_primary {
             victims.clear();
         }
         while (victims.len() as u64) < count

@@ -14,10 +14,9 @@ use rustix::process::Signal;
 use super::{ReadBack, Run, STEP_TIMEOUT};
 use crate::cli::drill::Scenario;
 use crate::cli::drill::cluster::{Cluster, wait_for, wait_for_full_recovery};
-use crate::cli::drill::fault::{Sabotage, lose_acked};
 use crate::cli::drill::measure::{Kind, first, first_failure, first_write_of_epoch_after};
 use crate::cli::drill::network::{Cut, Direction};
-use crate::cli::drill::workload::{Load, preload_key};
+use crate::cli::drill::workload::Load;
 
 /// Time until the operator ends the fault in mode `async`.
 const OPERATOR_TAKES: Duration = Duration::from_secs(2);
@@ -101,19 +100,7 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     }
     let rest = half.saturating_sub(Duration::from_micros(run.clock.us() - begun_us));
     tokio::time::sleep(rest).await;
-    run.end_load(load).await;
-    let stale = run.work.stale_reads();
-    if let Some(first) = stale.first() {
-        run.broken.push(format!("{} reads are stale; {first}", stale.len()));
-    }
-
-    if run.args.sabotage == Some(Sabotage::LoseAcked) {
-        lose_acked(&client, &preload_key(0)).await?;
-    }
-    let (found, lsn) = run.read_back(&client).await?;
-    run.compare_replicas(&cluster, &found, lsn).await?;
-    run.check_processes(&mut cluster);
-    Ok(ReadBack { found, upto: None })
+    run.conclude(&mut cluster, &client, load).await
 }
 
 /// Injects a fault and waits until the cluster has recovered completely.
@@ -188,7 +175,7 @@ pub(super) async fn recover(
 }
 
 /// Waits until a node other than `old` is primary in an epoch after `epoch`.
-async fn new_primary(cluster: &Cluster, old: u32, client: &Client, epoch: u64) -> anyhow::Result<()> {
+pub(super) async fn new_primary(cluster: &Cluster, old: u32, client: &Client, epoch: u64) -> anyhow::Result<()> {
     let looking = cluster.nodes.iter().filter(|n| n.id != old).map(|node| {
         let leads = move || async move {
             let status = client.status(&node.client).await.ok()?;

@@ -1,12 +1,12 @@
-//! All nodes and their disks are lost. A new cluster is restored from the bucket alone.
+//! All nodes and their disks are lost. A new cluster is restored from the bucket alone, or a standby takes over.
 
 use std::time::Duration;
 
 use anyhow::Context;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::cli::drill::cluster::{Cluster, primary, wait_for, wait_for_full_recovery};
+use super::{ReadBack, Run, STEP_TIMEOUT, standby};
+use crate::cli::drill::cluster::{Cluster, primary, wait_for};
 use crate::cli::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
 use crate::cli::drill::measure::{Kind, first};
 use crate::cli::drill::workload::{connect, preload_key};
@@ -15,12 +15,15 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
+    let standby = standby::prepare(run).await?;
     let half = run.args.duration / 2;
     let load = run.steady(&endpoints, half).await?;
     run.find_primary(&client).await?;
+    let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
+    run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
 
     let fault_us = run.fault("SIGKILL to all nodes; their directories are deleted").await?;
-    run.rto.basis = "from SIGKILL; the drill starts the restore immediately";
+    run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
     lose_region(&mut cluster).await?;
     let killed_us = run.clock.us();
     // Calls in flight fail by themselves. Do not wait for them now.
@@ -29,22 +32,15 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
         let gone = drop_archive_object(&run.scratch.bucket(), base)?;
         run.note(format!("sabotage: removed {gone}"));
     }
-    let data = run.restore(&["--to-latest"], None, false).await?;
-    if let Some(pitr) = &run.pitr
-        && pitr.landed_lsn < run.archived_before
-    {
-        let landed = pitr.landed_lsn;
-        let archived = run.archived_before;
-        run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
-    }
-
-    let starting = run.clock.us();
-    let mut new_cluster = Cluster::new(&run.scratch, &run.options("fresh"), Some(data))?;
-    new_cluster.start().await?;
+    let is_restored = standby.is_none();
+    let (mut new_cluster, starting) = match standby {
+        Some(standby) => (standby::promote(run, standby).await?, killed_us),
+        None => restore(run).await?,
+    };
     let endpoints = new_cluster.endpoints();
     let client = connect(&endpoints)?;
     let load = run.load(&endpoints)?;
-    let (_, status) = wait_for("the restored node to become primary", STEP_TIMEOUT, || primary(&client)).await?;
+    let (_, status) = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?;
     let led = run.mark(format!("node {} is primary of epoch {}", status.node_id, status.epoch));
     run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
 
@@ -53,12 +49,9 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     let stamp = |at: Option<u64>| at.map(|at| at.saturating_sub(fault_us) as f64 / 1e6);
     run.rto.first_read_s = stamp(first(&samples, Kind::Read, killed_us));
     run.rto.first_write_s = stamp(first(&samples, Kind::Write, killed_us));
-    match wait_for_full_recovery(&client, run.args.nodes, true, STEP_TIMEOUT).await {
-        Ok(_) => {
-            let at = run.mark("the other nodes and the archive have caught up");
-            run.rto.reprotected_s = Some(run.since_fault(at));
-        }
-        Err(e) => run.broken.push(format!("the cluster did not recover completely: {e:#}")),
+    // A standby stays a single node.
+    if is_restored {
+        run.await_reprotected(&client).await;
     }
     let rest = half.saturating_sub(Duration::from_micros(run.clock.us() - led));
     tokio::time::sleep(rest).await;
@@ -72,4 +65,20 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     run.compare_replicas(&new_cluster, &found, lsn).await?;
     run.check_processes(&mut new_cluster);
     Ok(ReadBack { found, upto: None })
+}
+
+/// Restores a new cluster and starts it. Also returns when the start began.
+async fn restore(run: &mut Run<'_>) -> anyhow::Result<(Cluster, u64)> {
+    let data = run.restore(&["--to-latest"], None, false).await?;
+    if let Some(pitr) = &run.pitr
+        && pitr.landed_lsn < run.archived_before
+    {
+        let landed = pitr.landed_lsn;
+        let archived = run.archived_before;
+        run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
+    }
+    let starting = run.clock.us();
+    let mut cluster = Cluster::new(&run.scratch, &run.options("fresh"), Some(data))?;
+    cluster.start().await?;
+    Ok((cluster, starting))
 }
