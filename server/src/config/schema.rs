@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(paths.len(), KEYS.len());
         for k in KEYS {
             assert!(
-                ["node", "storage", "replication", "archive", "backup", "recovery", "events", "listen", "tls"]
+                ["node", "storage", "replication", "archive", "backup", "recovery", "events", "link", "listen", "tls"]
                     .contains(&k.section()),
                 "{}",
                 k.path

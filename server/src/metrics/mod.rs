@@ -199,6 +199,14 @@ mod tests {
 
     /// Returns the metrics of a primary for which everything is known.
     fn everything() -> String {
+        let link = mainstay_proto::v1::LinkStatus {
+            rpo_ms: Some(1),
+            rpo_records: Some(1),
+            behind_ms: Some(1),
+            clock_difference_ms: Some(1),
+            comparison: Some(Default::default()),
+            ..Default::default()
+        };
         let status = StatusResponse {
             role: "primary".into(),
             mode: "quorum".into(),
@@ -219,6 +227,7 @@ mod tests {
                 oldest_restorable_us: 1,
                 ..ArchiveStatus::default()
             }),
+            links: Some(mainstay_proto::v1::ListLinksResponse { links: vec![link], ..Default::default() }),
             standby: Some(StandbyStatus { lag_ms: Some(1), ..StandbyStatus::default() }),
             ..StatusResponse::default()
         };
