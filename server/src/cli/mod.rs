@@ -44,8 +44,7 @@ use server::{config, generate};
 #[command(after_help = "\
 Examples:
   mainstay demo                          try a cluster on this machine, and break it
-  mainstay server --data ./data          run one node, no configuration needed
-  mainstay status                        show the nodes, and what a failure would lose now")]
+  mainstay server --data ./data          run one node, no configuration needed")]
 #[command(long_about = "\
 A replicated key-value store that proves what it loses and how fast it recovers
 
