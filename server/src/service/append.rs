@@ -54,6 +54,9 @@ impl Service {
             {
                 return Ok((position, Results::default()));
             }
+            if attempt == Attempt::First && !write.conditions.is_empty() {
+                self.check_joined_now()?;
+            }
             let done = self.run(store, epoch, write.id, |newest, batch| {
                 if attempt == Attempt::Unknown
                     && let Some(position) = session::earlier_attempt(newest, write.id)?

@@ -363,7 +363,7 @@ impl Service {
                     let conflicts = SystemKey::Conflict as u8;
                     batch.delete_range_in(Keyspace::SYSTEM, &[conflicts], &[conflicts + 1])?;
                     known.links.iter().try_for_each(|link| link.delete(batch))?;
-                    self.links.may_be_joining.store(true, Ordering::Relaxed);
+                    self.links.joins_at.fetch_max(newest.view().lsn().next().0, Ordering::Relaxed);
                     LinkState { joining: true, ..fresh(store, earlier.as_ref(), plan.cluster.clone(), plan.group) }
                 }
             };

@@ -20,7 +20,7 @@ mod stored;
 mod upkeep;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mainstay_proto::v1::{FollowReport, LinkComparison, LinkPosition};
@@ -43,8 +43,10 @@ pub(super) struct Links {
     known: watch::Sender<Arc<Known>>,
     /// Asks for `known` to be read again now.
     changed: Notify,
-    /// False if the cluster is known not to be joining, so that reads need not look it up.
-    may_be_joining: AtomicBool,
+    /// The LSN at which the cluster was last found not to be joining, or 0 if it is.
+    joined_at: AtomicU64,
+    /// The LSN of the last record with which this node began to join. Until `joined_at` reaches it, reads look up the state.
+    joins_at: AtomicU64,
     markers: AtomicU64,
     /// By the ID of the link.
     live: Mutex<BTreeMap<u64, Live>>,
@@ -76,7 +78,8 @@ impl Default for Links {
             mode: stamp::CachedMode::default(),
             known: watch::Sender::default(),
             changed: Notify::new(),
-            may_be_joining: AtomicBool::new(true),
+            joined_at: AtomicU64::new(0),
+            joins_at: AtomicU64::new(1),
             markers: AtomicU64::new(0),
             live: Mutex::default(),
         }
@@ -84,6 +87,10 @@ impl Default for Links {
 }
 
 impl Links {
+    fn may_be_joining(&self) -> bool {
+        self.joined_at.load(Ordering::Relaxed) < self.joins_at.load(Ordering::Relaxed)
+    }
+
     fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Live>) -> T) -> T {
         with(&mut self.live.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -74,12 +74,14 @@ impl Service {
         loop {
             if let Ok(store) = self.store() {
                 let view = store.view();
+                let lsn = view.lsn();
                 if let Ok(mut known) = blocking(move || Ok(Known::read(&view)?)).await {
                     // A copy of another cluster must not read in its name.
                     if known.state.as_ref().is_some_and(|state| !stored::is_of(state, store.identity())) {
                         known.links.clear();
                     }
-                    self.links.may_be_joining.store(known.state.as_ref().is_some_and(|s| s.joining), Ordering::Relaxed);
+                    let is_joining = known.state.as_ref().is_some_and(|state| state.joining);
+                    self.links.joined_at.store(if is_joining { 0 } else { lsn.0 }, Ordering::Relaxed);
                     self.retain_log_for(store, &known, &mut slots);
                     if **self.links.known.borrow() != known {
                         self.links.known.send_replace(Arc::new(known));
@@ -93,7 +95,15 @@ impl Service {
     /// Fails while the cluster does not have the data of its group.
     pub(in crate::service) fn check_joined(&self, view: &View) -> Result<(), Failure> {
         let is_joining = || matches!(stored::get::<LinkState>(view, &STATE), Ok(Some(state)) if state.joining);
-        if self.links.may_be_joining.load(Ordering::Relaxed) && is_joining() { Err(still_joining()) } else { Ok(()) }
+        if self.links.may_be_joining() && is_joining() { Err(still_joining()) } else { Ok(()) }
+    }
+
+    /// Fails while the cluster is joining. For writes that can answer from the data without changing it.
+    pub(crate) fn check_joined_now(&self) -> Result<(), Failure> {
+        if !self.links.may_be_joining() {
+            return Ok(());
+        }
+        self.store().map_or(Ok(()), |store| self.check_joined(&store.view()))
     }
 
     /// How far the other cluster of a link has read, as far as this node knows.

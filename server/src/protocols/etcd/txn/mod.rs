@@ -62,6 +62,7 @@ impl Etcd {
             return self.read_only(txn).await;
         }
         caller.check_with(&permissions, Action::Write, uses.writes.iter().filter_map(|write| write.span().keys()))?;
+        self.service().check_joined_now()?;
         let answers = self.service().answers();
         let deadline = deadline(None);
         let mut may_be_behind = true;
