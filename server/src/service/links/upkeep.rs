@@ -168,10 +168,11 @@ impl Service {
             }
             state.earlier_origins.push(state.origin);
             (state.origin, state.timeline) = (new_origin(store), identity.timeline.0);
+            // An invitation of the backup may have been used since.
+            let invitations = SystemKey::Invitation as u8;
+            batch.delete_range_in(Keyspace::SYSTEM, &[invitations], &[invitations + 1])?;
             if !stored::is_of(&state, identity) {
                 known.links.iter().try_for_each(|link| link.delete(batch))?;
-                let invitations = SystemKey::Invitation as u8;
-                batch.delete_range_in(Keyspace::SYSTEM, &[invitations], &[invitations + 1])?;
                 let cluster_id = identity.cluster.to_string();
                 state.cluster =
                     Some(LinkedCluster { name: cluster_id.chars().take(8).collect(), cluster_id, number: 0 });
