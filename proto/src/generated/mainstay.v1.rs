@@ -1677,7 +1677,7 @@ pub struct AcceptRequest {
 pub struct AcceptResponse {
     #[prost(fixed64, tag = "1")]
     pub group: u64,
-    /// The clusters that the inviting one was linked to before this call.
+    /// The clusters that the inviting one was linked to before this call, and those that they are linked to.
     #[prost(message, repeated, tag = "2")]
     pub linked: ::prost::alloc::vec::Vec<LinkedCluster>,
     /// The token with which the joining cluster reads from the inviting one.

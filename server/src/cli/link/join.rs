@@ -62,7 +62,7 @@ pub struct JoinArgs {
     file: String,
     #[command(flatten)]
     this: Identity,
-    /// Replace the keys of this cluster with those of the other one
+    /// Replace the keys of this cluster with those of the other one, unless the group still has a link to it
     #[arg(long)]
     replace: bool,
 }
@@ -105,8 +105,10 @@ pub(super) async fn join(global: &Global, client: &Client, args: JoinArgs) -> an
     let link = &joined.link;
     let c = until_compared(global, client, link).await?;
     output::print(global.output, &Joined { compared: Compared::new(link, c), kept_data: joined.kept_data }, || {
+        let kept =
+            if joined.kept_data { "; this cluster was in the group already, so it has kept its data" } else { "" };
         format!(
-            "linked with {link}: {} keys were copied or deleted here, {} received",
+            "linked with {link}: {} keys were copied or deleted here, {} received{kept}",
             c.differences,
             size::bytes(c.bytes)
         )

@@ -294,7 +294,16 @@ impl Service {
             })
             .await?;
         }
-        Ok(AcceptResponse { group: before.group, linked: before.linked, token: String::new() })
+        let mut linked = before.linked;
+        for link in &known.links {
+            let newest = self.links.live(link.id, |live| live.position.as_ref().and_then(|at| at.state.clone()));
+            for other in newest.or_else(|| link.position.state.clone()).into_iter().flat_map(|state| state.linked) {
+                if !before.cluster.iter().chain(&linked).any(|c| c.cluster_id == other.cluster_id) {
+                    linked.push(other);
+                }
+            }
+        }
+        Ok(AcceptResponse { group: before.group, linked, token: String::new() })
     }
 
     /// Checks that this cluster can have a link to the one that has created an invitation.
@@ -326,8 +335,15 @@ impl Service {
         let has_others = known.links.iter().any(|link| link.cluster().cluster_id != inviter.cluster_id);
         let is_known_there = group.linked.iter().any(|c| c.cluster_id == cluster.cluster_id);
         let is_member = known.state.is_some_and(|state| state.group == group.group && !state.joining);
-        let keeps_data = is_member && (has_others || is_known_there);
+        // Its own links prove nothing: the others may have removed theirs, and with them the markers that waited for it.
+        let keeps_data = is_member && is_known_there;
         if !keeps_data {
+            if has_others && is_member {
+                return Err(Failure::bad(
+                    "the inviting cluster knows of no link to this one; if the group has removed this cluster, remove its \
+                     links here and join with --replace; otherwise invite from here",
+                ));
+            }
             if has_others {
                 return Err(Failure::bad(
                     "this cluster has links to another group; remove them first, or invite from here",

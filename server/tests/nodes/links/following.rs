@@ -131,3 +131,26 @@ async fn a_cluster_joins_without_its_data_also_after_it_has_left() {
         region.has(&data(&[("kept", "eu")])).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_the_group_has_removed_brings_no_deleted_key_back() {
+    let remove = async |region: &Region, name: &str| {
+        let request = v1::RemoveLinkRequest { name: name.into() };
+        region.call(async |mut links| links.remove_link(request.clone()).await).await.unwrap();
+    };
+    let (eu, us, asia) = (Region::single("eu").await, Region::single("us").await, Region::single("asia").await);
+    link(&us, &eu).await;
+    link(&us, &asia).await;
+    // Now neither eu nor a cluster that it reads from has a link to us.
+    remove(&eu, "us").await;
+    us.client.put("deleted", "us").await.unwrap();
+    eu.client.write(Write::new().put("kept", "eu").delete("deleted")).await.unwrap();
+
+    let invitation = eu.invite().await;
+    assert!(us.join(&invitation, true).await.unwrap_err().contains("knows of no link to this one"));
+    remove(&us, "asia").await;
+    assert!(!us.join(&invitation, true).await.unwrap().kept_data);
+    for region in [&us, &eu] {
+        region.has(&data(&[("kept", "eu")])).await;
+    }
+}
