@@ -62,7 +62,7 @@ pub struct JoinArgs {
     file: String,
     #[command(flatten)]
     this: Identity,
-    /// Replace the keys of this cluster with those of the other one, unless the group still has a link to it
+    /// Replace the keys of this cluster with those of the other one, unless it is still in the group
     #[arg(long)]
     replace: bool,
 }

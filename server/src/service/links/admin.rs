@@ -340,8 +340,8 @@ impl Service {
         if !keeps_data {
             if has_others && is_member {
                 return Err(Failure::bad(
-                    "the inviting cluster knows of no link to this one; if the group has removed this cluster, remove its \
-                     links here and join with --replace; otherwise invite from here",
+                    "the inviting cluster knows of no link to this one; if the group has removed this cluster, \
+                     remove its links here and join with --replace; otherwise invite from here",
                 ));
             }
             if has_others {
