@@ -60,6 +60,8 @@ pub(super) struct Search {
     /// Since when there is no primary.
     since: Option<Duration>,
     replies: BTreeMap<Peer, (Duration, Report)>,
+    /// The newest format that each node reads, by its last answer to a probe.
+    reads: BTreeMap<Peer, u32>,
     /// Candidacies that failed since the last primary.
     failures: u32,
 }
@@ -235,10 +237,12 @@ impl Core {
         others.map(|m| (m.addr.clone(), m.disk)).collect()
     }
 
-    pub(super) fn on_report(&mut self, from: Peer, report: Report) {
+    pub(super) fn on_report(&mut self, from: Peer, report: Report, reads: u32) {
         if self.search.replies.len() >= REPLIES_MAX {
             self.search.replies.clear();
+            self.search.reads.clear();
         }
+        self.search.reads.insert(from, reads);
         if let (Some(old), Some(new)) = (&self.promise.configuration, &report.configuration) {
             let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none();
             if is_removed && new.held() > old.held() && old.everybody().any(|m| m.disk == from.disk) {
@@ -599,7 +603,12 @@ impl Core {
         if let Err(why) = rule.check() {
             return self.out.push(Effect::Refused(Refused(why.to_string())));
         }
-        self.promise = Promise { configuration: Some(Configuration::first(rule)), ..self.promise.clone() };
+        // With the format that all founders read, nothing has to wait for it to be raised.
+        let others = rule.members.iter().filter(|m| m.disk != self.me.disk);
+        let reads = others.map(|m| self.search.reads.get(&Peer { node: m.node, disk: m.disk }).copied().unwrap_or(0));
+        let format = reads.fold(self.reads, u32::min).max(rule.needed_format());
+        let first = Configuration { format, ..Configuration::first(rule) };
+        self.promise = Promise { configuration: Some(first), ..self.promise.clone() };
         self.save();
         self.out.push(Effect::CreateLog);
     }

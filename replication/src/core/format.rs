@@ -1,7 +1,8 @@
 //! The format of the cluster: what all members can read, so that releases can be mixed during an upgrade.
 //!
 //! Every message says which formats its sender reads. The primary raises the format, which is part of the configuration, once
-//! every member reads the new one. Until then nobody writes anything that is newer.
+//! every member reads the new one. Until then nobody writes anything that is newer. A new cluster starts with the format
+//! that all its founders read.
 
 use std::time::Duration;
 

@@ -544,7 +544,7 @@ impl Core {
         }
         match message {
             Message::Probe => self.on_probe(from, from_addr, client_addr),
-            Message::Report(report) => self.on_report(from, report),
+            Message::Report(report) => self.on_report(from, report, reads),
             Message::RequestVote { epoch, take_over } => self.on_request_vote(from, from_addr, epoch, take_over),
             Message::Vote { epoch, granted, report } => self.on_vote(from, epoch, granted, report),
             Message::Heartbeat { epoch, sent, configuration, sync_age } => {

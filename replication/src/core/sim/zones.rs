@@ -118,6 +118,20 @@ fn clusters_in_zones_lose_nothing_and_recover() {
 }
 
 #[test]
+fn a_new_cluster_starts_with_the_format_that_all_founders_read() {
+    for last_reads in [1, 2] {
+        let mut w = World::new(1, None);
+        create(&mut w, &Mix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
+        w.crash(2);
+        w.nodes[2].reads = last_reads;
+        w.start(2);
+        let format = |w: &World| w.core(0).and_then(Core::configuration).map(|c| c.format);
+        assert_eq!(w.run(ms(5000), |w| format(w).is_some()), Ok(true));
+        assert_eq!(format(&w), Some(last_reads));
+    }
+}
+
+#[test]
 fn a_primary_reads_alone_at_any_distance() {
     let distances = [
         (2, Distance::Site),
