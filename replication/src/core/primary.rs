@@ -75,6 +75,8 @@ pub struct PrimaryState {
     pub(super) peers: BTreeMap<DiskId, PeerState>,
     /// The zones that the members report.
     pub(super) zones: BTreeMap<DiskId, String>,
+    /// When an operator last set the preferred zones.
+    pub(super) preferred_at: Duration,
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<Rule>,
     /// Whether a configuration of this epoch has been confirmed (R9).
@@ -107,6 +109,7 @@ impl PrimaryState {
             lag: Lag::default(),
             peers: BTreeMap::new(),
             zones: BTreeMap::new(),
+            preferred_at: Duration::ZERO,
             is_settled: false,
             hand_over: None,
             departures: Vec::new(),

@@ -56,7 +56,11 @@ impl Core {
         }
         zones.sort_unstable();
         zones.dedup();
-        self.propose(|rule| rule.policy.preferred_zones = zones)
+        self.propose(|rule| rule.policy.preferred_zones = zones)?;
+        if let Role::Primary(state) = &mut self.role {
+            state.preferred_at = self.facts.now;
+        }
+        Ok(())
     }
 
     /// Whether a member goes first among equally safe candidates.
@@ -75,11 +79,12 @@ impl Core {
         }
         let attempts = if omits!(self, ReturnSlowly) { 0 } else { self.returns.len().min(10) };
         let wait = (RETURN_AFTER * (1 << attempts)).min(RETURN_AFTER_MAX);
-        let last_attempt = self.returns.last().copied().unwrap_or_default();
+        // A hand-over that has failed is not repeated at once. And only a primary can tell the operator that a new preference
+        // is stored.
+        let earliest = self.returns.last().copied().unwrap_or_default().max(state.preferred_at);
         let is_steady = |m: &Member| {
             let since = state.peers.get(&m.disk).and_then(|p| p.kept_up_since);
-            // A hand-over that has failed is not repeated at once.
-            since.is_some_and(|since| now.saturating_sub(since.max(last_attempt)) >= wait)
+            since.is_some_and(|since| now.saturating_sub(since.max(earliest)) >= wait)
         };
         let is_able = |m: &Member| m.kind == MemberKind::Voter && self.successor(Some(m.node)).is_some();
         let next = rule.members.iter().find(|m| preferred.contains(&m.zone) && is_steady(m) && is_able(m));

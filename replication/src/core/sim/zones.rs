@@ -266,6 +266,18 @@ fn an_election_and_a_hand_over_choose_a_preferred_zone() {
     }
 }
 
+/// The operator's command waits at the primary until the preference is stored.
+#[test]
+fn a_primary_confirms_a_preference_before_it_hands_over() {
+    let mut w = cluster(None, Duration::ZERO);
+    wait(&mut w, 10_000);
+    assert!(leads(&w, 0));
+    prefer(&mut w, 0, "c");
+    wait(&mut w, 4000);
+    assert!(w.core(0).unwrap().is_settled());
+    assert_eq!(w.run(ms(3000), |w| leads(w, 2)), Ok(true));
+}
+
 /// The only node in the preferred zone crashes whenever it leads.
 #[test]
 fn the_primary_returns_to_its_zone_ever_more_slowly() {
