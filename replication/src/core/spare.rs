@@ -61,7 +61,11 @@ impl Core {
                 gone = gone.or(Some(voter.clone()));
             }
         }
-        let Some(gone) = gone.filter(|_| self.may_change().is_ok()) else { return };
+        // In some modes a primary leads without a majority. It would report an exchange that cannot be confirmed.
+        let heard = |disk: DiskId| state.peers.get(&disk).and_then(|p| p.heard);
+        let is_here = |disk: DiskId| disk == me || heard(disk).is_some_and(|at| now.saturating_sub(at) < timeout);
+        let has_majority = gone.is_some() && state.in_force.iter().all(|rule| rule.is_majority(rule.set(is_here)));
+        let Some(gone) = gone.filter(|_| has_majority && self.may_change().is_ok()) else { return };
         let Some(spare) = self.best_spare(&gone) else { return };
         // If it is refused now, the next tick tries again.
         let _ = self.propose(|rule| {

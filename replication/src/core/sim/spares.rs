@@ -159,6 +159,19 @@ fn a_spare_ends_the_wait_for_a_primary_that_is_gone() {
     assert_eq!(part(&w, SPARE), Some(MemberKind::Voter));
 }
 
+/// In mode `async`, the primary goes on alone.
+#[test]
+fn a_spare_waits_for_a_majority() {
+    let (mut w, first, other) = with_spare(None, (3, 0), Mode::Async);
+    w.crash(other);
+    w.crash(3 - first - other);
+    wait(&mut w, 2 * AFTER);
+    assert_eq!(part(&w, SPARE), Some(MemberKind::Spare));
+    w.start(other);
+    wait(&mut w, AFTER);
+    assert_eq!((part(&w, SPARE), part(&w, other)), (Some(MemberKind::Voter), Some(MemberKind::Voter)));
+}
+
 #[test]
 fn the_spare_in_the_zone_of_the_lost_voter_goes_first() {
     let (mut w, _, other) = with_spare(None, (3, 0), Mode::Quorum);
