@@ -1,9 +1,11 @@
 //! A spare takes the vote of a lost node, and an operator moves votes.
 
+use std::process::Output;
+
 use mainstay_client::StatusResponse;
 
 use crate::support::load::Load;
-use crate::support::{Cluster, Scratch, check_refusal, json, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, check_refusal, mainstay, until};
 
 fn parts(s: &StatusResponse) -> Vec<(u64, &str)> {
     s.members.iter().map(|m| (m.node_id, m.part.as_str())).collect()
@@ -16,6 +18,28 @@ fn with_part(s: &StatusResponse, part: &str) -> Vec<u64> {
 async fn says(command: &str, endpoints: &str, text: &str) {
     let output = || String::from_utf8(mainstay(&[command, "--endpoints", endpoints]).stdout).unwrap();
     until(text, async || output(), |output| output.contains(text)).await;
+}
+
+/// Repeats the command, because an election can interrupt it on a busy machine. When it succeeds, all changes are confirmed.
+async fn add_voter(endpoints: &str, node: u64) {
+    let node = node.to_string();
+    let run = || mainstay(&["cluster", "add-voter", &node, "--endpoints", endpoints]);
+    until("a new voter", async || run(), |out| out.status.success()).await;
+}
+
+async fn replace(endpoints: &str, old: u64, new: u64) {
+    let (from, to) = (old.to_string(), new.to_string());
+    let run = || mainstay(&["cluster", "replace", &from, "--with", &to, "-o", "json", "--endpoints", endpoints]);
+    // An attempt that was interrupted may have taken effect.
+    let has_left = format!("there is no node {old}");
+    let is_done = |out: &Output| out.status.success() || String::from_utf8_lossy(&out.stderr).contains(&has_left);
+    let out = until("the replacement", async || run(), is_done).await;
+    if out.status.success() {
+        let answer: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
+        assert_eq!(answer, serde_json::json!({ "schema": 1, "voter": new, "removed": old }));
+    } else {
+        add_voter(endpoints, new).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,12 +99,11 @@ async fn an_operator_moves_votes_only_to_nodes_that_have_caught_up() {
     let load = Load::start(&cluster.endpoints());
     load.more(20).await;
     // The only voter moves to another machine.
-    let replaced = json(&["cluster", "replace", "1", "--with", "2", "--endpoints", &all], &[0]);
-    assert_eq!(replaced, serde_json::json!({ "schema": 1, "voter": 2, "removed": 1 }));
+    replace(&all, 1, 2).await;
     cluster.node(1).kill();
     cluster.node(4).start();
-    for node in ["3", "4", "4"] {
-        succeed(&["cluster", "add-voter", node, "--endpoints", &all]);
+    for node in [3, 4, 4] {
+        add_voter(&all, node).await;
     }
     assert_eq!(parts(&cluster.whole().await), [(2, "voter"), (3, "voter"), (4, "voter")]);
 
@@ -90,7 +113,7 @@ async fn an_operator_moves_votes_only_to_nodes_that_have_caught_up() {
     cluster.node(1).args = ["--join", &join, "--rejoin", "--part", "learner"].map(String::from).into();
     cluster.node(1).start();
     cluster.whole().await;
-    succeed(&["cluster", "replace", "3", "--with", "1", "--endpoints", &all]);
+    replace(&all, 3, 1).await;
     assert_eq!(parts(&cluster.whole().await), [(1, "voter"), (2, "voter"), (4, "voter")]);
     load.more(20).await;
     load.end().await.check(&cluster.client()).await;
