@@ -14,8 +14,21 @@ adjust_members() {
   done
 }
 
+# Prints the peer addresses of the other members that pod 2 or 3 knows, each followed by a comma.
+list_others() {
+  local node peer
+  mainstay cluster members --timeout 2s --endpoints "${POD_ADDRESS/\#/2},${POD_ADDRESS/\#/3}" 2>/dev/null |
+    while read -r node _ _ peer _; do
+      if [[ $node =~ ^[0-9]+$ ]] && ((node != me)); then printf '%s,' "$peer"; fi
+    done
+}
+
 if [[ ,$MAINSTAY__NODE__PEERS != *,$me=* ]]; then
   export MAINSTAY__NODE__JOIN=$(sed -E 's/[0-9]+=//g' <<<"$MAINSTAY__NODE__PEERS")
+  unset MAINSTAY__NODE__PEERS
+elif [[ $MAINSTAY__NODE__PEERS != *,* ]] && ((VOTERS > 1)) && others=$(list_others) && [ -n "$others" ]; then
+  # The release has grown from one pod. With an empty volume, that pod would create a second cluster beside the others.
+  export MAINSTAY__NODE__JOIN=$others
   unset MAINSTAY__NODE__PEERS
 fi
 if ((me > VOTERS)); then export MAINSTAY__NODE__PART=learner; fi
