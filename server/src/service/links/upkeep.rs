@@ -236,14 +236,18 @@ struct Step {
 fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Seen)], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();
-    for (count, entry) in store.view().scan(MARKERS, start, b"", false).enumerate() {
+    let view = store.view();
+    for (count, entry) in view.scan(MARKERS, start, b"", false).enumerate() {
         let entry = entry?;
         if count == STEP_MARKERS {
             step.next = Some(entry.key);
             break;
         }
         let stamp = item::marker(&entry.envelope)?.stamp;
-        match links.iter().all(|(reached, seen)| reached.contains(&entry.key) && seen.of(&entry.key).covers(stamp)) {
+        let is_seen =
+            links.iter().all(|(reached, seen)| reached.contains(&entry.key) && seen.of(&entry.key).covers(stamp));
+        // A value has replaced the marker. If the marker is from before the join, no other cluster will ever see it.
+        match is_seen || view.get_with(Keyspace::USER, &entry.key, |_, _| ())?.is_some() {
             true => unneeded.push(entry),
             false => step.kept += 1,
         }
