@@ -202,7 +202,6 @@ fn start_tasks(
     let driver = service.driver();
     // The hook gets only the events after its start.
     let hook = tokio::spawn(hook::run(config, Arc::clone(driver), end.clone()));
-    signs::report_crash();
     vec![
         hook,
         tokio::spawn(signs::report(driver.signs(), end.clone())),
@@ -345,6 +344,7 @@ async fn run_driver(
             ready_line.print(driver);
             systemd::ready();
             let version = env!("CARGO_PKG_VERSION");
+            signs::report_crash();
             events::emit(events::Kind::Started, format!("the node has started (version {version})"));
             printed = true;
         }
