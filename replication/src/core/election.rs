@@ -520,7 +520,7 @@ impl Core {
         self.save();
         let mut state = PrimaryState::new(epoch, in_force, destroyed, self.facts.now);
         state.lag.failover = failover;
-        self.role = Role::Primary(state);
+        self.role = Role::Primary(Box::new(state));
         self.search.found();
         self.out.push(Effect::StartEpoch { epoch, lossy });
         self.lead();

@@ -199,7 +199,7 @@ pub enum Role {
     /// Collects votes.
     Candidate(Candidate),
     /// Orders writes.
-    Primary(PrimaryState),
+    Primary(Box<PrimaryState>),
 }
 
 /// What a node is started with.
