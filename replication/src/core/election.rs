@@ -593,6 +593,11 @@ impl Core {
             return self.out.push(Effect::Refused(Refused(why.clone())));
         }
         members.sort_by_key(|m| m.node);
+        self.create_cluster(members);
+    }
+
+    /// Stores the first configuration.
+    fn create_cluster(&mut self, members: Vec<Member>) {
         let mode = self.start.mode.unwrap_or(Mode::Quorum);
         let min_in_sync = self.start.min_in_sync;
         let mut rule = Rule { mode, min_in_sync, primary: self.me.disk, members, policy: self.start.policy.clone() };
