@@ -6,8 +6,8 @@ use mainstay_client::{Client, ReadOptions, Scan, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
 const LIMIT_MIB: u64 = 64;
-/// Memory allowed beyond the limit, for code, threads and messages of clients.
-const EXTRA_MIB: u64 = 64;
+/// Memory allowed beyond the limit, for threads and messages of clients. The binary does not count.
+const EXTRA_MIB: u64 = 28;
 const CLIENTS: u64 = 8;
 const BATCHES: u64 = 300;
 /// Number of 1 KiB values in one write.
@@ -49,8 +49,9 @@ async fn a_node_respects_its_memory_limit() {
     for client in clients {
         seen += client.await.unwrap();
     }
-    let peak = node.peak_mib();
-    println!("{peak} MiB at most, {seen} entries scanned");
+    let binary = node.binary_mib();
+    let peak = node.peak_mib() - binary;
+    println!("{peak} MiB at most besides {binary} MiB of the binary, {seen} entries scanned");
     assert!(seen > CLIENTS * KEYS, "{seen} entries scanned: this tests nothing");
     assert!(peak > LIMIT_MIB / 2, "{peak} MiB: this tests nothing");
     assert!(peak <= LIMIT_MIB + EXTRA_MIB, "{peak} MiB, with a limit of {LIMIT_MIB}");

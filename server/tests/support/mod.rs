@@ -163,6 +163,14 @@ impl Node {
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
     }
 
+    /// Returns how many MiB of the process are the pages of its binary. Without optimization, they are most of an idle node.
+    pub fn binary_mib(&self) -> u64 {
+        let binary = std::fs::read_link(format!("/proc/{}/exe", self.pid())).unwrap();
+        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", self.pid())).unwrap();
+        let resident = |map: &str| map.split_once("Rss:")?.1.split_whitespace().next()?.parse::<u64>().ok();
+        maps.split(binary.to_str().unwrap()).skip(1).filter_map(resident).sum::<u64>() >> 10
+    }
+
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
