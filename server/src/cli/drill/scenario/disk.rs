@@ -43,14 +43,20 @@ pub(super) async fn full(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     let reports = || async { client.status(&node.client).await.ok().map(|s| s.trouble).filter(|t| t.contains("full")) };
     let hands_over = async {
         let trouble = wait_for("the status to show the full disk", STEP_TIMEOUT, reports).await?;
-        let full_us = run.fault(format!("node {NODE} reports: {trouble}")).await?;
-        new_primary(&cluster, NODE, &client, epoch).await.map(|()| full_us)
+        run.mark(format!("node {NODE} reports: {trouble}"));
+        new_primary(&cluster, NODE, &client, epoch).await
     };
-    let full_us = tokio::select! {
-        full_us = hands_over => full_us?,
+    tokio::select! {
+        handed_over = hands_over => handed_over?,
         e = use_up_log(&client, &volume, node) => return Err(e),
-    };
-    run.rto.basis = "from the moment when the node reports that its disk is full";
+    }
+    // The node may have handed over before the drill saw its report, so the times cannot count from that.
+    let so_far = run.work.samples_since(filled_us);
+    let next_us = first_write_of_epoch_after(&so_far, epoch).unwrap_or(u64::MAX);
+    let acked = so_far.iter().filter(|s| s.kind == Kind::Write && s.epoch.is_some() && s.done_us < next_us);
+    let full_us = acked.map(|s| s.done_us).max().unwrap_or(filled_us);
+    run.faults_us.push(full_us);
+    run.rto.basis = "from the last write that the node with the full disk acknowledged";
     let led_us = run.mark("another node has taken over");
     run.rto.phases.insert("elect", run.since_fault(led_us));
     run.await_sustained(led_us).await;
