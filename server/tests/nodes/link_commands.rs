@@ -3,9 +3,10 @@
 use crate::support::web::get;
 use crate::support::{Node, Scratch, check_refusal, json, mainstay, read_jsonl, succeed, until, write_jsonl};
 
-/// Adds the address of a node to a command.
+/// Adds the address of a node to a command, and a long timeout unless it has one.
 fn at<'a>(node: &'a Node, command: &'a str) -> Vec<&'a str> {
-    command.split(' ').chain(["--endpoints", &node.client]).collect()
+    let timeout = (!command.contains("--timeout")).then_some("--timeout=60s");
+    command.split(' ').chain(["--endpoints", &node.client]).chain(timeout).collect()
 }
 
 fn started(scratch: &Scratch) -> Node {

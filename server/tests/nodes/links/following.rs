@@ -42,7 +42,9 @@ async fn clusters_with_tls_follow_each_other_through_failovers() {
     let token = eu.client.create_token("link-us").await.unwrap().token;
     let ca = Tls::new(std::fs::read(eu.scratch.join("certs/ca.crt")).unwrap());
     let as_link = Client::builder().endpoints(eu.cluster.endpoints()).tls(ca).token(token).connect().unwrap();
-    assert_eq!(as_link.put("old", "changed").await.unwrap_err().code(), "PERMISSION_DENIED");
+    // A replica may not know the new token yet.
+    let refusal = || async { as_link.put("old", "changed").await.unwrap_err().code().to_owned() };
+    until("the refusal of a write", refusal, |code| code == "PERMISSION_DENIED").await;
     eu.client.revoke_tokens("link-us").await.unwrap();
     until("the refusal", || us.list(), |list| list.links[0].last_error.contains("revoked")).await;
     assert!(us.join(&eu.invite().await, false).await.unwrap().kept_data);
