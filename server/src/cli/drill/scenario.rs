@@ -452,6 +452,11 @@ impl Run<'_> {
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
         let expected = Expected { seed, upto, epoch_before: self.epoch_before };
         let compared = compare(&recorded.attempts, &found, expected);
+        if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
+            && let Some(lsn) = compared.first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)
+        {
+            self.broken.push(format!("LSN {lsn} was archived before the fault, but the standby has lost it"));
+        }
         let bounded = bounded_loss::judge(&mut self, &recorded.attempts, &found, &compared);
         let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &self.faults_us));
         let objectives = Objectives {
