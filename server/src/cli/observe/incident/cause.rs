@@ -231,6 +231,7 @@ mod tests {
     fn the_old_primary_knows_best() {
         let gone = "99 2 primary_gone (epoch 4)";
         let asked = "99 2 asked_to_take_over (epoch 4)";
+        let leads = "9 1 role_changed this node is the primary now (epoch 4)";
         let follows = "100 1 role_changed this node is a replica of node 2 now (epoch 5)";
         for (lines, expected) in [
             (&[][..], Cause::Unknown),
@@ -245,7 +246,7 @@ mod tests {
             (&["101 2 promoted_with_loss", gone], Cause::Killed),
             (&[asked, "99 1 disk_stuck (epoch 4)"], Cause::DiskStuck),
             (&[asked, "95 1 writes_refused"], Cause::DiskFull),
-            (&[follows, asked, "2 1 writes_refused", "5 1 started"], Cause::Automatic),
+            (&[leads, follows, asked, "2 1 writes_refused", "5 1 started"], Cause::Automatic),
             (&[gone, "99 1 cut_off (epoch 4)", "200 1 crash_detected"], Cause::NetworkCut),
             (&["50 1 cut_off (epoch 4)", "98 2 started"], Cause::OthersDown),
             (&["300 1 paused (epoch 4)"], Cause::Paused),
