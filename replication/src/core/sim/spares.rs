@@ -198,7 +198,10 @@ fn a_spare_that_is_behind_gets_no_vote() {
         w.start(other);
         wait(&mut w, ms(500));
         w.crash(first);
-        writes(&mut w)
+        // Only until the next exchange, in which a node that keeps up gets the vote of the dead primary.
+        wait(&mut w, AFTER / 2);
+        let before = w.ledger.acknowledged();
+        w.run(AFTER / 4, |w| w.ledger.acknowledged() > before + 10).unwrap()
     };
     assert!(run(None));
     assert!(!run(Some(Omitted::CaughtUp)), "only one voter can store records");
