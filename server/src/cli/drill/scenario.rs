@@ -444,19 +444,23 @@ impl Run<'_> {
         }
     }
 
+    /// A standby may lose only writes that were not archived.
+    fn check_standby(&mut self, first_lost_lsn: Option<u64>) {
+        if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
+            && let Some(lsn) = first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)
+        {
+            self.broken.push(format!("LSN {lsn} was archived before the fault, but the standby has lost it"));
+        }
+    }
+
     fn evaluate(mut self, seed: u64, ReadBack { found, upto }: ReadBack) -> anyhow::Result<RunReport> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if !self.recoveries.is_empty() {
             self.rto = Rto::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
-        let expected = Expected { seed, upto, epoch_before: self.epoch_before };
-        let compared = compare(&recorded.attempts, &found, expected);
-        if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
-            && let Some(lsn) = compared.first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)
-        {
-            self.broken.push(format!("LSN {lsn} was archived before the fault, but the standby has lost it"));
-        }
+        let compared = compare(&recorded.attempts, &found, Expected { seed, upto, epoch_before: self.epoch_before });
+        self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(&mut self, &recorded.attempts, &found, &compared);
         let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &self.faults_us));
         let objectives = Objectives {
