@@ -14,6 +14,7 @@ pub mod cli;
 pub mod codes;
 pub mod config;
 pub mod console;
+pub mod drill;
 pub mod events;
 mod format;
 pub mod metrics;

@@ -1,8 +1,9 @@
 //! Checks that the modules of the server use each other in one direction only.
 
 /// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 14] = [
+const SERVER: [&str; 15] = [
     "cli",
+    "drill",
     "node",
     "console",
     "protocols",

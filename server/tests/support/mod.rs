@@ -24,7 +24,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns an unused port that no other test in this process gets.
 pub fn free_port() -> u16 {
-    mainstay::cli::drill::ports::unused(1).unwrap()[0]
+    mainstay::drill::ports::unused(1).unwrap()[0]
 }
 
 /// A temporary directory for a test. It is kept if the test fails.

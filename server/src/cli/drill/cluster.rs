@@ -298,7 +298,7 @@ impl Cluster {
         first_data: Option<PathBuf>,
     ) -> anyhow::Result<Self> {
         let count = usize::try_from(options.nodes)?;
-        let ports = super::ports::unused(4 * count)?;
+        let ports = crate::drill::ports::unused(4 * count)?;
         let (etcd_ports, ports) = ports.split_at(count);
         let (clients, others) = ports.split_at(count);
         let (peers, proxy_ports) = others.split_at(count);

@@ -13,7 +13,6 @@ mod linked;
 mod measure;
 mod network;
 pub mod own;
-pub mod ports;
 mod report;
 mod scenario;
 mod strategies;

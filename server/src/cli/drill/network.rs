@@ -202,12 +202,12 @@ mod tests {
             let (mut read, mut write) = stream.split();
             tokio::io::copy(&mut read, &mut write).await.unwrap();
         });
-        let proxy_port = crate::cli::drill::ports::unused(1).unwrap()[0];
+        let proxy_port = crate::drill::ports::unused(1).unwrap()[0];
         let pid = |pid| Arc::new(AtomicU32::new(pid));
         let network = Network::start(vec![
             ProxiedNode {
                 node: 1,
-                proxy_port: crate::cli::drill::ports::unused(1).unwrap()[0],
+                proxy_port: crate::drill::ports::unused(1).unwrap()[0],
                 port: 9,
                 pid: pid(std::process::id()),
             },
