@@ -126,7 +126,7 @@ impl Accounts {
     /// Whether this node knows the users. A witness does not.
     #[must_use]
     pub fn are_known(&self) -> bool {
-        self.service.driver().store().is_some()
+        self.service.identity().is_some()
     }
 
     /// Returns the token with this hash, as far as this node knows.
@@ -220,7 +220,7 @@ impl Accounts {
     /// # Errors
     /// There is no such user, an older release can still become the primary, or the errors of a write.
     pub async fn set_quota(&self, request: &SetQuotaRequest) -> Result<Quota, Failure> {
-        let format = || self.service.driver().cluster().configuration.as_ref().map_or(0, |c| c.format);
+        let format = || self.service.cluster().configuration.as_ref().map_or(0, |c| c.format);
         // Only the primary should wait. It needs a moment to learn that all nodes of a new cluster know quotas.
         self.service.view(ReadAt::default()).await?;
         let end = Instant::now() + FORMAT_TIMEOUT;

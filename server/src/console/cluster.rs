@@ -10,6 +10,7 @@ use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member, StatusResponse};
 use serde::Serialize;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::DAY_US;
@@ -29,7 +30,7 @@ const VIEW_AGE: Duration = Duration::from_secs(1);
 const BACKUPS_AGE: Duration = Duration::from_secs(60);
 
 /// A value, and when it was collected.
-type Cached<T> = Mutex<Option<(Duration, Arc<T>)>>;
+type Cached<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
 /// The cluster as this node sees it.
 #[derive(Debug)]
@@ -130,14 +131,14 @@ impl Cluster {
     /// Returns the current state of the cluster.
     pub(super) async fn view(&self) -> Arc<View> {
         let mut cached = self.view.lock().await;
-        let now = self.node.service.driver().now();
+        let now = Instant::now();
         if let Some((at, view)) = &*cached
-            && now.saturating_sub(*at) < VIEW_AGE
+            && now - *at < VIEW_AGE
         {
             return Arc::clone(view);
         }
         let view = Arc::new(View::new(self.ask(u64::MAX).await));
-        *cached = Some((self.node.service.driver().now(), Arc::clone(&view)));
+        *cached = Some((Instant::now(), Arc::clone(&view)));
         view
     }
 
@@ -147,9 +148,9 @@ impl Cluster {
     /// The repository does not answer.
     pub(super) async fn backups(&self) -> Result<Arc<Backups>, Failure> {
         let mut cached = self.backups.lock().await;
-        let now = self.node.service.driver().now();
+        let now = Instant::now();
         if let Some((at, backups)) = &*cached
-            && now.saturating_sub(*at) < BACKUPS_AGE
+            && now - *at < BACKUPS_AGE
         {
             return Ok(Arc::clone(backups));
         }
@@ -183,7 +184,7 @@ impl Cluster {
     /// # Errors
     /// No primary is known.
     pub(super) fn primary(&self) -> Result<AdminClient<Channel>, Failure> {
-        let primary = self.node.service.driver().role().borrow().primary_client_addr.clone();
+        let primary = self.node.service.role().borrow().primary_client_addr.clone();
         let addr = primary.ok_or_else(|| {
             Failure::new(Code::NotReady, Class::NotExecuted, "the cluster has no primary now; try again later")
         })?;

@@ -37,9 +37,8 @@ pub(super) async fn ready(State(node): State<Node>, RawQuery(query): RawQuery) -
 
 /// Whether this node is the primary. A node that can no longer prove it says no.
 pub(super) async fn primary(State(node): State<Node>) -> (StatusCode, String) {
-    let driver = node.service.driver();
-    let role = driver.role().borrow().clone();
-    let is_proved = || tokio::time::timeout(PROOF_TIMEOUT, driver.fresh(driver.now()));
+    let role = node.service.role().borrow().clone();
+    let is_proved = || tokio::time::timeout(PROOF_TIMEOUT, node.service.until_confirmed());
     if role.role == RoleName::Primary && is_proved().await.is_ok() {
         return (StatusCode::OK, "primary\n".to_owned());
     }
@@ -54,9 +53,8 @@ pub(super) async fn replica(State(node): State<Node>, uri: Uri) -> Result<(Statu
     if let Some(standby) = node.archive.standby() {
         return Ok(of_standby(standby.status().lag_ms.map(Duration::from_millis), max_lag));
     }
-    let driver = node.service.driver();
-    let role = driver.role().borrow().clone();
-    let age = driver.data_age();
+    let role = node.service.role().borrow().clone();
+    let age = node.service.data_age();
     let problem = match (role.role, age) {
         (RoleName::Replica, _) if role.primary.is_none() => "it knows no primary".to_owned(),
         (RoleName::Replica, None) => "the age of its data is unknown".to_owned(),

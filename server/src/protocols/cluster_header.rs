@@ -10,8 +10,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use mainstay_engine::CommitTs;
-use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::store::Identity;
 
 use super::native::status;
 use crate::service::{Class, Code, Failure, Service};
@@ -58,18 +57,17 @@ impl ClusterHeader {
 
     /// Returns the value, or `None` if the node has no data.
     fn value(&self) -> Option<HeaderValue> {
-        let store = self.service.driver().store()?;
-        let identity = store.identity();
+        let identity = self.service.identity()?;
         if let Some((of, value)) = &*self.known.read().unwrap_or_else(PoisonError::into_inner)
             && *of == identity
         {
             return Some(value.clone());
         }
-        let committed = start(store, identity);
+        let committed = self.service.timeline_start(identity.timeline);
         // Clients find a primary before its first record is committed. They must learn its cluster from that answer.
-        let start = committed.unwrap_or_else(|| store.log().last().ts).0.max(1);
+        let start = committed.unwrap_or_else(|estimate| estimate).0.max(1);
         let value = HeaderValue::try_from(format!("{}/{}/{start}", identity.cluster, identity.timeline)).ok()?;
-        if committed.is_some() {
+        if committed.is_ok() {
             *self.known.write().unwrap_or_else(PoisonError::into_inner) = Some((identity, value.clone()));
         }
         Some(value)
@@ -90,13 +88,4 @@ impl ClusterHeader {
 /// Returns the cluster and the timeline in a header.
 fn ids(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
     value.as_bytes().split(|byte| *byte == b'/').take(2)
-}
-
-/// Returns when the first epoch of the timeline started, or `None` if that is not committed yet.
-///
-/// The timeline itself starts with the record before. But nodes forget the time of that record, while they keep the times of
-/// all epochs.
-fn start(store: &Store, identity: Identity) -> Option<CommitTs> {
-    let timeline = store.tree().timeline().filter(|t| t.timeline == identity.timeline)?;
-    store.tree().epoch_start_after(timeline.fork).map(|(_, ts)| ts)
 }

@@ -10,7 +10,7 @@ use mainstay_engine::{Epoch, Lsn, Position};
 use tokio::time::Instant;
 
 use super::write::Results;
-use super::{Ack, Appended, Class, Code, Failure, Service};
+use super::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
 
 /// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl<T> Unacknowledged<T> {
                     reached.err().map(|Closed| "the node is stopping")
                 }
                 _ = early.reached(first.position.lsn), if may_be_early => None,
-                () = self.service.until_role_ends(epoch) => Some("this node is no longer the primary"),
+                () = self.service.driver.until_role_ends(epoch) => Some("this node is no longer the primary"),
                 () = tokio::time::sleep_until(self.deadline) => None,
             };
             let decided = self.take_decided(epoch, ended);
@@ -139,7 +139,7 @@ impl Service {
 
     /// Waits until a record fulfills the condition for an acknowledgement.
     async fn reached(&self, ack: Ack, lsn: Lsn) -> Result<(), Closed> {
-        let Ok(store) = self.store() else { return Err(Closed) };
+        let Ok(store) = self.driver.require_store() else { return Err(Closed) };
         if ack == Ack::Local {
             return store.durable().reached(lsn).await.map(drop);
         }
@@ -149,7 +149,7 @@ impl Service {
 
     /// The last LSN that fulfills the condition for an acknowledgement.
     fn level(&self, ack: Ack) -> Lsn {
-        let Ok(store) = self.store() else { return Lsn::ZERO };
+        let Ok(store) = self.driver.require_store() else { return Lsn::ZERO };
         match ack {
             Ack::Local => store.durable().get(),
             Ack::Committed | Ack::Archived => store.applied().get(),
@@ -169,10 +169,10 @@ impl Service {
     /// Checks that the log still contains this record. If another node became the primary, the watermark may have
     /// reached this LSN with a different record.
     fn is_in_log(&self, write: &Appended) -> bool {
-        if self.primary().is_ok_and(|(_, now, _)| now == write.epoch) {
+        if self.driver.require_primary().is_ok_and(|(_, now, _)| now == write.epoch) {
             return true;
         }
-        let Ok(store) = self.store() else { return false };
+        let Ok(store) = self.driver.require_store() else { return false };
         let found = tokio::task::block_in_place(|| store.log().position_at(write.position.lsn));
         found.is_ok_and(|p| p.is_some_and(|p| p.epoch == write.position.epoch && p.chain == write.position.chain))
     }

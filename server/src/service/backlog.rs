@@ -12,7 +12,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
 use tokio::time::Instant;
 
-use super::{Class, Code, Failure, Service};
+use super::{Class, Code, Failure, RoleChecks, Service};
 
 /// Maximum wait of a write. Clients wait longer by default, so they learn that nothing was written.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -96,7 +96,7 @@ impl Service {
             }
             let progress = tokio::select! {
                 progress = tokio::time::timeout_at(end, self.archived.reached(archived.next())) => progress,
-                () = self.until_role_ends(epoch) => {
+                () = self.driver.until_role_ends(epoch) => {
                     return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, "this node is no longer the primary"));
                 }
             };

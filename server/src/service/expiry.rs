@@ -15,9 +15,9 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn, Result};
 use tokio::sync::watch;
 
-use super::Service;
 use super::links::mark_expired;
 use super::system_keys::SystemKey;
+use super::{RoleChecks, Service};
 
 /// First byte of the index's keys in the system keyspace.
 const INDEX: u8 = SystemKey::Expiry as u8;
@@ -81,14 +81,14 @@ impl Service {
         let mut failures = 0u32;
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            let Ok((store, epoch, _)) = self.primary() else { continue };
+            let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
             scans = scans.wrapping_add(1);
             if epoch != last_epoch || scans.is_multiple_of(SCANS_PER_PASS) {
                 (from, last_epoch) = (Vec::new(), epoch);
             }
             let deleted = tokio::select! {
                 deleted = delete_all_due(store, epoch, &mut from) => deleted,
-                () = self.until_role_ends(epoch) => Ok(()),
+                () = self.driver.until_role_ends(epoch) => Ok(()),
             };
             failures = if deleted.is_ok() { 0 } else { failures.saturating_add(1) };
             // A single failure is normal when another node becomes the primary.

@@ -12,7 +12,7 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, FailoverLoss};
 use mainstay_replication::policy::MaxLag;
 
-use super::{Class, Code, Failure, ReadAt, Service};
+use super::{Class, Code, Failure, ReadAt, RoleChecks, Service};
 
 /// Maximum wait of a write. Clients wait longer by default, so they learn that nothing was written.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -72,7 +72,7 @@ impl Service {
                 "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
             return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
         }
-        let (_, now, _) = self.primary()?;
+        let (_, now, _) = self.driver.require_primary()?;
         if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
     }
 
@@ -101,7 +101,7 @@ impl Service {
     /// # Errors
     /// Too few replicas have stored these writes in time.
     pub async fn until_acknowledged_is_applied(&self) -> Result<(), Failure> {
-        if self.driver.acknowledged().get() > self.store()?.applied().get() {
+        if self.driver.acknowledged().get() > self.driver.require_store()?.applied().get() {
             self.view(ReadAt::default()).await?;
         }
         Ok(())

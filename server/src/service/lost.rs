@@ -11,7 +11,7 @@ use mainstay_replication::driver::kept_data;
 use tokio::sync::mpsc;
 
 use super::watch::Change;
-use super::{Failure, Service, blocking, without_advice};
+use super::{Failure, RoleChecks, Service, blocking, without_advice};
 
 /// A file with lost records, or a directory with the whole data that contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Service {
     /// # Errors
     /// The directory cannot be read.
     pub async fn lost_writes(&self) -> Result<mpsc::Receiver<Result<Lost, Failure>>, Failure> {
-        let store = Arc::clone(self.store()?);
+        let store = Arc::clone(self.driver.require_store()?);
         let listed = Arc::clone(&store);
         let (files, kept) =
             blocking(move || Ok((cut_tails(&*listed.env().fs, listed.dir())?, kept_data(&listed)?))).await?;
@@ -70,7 +70,7 @@ impl Service {
     /// Describes the file at this path, and returns the commit timestamp of its first write. Returns `None` if it contains no
     /// write, or cannot be found.
     pub async fn lost_file(&self, path: PathBuf) -> Option<(Lost, CommitTs)> {
-        let store = Arc::clone(self.store().ok()?);
+        let store = Arc::clone(self.driver.require_store().ok()?);
         let read = blocking(move || {
             let file = cut_tails(&*store.env().fs, store.dir())?.into_iter().find(|f| f.path == path);
             Ok(file.and_then(|file| summarize(&store, file)))
@@ -83,7 +83,7 @@ impl Service {
     /// # Errors
     /// There is no such file, or it cannot be opened. Later errors come through the receiver.
     pub async fn read_lost_writes(&self, name: String) -> Result<mpsc::Receiver<Result<Change, Failure>>, Failure> {
-        let store = Arc::clone(self.store()?);
+        let store = Arc::clone(self.driver.require_store()?);
         let mut records = blocking(move || {
             let fs = &*store.env().fs;
             let file =

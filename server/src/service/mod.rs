@@ -20,8 +20,10 @@ mod node;
 mod range;
 mod read;
 pub mod repair;
+mod role;
 mod session;
 pub mod standby;
+mod state;
 pub mod status;
 pub mod system_keys;
 mod transaction;
@@ -32,11 +34,10 @@ mod zones;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::batch::Keyspace;
+use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Epoch, TimelineId};
-use mainstay_replication::driver::{Driver, RoleName, RoleView};
+use mainstay_replication::driver::{Driver, RoleName};
 use tokio::sync::Semaphore;
 
 use crate::metrics::{Metrics, Request};
@@ -53,6 +54,7 @@ pub use lost::Lost;
 pub use node::{Check, Node};
 pub use range::prefix_end;
 pub use read::{Entry, Range, ReadAt};
+pub(crate) use role::RoleChecks;
 pub use transaction::{Abort, Decided, put_next_version};
 pub use watch::{Change, Changed};
 pub use write::{Ack, Appended, Operation, Write, deadline};
@@ -70,8 +72,6 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
 const SCANS_MAX: usize = 256;
-/// Maximum time that [`Service::find_primary`] waits for the end of an election.
-const FIND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time that a write waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -178,54 +178,7 @@ impl Service {
         &self.archived
     }
 
-    pub(crate) fn store(&self) -> Result<&Arc<Store>, Failure> {
-        self.driver.store().ok_or_else(|| {
-            let why = self.driver.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
-            Failure::new(Code::NotReady, Class::NotExecuted, format!("this node has no data yet: {why}"))
-        })
-    }
-
-    /// Returns the value of a key in the system keyspace, as far as this node has applied the log.
-    ///
-    /// # Errors
-    /// This node has no data, or reading failed.
-    pub(crate) fn system_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        let found = self.store()?.get(Keyspace::SYSTEM, key).map_err(|e| self.read_failed(e))?;
-        Ok(found.map(|f| f.envelope))
-    }
-
-    /// Returns the timeline of this node's data.
-    ///
-    /// # Errors
-    /// This node has no data.
-    pub(crate) fn timeline(&self) -> Result<TimelineId, Failure> {
-        Ok(self.store()?.identity().timeline)
-    }
-
-    /// Returns the store, the epoch and the epoch's first LSN if this node is the primary.
-    fn primary(&self) -> Result<(&Arc<Store>, Epoch, mainstay_engine::Lsn), Failure> {
-        let roles = self.driver.role();
-        let role = roles.borrow();
-        if role.role == RoleName::Primary {
-            let epoch = role.epoch;
-            let epoch_start = role.epoch_start;
-            drop(role);
-            return Ok((self.store()?, epoch, epoch_start));
-        }
-        let role = role.clone();
-        let known = role.primary.map_or_else(String::new, |p| format!("; the primary is node {p}"));
-        let trouble = role.trouble.map_or_else(String::new, |t| format!(" ({t})"));
-        let mut f = Failure::new(
-            Code::NotPrimary,
-            Class::NotExecuted,
-            format!("this node is not the primary (its role is {}){known}{trouble}", role.role.as_str()),
-        );
-        f.primary = role.primary_client_addr.unwrap_or_default();
-        f.epoch = role.epoch.0;
-        Err(f)
-    }
-
-    /// The same as `primary`, but waits while this node hands over to another one. The failure then names the new
+    /// The same as `require_primary`, but waits while this node hands over to another one. The failure then names the new
     /// primary, so the client can send the write there.
     async fn writable(&self) -> Result<(&Arc<Store>, Epoch, mainstay_engine::Lsn), Failure> {
         if self.driver.role().borrow().is_handing_over {
@@ -233,23 +186,6 @@ impl Service {
             let decided = role.wait_for(|r| !r.is_handing_over && r.role != RoleName::Candidate && r.primary.is_some());
             let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, decided).await;
         }
-        self.primary()
-    }
-
-    /// Returns the role of this node as soon as it is the primary, or follows a primary of an epoch above `after`. Returns
-    /// `None` if neither happens within half a second.
-    pub async fn find_primary(&self, after: Epoch) -> Option<RoleView> {
-        let mut role = self.driver.role();
-        let found = role.wait_for(|r| match r.role {
-            RoleName::Primary => true,
-            RoleName::Candidate => false,
-            _ => r.epoch > after && r.primary_client_addr.is_some(),
-        });
-        tokio::time::timeout(FIND_PRIMARY_TIMEOUT, found).await.ok()?.ok().map(|r| r.clone())
-    }
-
-    async fn until_role_ends(&self, epoch: Epoch) {
-        let mut role = self.driver.role();
-        let _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != epoch).await;
+        self.driver.require_primary()
     }
 }

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_proto::v1;
+use tokio::sync::mpsc;
 
 use super::archive::Archive;
 use super::repair::Repair;
 use super::status::{DiskQuery, report};
-use super::{Cluster, Service};
+use super::{Class, Cluster, Code, Failure, Forced, Service};
 use crate::events;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Tls};
@@ -103,6 +104,32 @@ impl Node {
             self.has_caught_up.store(true, Ordering::Relaxed);
         }
         checks(&status, self.has_caught_up.load(Ordering::Relaxed), refuses_writes)
+    }
+
+    /// Makes this node the primary. A standby stops following its repository, and starts a cluster.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::force`], or of the standby.
+    pub async fn promote(&self, accept_loss: bool, destroyed: &[u64], exercise: bool) -> Result<Forced, Failure> {
+        match self.archive.standby() {
+            Some(standby) => Ok(Forced { epoch: standby.promote(self.service.driver(), exercise).await?, lossy: true }),
+            None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
+            None => self.cluster.force(accept_loss, destroyed).await,
+        }
+    }
+
+    /// Creates a base backup with every acknowledged write. See [`Archive::create_base`].
+    ///
+    /// # Errors
+    /// This node has no data, or the archive rejects the request.
+    pub async fn create_backup(
+        &self,
+        request: v1::CreateBackupRequest,
+    ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
+        let no_data = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet");
+        let store = self.service.driver().store().cloned().ok_or_else(no_data)?;
+        self.service.until_acknowledged_is_applied().await?;
+        self.archive.create_base(self.service.driver(), store, request).await
     }
 
     /// Whether this node can do its part in the cluster.

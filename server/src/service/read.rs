@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
 use super::metadata::Portable;
-use super::{Class, Code, Failure, Service, without_advice};
+use super::{Class, Code, Failure, RoleChecks, Service, without_advice};
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 
 /// The consistency and the position of a read.
@@ -132,13 +132,13 @@ impl Service {
 
     async fn view_once(&self, at: ReadAt, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
-            let store = self.store()?;
+            let store = self.driver.require_store()?;
             if let Some(max_lag) = at.max_lag {
                 self.check_age(max_lag)?;
             }
             (store, self.driver.role().borrow().epoch)
         } else {
-            let (store, epoch, start) = self.primary()?;
+            let (store, epoch, start) = self.driver.require_primary()?;
             // Wait for the first record of this epoch, because the commit LSN is stale before. Also wait for everything
             // that is committed by now: other clients may have received its acknowledgement.
             let committed = store.committed().get().max(self.acknowledged_for(store, epoch, keys));
@@ -150,7 +150,7 @@ impl Service {
             };
             let confirmed = tokio::select! {
                 in_time = tokio::time::timeout(CONFIRM_TIMEOUT, current) => matches!(in_time, Ok(true)),
-                () = self.until_role_ends(epoch) => false,
+                () = self.driver.until_role_ends(epoch) => false,
             };
             if !confirmed && self.driver.is_fresh(arrived) && self.driver.acknowledged().get() > store.committed().get()
             {
@@ -181,6 +181,23 @@ impl Service {
             (None, None) => store.view(),
         };
         Ok((view, epoch))
+    }
+
+    /// Returns what this node has applied, without any check of its role.
+    pub(crate) fn local_view(&self) -> Result<View, Failure> {
+        Ok(self.driver.require_store()?.view())
+    }
+
+    /// The same as of an LSN. The inner error says why this node does not have that state.
+    pub(crate) fn local_view_at(&self, lsn: Lsn) -> Result<Result<View, Error>, Failure> {
+        Ok(self.driver.require_store()?.view_at(lsn))
+    }
+
+    /// Returns the oldest LSN from which on all states can be read, and none was undone by a restore.
+    pub(crate) fn oldest_readable(&self) -> Result<Lsn, Failure> {
+        let tree = self.driver.require_store()?.tree();
+        let restored = tree.timeline().filter(|t| t.parent != TimelineId(0)).map(|t| tree.first_lsn_after(t.fork));
+        Ok(tree.history_floor().max(restored.unwrap_or(Lsn::ZERO)))
     }
 
     /// Fails if a restore has undone the record that a view ends with.
@@ -296,7 +313,7 @@ impl Service {
         let Some(id) = table.and_then(parse_table_name) else { return e.into() };
         let failure = table_failure(&e);
         if e.damaged_file().is_some()
-            && let Ok(store) = self.store().cloned()
+            && let Ok(store) = self.driver.require_store().cloned()
             && let Ok(permit) = Arc::clone(&self.checking).try_acquire_owned()
         {
             tokio::task::spawn_blocking(move || {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::metadata::EtcdField;
 use super::read::CONFIRM_TIMEOUT;
 use super::write::{Results, check_deadline};
-use super::{Ack, Appended, Class, Code, Failure, ReadAt, Service, expiry, lease};
+use super::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, expiry, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
@@ -153,11 +153,11 @@ impl Service {
     /// Waits until the result of a transaction that wrote nothing is final: the records that it depends on are committed,
     /// and no other primary can have written newer ones.
     pub(super) async fn until_final(&self, epoch: Epoch, depends_on: Lsn) -> Result<(), Failure> {
-        let applied = tokio::time::timeout(CONFIRM_TIMEOUT, self.store()?.applied().reached(depends_on));
+        let applied = tokio::time::timeout(CONFIRM_TIMEOUT, self.driver.require_store()?.applied().reached(depends_on));
         let committed = tokio::select! {
             biased;
             in_time = applied => matches!(in_time, Ok(Ok(_))),
-            () = self.until_role_ends(epoch) => false,
+            () = self.driver.until_role_ends(epoch) => false,
         };
         if !committed {
             let text = "the write was not executed because of an earlier write, which is not committed yet; try again";

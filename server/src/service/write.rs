@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::acknowledge::{Outcome, unknown};
 use super::append::Rejected;
 use super::metadata::Portable;
-use super::{Class, Code, Failure, Service, WRITE_KIB_MIN, expiry, lease};
+use super::{Class, Code, Failure, RoleChecks, Service, WRITE_KIB_MIN, expiry, lease};
 
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -297,7 +297,7 @@ impl Service {
                 Ok(_) => return Ok(()),
                 Err(_) => "the node is stopping",
             },
-            () = self.until_role_ends(epoch) => "this node is no longer the primary",
+            () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
             () = tokio::time::sleep_until(deadline) => "it was not archived in time",
         };
         Err(unknown(position, why))
@@ -367,7 +367,7 @@ impl Service {
         if !self.archiving {
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
         }
-        let (store, _, _) = self.primary()?;
+        let (store, _, _) = self.driver.require_primary()?;
         let target = store.committed().get().max(self.driver.acknowledged().get());
         match tokio::time::timeout(timeout, self.archived.reached(target)).await {
             Ok(Ok(at)) => Ok(at),

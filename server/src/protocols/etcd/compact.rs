@@ -29,16 +29,14 @@ impl Etcd {
 
     /// Returns the oldest revision that does not count as compacted.
     pub(super) fn oldest_revision(&self) -> Result<Lsn, Error> {
-        let tree = self.service().store()?.tree();
         // A restore has undone writes that clients may have seen. As after a compaction, they must read everything again.
-        let restored = tree.timeline().filter(|t| t.parent.0 != 0).map_or(0, |t| tree.first_lsn_after(t.fork).0);
-        Ok(self.compact_revision()?.unwrap_or(Lsn::ZERO).max(tree.history_floor()).max(Lsn(restored)))
+        Ok(self.compact_revision()?.unwrap_or(Lsn::ZERO).max(self.service().oldest_readable()?))
     }
 
     /// Returns this node's data at a revision.
     pub(super) fn view_at(&self, revision: i64) -> Result<View, Error> {
         let lsn = Lsn(u64::try_from(revision).map_err(|_| Error::Compacted)?);
-        let view = self.service().store()?.view_at(lsn);
+        let view = self.service().local_view_at(lsn)?;
         // Check this afterward, because a new timeline can start at any time.
         if lsn < self.oldest_revision()? {
             return Err(Error::Compacted);

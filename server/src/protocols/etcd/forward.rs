@@ -82,7 +82,7 @@ async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Re
     let (head, body) = request.into_parts();
     let body = Bytes::from(receive(etcd.service().arrivals(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?);
     let is_serializable = |message| RangeRequest::decode(message).is_ok_and(|range| range.serializable);
-    let has_data = etcd.service().driver().store().is_some();
+    let has_data = etcd.service().identity().is_some();
     if head.uri.path() == RANGE && has_data && body.get(PREFIX_BYTES..).is_some_and(is_serializable) {
         etcd.forwarder.catch_up().await;
         return Ok(next.run(Request::from_parts(head, body.into())).await);

@@ -30,7 +30,7 @@ pub(super) fn router(etcd: Etcd) -> Router {
 async fn problem(etcd: &Etcd) -> Option<String> {
     let failed = etcd.node.checks().await.into_iter().find_map(|(name, problem)| Some(format!("{name}: {}", problem?)));
     // A replica names its last primary until there is another one. Only the age of its data shows that the primary works.
-    let is_current = etcd.service().driver().data_age().is_some_and(|age| age <= AGE_MAX);
+    let is_current = etcd.service().data_age().is_some_and(|age| age <= AGE_MAX);
     failed.or_else(|| (!is_current).then(|| "primary: this node has no recent data from a primary".to_owned()))
 }
 

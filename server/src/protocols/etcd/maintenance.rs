@@ -45,7 +45,7 @@ impl Maintenance for Etcd {
         let describe = |a: &AlarmMember| format!("memberID:{} alarm:{}", a.member_id, a.alarm().as_str_name());
         let mut errors: Vec<_> = alarms(&node, storage.as_ref()).iter().map(describe).collect();
         // A replica names its last primary until there is another one [I13].
-        let is_current = self.service().driver().data_age().is_some_and(|age| age <= AGE_MAX);
+        let is_current = self.service().data_age().is_some_and(|age| age <= AGE_MAX);
         let leader = if is_current || node.role == "witness" { node.primary_id } else { 0 };
         if leader == 0 {
             errors.push(Status::from(Error::NoLeader).message().to_owned());
@@ -73,7 +73,7 @@ impl Maintenance for Etcd {
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let view = match request.get_ref().revision {
-            ..=0 => self.service().store().map_err(status)?.view(),
+            ..=0 => self.service().local_view().map_err(status)?,
             revision => self.view_at(revision)?,
         };
         let hash_revision = revision(view.lsn());

@@ -37,6 +37,7 @@ use mainstay_proto::etcd::maintenance_server::MaintenanceServer;
 use mainstay_proto::etcd::v3electionpb::election_server::ElectionServer;
 use mainstay_proto::etcd::v3lockpb::lock_server::LockServer;
 use mainstay_proto::etcd::watch_server::WatchServer;
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
@@ -95,18 +96,18 @@ impl Etcd {
 
     /// Returns the header of a response at this revision.
     fn header(&self, lsn: Lsn) -> Option<ResponseHeader> {
-        let driver = self.service().driver();
+        let service = self.service();
         Some(ResponseHeader {
-            cluster_id: driver.store().map_or(0, |store| (store.identity().cluster.0 >> 64) as u64),
-            member_id: driver.me().0,
+            cluster_id: service.identity().map_or(0, |identity| (identity.cluster.0 >> 64) as u64),
+            member_id: service.node_id().0,
             revision: keys::revision(lsn),
-            raft_term: driver.role().borrow().epoch.0,
+            raft_term: service.role().borrow().epoch.0,
         })
     }
 
     /// Returns the header of a response that contains no keys.
     fn header_now(&self) -> Option<ResponseHeader> {
-        self.header(self.service().driver().store().map_or(Lsn::ZERO, |store| store.applied().get()))
+        self.header(self.service().applied())
     }
 
     /// Counts and times a request.
@@ -115,11 +116,9 @@ impl Etcd {
         request: metrics::Request,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<Response<T>, Status> {
-        let driver = self.service().driver();
-        let began = driver.now();
+        let began = Instant::now();
         let result = work.await;
-        let took = driver.now().saturating_sub(began);
-        self.service().metrics().finished(request, took, result.as_ref().err().map(Error::code));
+        self.service().metrics().finished(request, began.elapsed(), result.as_ref().err().map(Error::code));
         Ok(Response::new(result?))
     }
 }

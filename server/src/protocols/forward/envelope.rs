@@ -56,7 +56,7 @@ struct Header {
 }
 
 fn cluster(service: &Service) -> Option<Vec<u8>> {
-    service.driver().store().map(|store| store.identity().cluster.0.to_be_bytes().to_vec())
+    service.identity().map(|identity| identity.cluster.0.to_be_bytes().to_vec())
 }
 
 impl Envelope {

@@ -91,7 +91,7 @@ impl Forwarder {
 
     /// Whether this node answers a request by itself, even if it needs the primary.
     pub(crate) fn is_local(&self, request: &Request) -> bool {
-        let role = self.node.service.driver().role();
+        let role = self.node.service.role();
         let role = role.borrow();
         role.role == RoleName::Primary && !role.is_handing_over
             || request.extensions().get::<Forwarded>().is_some()
@@ -100,9 +100,8 @@ impl Forwarder {
 
     /// Waits until this node has applied everything that its forwarded answers contain, but not for long.
     pub(crate) async fn catch_up(&self) {
-        let Some(store) = self.node.service.driver().store() else { return };
         let answered = self.answered.load(Relaxed);
-        if timeout(PRIMARY_TIMEOUT, store.applied().reached(Lsn(answered))).await.is_err() {
+        if timeout(PRIMARY_TIMEOUT, self.node.service.until_applied(Lsn(answered))).await.is_err() {
             // This node may be cut off. Do not let further requests wait for the same records.
             let _ = self.answered.compare_exchange(answered, 0, Relaxed, Relaxed);
         }
@@ -130,7 +129,7 @@ impl Forwarder {
         let _waiting = self.waiting.try_acquire_many(waiting).map_err(|_| overloaded())?;
         let _places = self.places.try_acquire_many(places).map_err(|_| overloaded())?;
         let end = Instant::now() + PRIMARY_TIMEOUT;
-        let mut roles = service.driver().role();
+        let mut roles = service.role();
         loop {
             let role = roles.borrow_and_update().clone();
             let mut is_hopeless = false;
@@ -183,7 +182,7 @@ impl Forwarder {
         let take_back = take.clone();
         let body = Body::from_stream(futures::stream::iter(std::iter::from_fn(take).map(Ok::<_, axum::Error>)));
         let replaced = || async {
-            let _ = self.node.service.driver().role().wait_for(|r| r.epoch > epoch && r.primary.is_some()).await;
+            let _ = self.node.service.role().wait_for(|r| r.epoch > epoch && r.primary.is_some()).await;
         };
         let give_up = async {
             let _ = timeout_at(end, replaced()).await;

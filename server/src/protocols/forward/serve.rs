@@ -48,7 +48,7 @@ async fn execute(
     let service = &receiver.node.service;
     let bytes = receive(service.arrivals(), body, ENVELOPE_BYTES_MAX).await.map_err(|_| DAMAGED)?;
     let envelope = Envelope::open(&bytes.into()).ok_or(DAMAGED)?;
-    let is_primary = || service.driver().role().borrow().role == RoleName::Primary;
+    let is_primary = || service.role().borrow().role == RoleName::Primary;
     if !is_primary() {
         return Err(NOT_PRIMARY);
     }
@@ -68,6 +68,6 @@ async fn execute(
     let data = body.to_bytes();
     head.headers.insert(LENGTH, data.len().into());
     head.headers.insert(CHECKSUM, xxh3_64(&data).into());
-    head.headers.insert(COMMITTED, service.driver().store().map_or(0, |store| store.committed().get().0).into());
+    head.headers.insert(COMMITTED, service.committed().0.into());
     Ok(Response::from_parts(head, whole(data, trailers)))
 }

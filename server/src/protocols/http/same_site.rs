@@ -68,7 +68,7 @@ fn is_trusted(name: &str, members: &[String]) -> bool {
 
 /// Returns the host names of the cluster's members.
 fn member_names(node: &Node) -> Vec<String> {
-    let cluster = node.service.driver().cluster();
+    let cluster = node.service.cluster();
     let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
     members.map(|m| name(&m.client_addr).to_owned()).collect()
 }

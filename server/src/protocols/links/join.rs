@@ -117,12 +117,12 @@ impl LinksApi {
         let (address, group) = ask(&contact, &question).await?;
         let plan = service.plan_join(&own, &inviter, &group, request.replace).await?;
         own.cluster = Some(plan.cluster.clone());
-        let link_id = service.store()?.env().rng.next_u64();
+        let link_id = plan.link_id;
         let token = self.create_user(&inviter.name).await?;
         let accept = AcceptRequest { contact: Some(own), dry_run: false, token, link_id, ..question };
         let store = async {
             let accepted = accept_at(address, &contact.ca, accept).await?;
-            service.join_link(&plan, link_id, contact.clone(), accepted.token).await
+            service.join_link(&plan, contact.clone(), accepted.token).await
         };
         store.await.map_err(|failure| {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{kv, noted, status};
 use crate::events;
-use crate::service::{Class, Code, Failure, Lost, Node, without_advice};
+use crate::service::{Failure, Lost, Node, without_advice};
 
 /// Implements `mainstay.v1.Admin`.
 #[derive(Clone, Debug)]
@@ -42,14 +42,7 @@ impl Admin for AdminApi {
             format!("accept loss: {}, destroyed nodes: {:?}{exercise}", r.accept_loss, r.destroyed)
         };
         let v1::PromoteRequest { accept_loss, destroyed, exercise } = noted(request, describe)?;
-        if let Some(standby) = self.0.archive.standby() {
-            let epoch = standby.promote(self.0.service.driver(), exercise).await.map_err(status)?;
-            return Ok(Response::new(v1::PromoteResponse { epoch: epoch.0, lossy: true }));
-        }
-        if exercise {
-            return Err(status(Failure::bad("only a standby can be promoted as an exercise")));
-        }
-        let done = self.0.cluster.force(accept_loss, &destroyed).await.map_err(status)?;
+        let done = self.0.promote(accept_loss, &destroyed, exercise).await.map_err(status)?;
         Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy }))
     }
 
@@ -117,16 +110,7 @@ impl Admin for AdminApi {
         &self,
         request: Request<v1::CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        let store = self
-            .0
-            .service
-            .driver()
-            .store()
-            .cloned()
-            .ok_or_else(|| status(Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet")))?;
-        self.0.service.until_acknowledged_is_applied().await.map_err(status)?;
-        let driver = self.0.service.driver();
-        let progress = self.0.archive.create_base(driver, store, request.into_inner()).await.map_err(status)?;
+        let progress = self.0.create_backup(request.into_inner()).await.map_err(status)?;
         let stream = ReceiverStream::new(progress).map(|p| p.map_err(status));
         Ok(Response::new(Box::pin(stream)))
     }

@@ -150,7 +150,7 @@ pub(super) fn written(w: Written) -> v1::WriteResponse {
 
 /// Returns an upper bound for the age of stale data. Call this before the read, so that the data is at least that fresh.
 pub(super) fn age(service: &Service, at: ReadAt) -> Option<Duration> {
-    if at.stale { service.driver().data_age() } else { None }
+    if at.stale { service.data_age() } else { None }
 }
 
 pub(super) fn found(entries: Vec<Entry>, lsn: Lsn, epoch: Epoch, age: Option<Duration>) -> v1::GetResponse {

@@ -16,6 +16,7 @@ use tokio::task::block_in_place;
 use super::expiry::{SCAN_INTERVAL, SCANS_PER_PASS};
 use super::{Abort, Class, Code, Decided, Failure, ReadAt, Service, deadline};
 use crate::net::MESSAGE_BYTES_MAX;
+use crate::service::RoleChecks;
 pub(super) use stored::{attach, put};
 pub use stored::{detach, exists};
 pub(super) use timers::Timers;
@@ -149,7 +150,7 @@ impl Service {
     ) -> Result<Option<T>, Failure> {
         // Read the store while holding the lock. Otherwise the lease could end in between.
         let mut timers = self.timers(epoch)?;
-        let found = stored::find(&self.store()?.view(), id).map_err(|e| self.read_failed(e))?;
+        let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
         let now = self.driver.now();
         Ok(found.map(|(granted, ttl)| with(ttl, timers.start(id, Timer { granted, ends: Some(now + ttl) }))))
     }
@@ -241,7 +242,7 @@ impl Service {
         let mut failures = 0u32;
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
-            let Ok((store, epoch, start)) = self.primary() else { continue };
+            let Ok((store, epoch, start)) = self.driver.require_primary() else { continue };
             if store.applied().get() < start {
                 // The store may not have all leases yet.
                 continue;
@@ -257,7 +258,7 @@ impl Service {
             };
             let ended = tokio::select! {
                 ended = scan => ended,
-                () = self.until_role_ends(epoch) => Ok(()),
+                () = self.driver.until_role_ends(epoch) => Ok(()),
             };
             failures = if ended.is_ok() { 0 } else { failures.saturating_add(1) };
             // A single failure is normal when another node becomes the primary.

@@ -18,7 +18,7 @@ use super::stamp::{just_restored, still_joining};
 use super::stored::{self, STATE};
 use super::{Known, Link};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Failure, ReadAt, Service, blocking, deadline};
+use crate::service::{Abort, Class, Code, Failure, ReadAt, RoleChecks, Service, blocking, deadline};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -39,6 +39,8 @@ pub struct Joining {
     pub cluster: LinkedCluster,
     /// The cluster belongs to the group already.
     pub keeps_data: bool,
+    /// Names the new link in both clusters.
+    pub link_id: u64,
     group: u64,
     replace: bool,
 }
@@ -188,7 +190,7 @@ impl Service {
         let (view, epoch) = self.system_view(ReadAt::default()).await?;
         let read = view.clone();
         let known = blocking(move || Ok(Known::read(&read)?)).await?;
-        let identity = self.store()?.identity();
+        let identity = self.driver.require_store()?.identity();
         if known.state.as_ref().is_some_and(|state| stored::is_restored(state, identity)) {
             return Err(just_restored());
         }
@@ -235,7 +237,7 @@ impl Service {
         let addresses = if fixed_addresses { addresses } else { self.member_addresses() };
         check_addresses(&addresses)?;
         Ok(LinkContact {
-            cluster: Some(named(self.store()?, &known, name)?),
+            cluster: Some(named(self.driver.require_store()?, &known, name)?),
             addresses,
             ca: ca.into(),
             fixed_addresses,
@@ -247,7 +249,7 @@ impl Service {
     /// # Errors
     /// The cluster is joining, or the errors of a write.
     pub async fn invite(&self, name: &str, secret: &str) -> Result<CommitTs, Failure> {
-        let store = self.store()?;
+        let store = self.driver.require_store()?;
         let expiry = CommitTs(self.now().0.saturating_add(INVITATION_US));
         self.change_links(|_, batch, known| {
             let cluster = named(store, &known, name).map_err(Abort::Refused)?;
@@ -354,21 +356,22 @@ impl Service {
                 blocking(move || check_empty(&view, now, COUNTED_KEYS)).await?;
             }
             // Another member of the group may be inviting a cluster at the same time, so do not take the next free number.
-            let first = new_origin(self.store()?) % NUMBER_MAX;
+            let first = new_origin(self.driver.require_store()?) % NUMBER_MAX;
             let is_free = |n: &u32| group.linked.iter().chain([inviter]).all(|c| c.number != *n);
             cluster.number =
                 (first..first + NUMBER_MAX).map(|n| n % NUMBER_MAX + 1).find(is_free).unwrap_or(NUMBER_MAX);
         }
-        Ok(Joining { cluster, keeps_data, group: group.group, replace })
+        let link_id = self.driver.require_store()?.env().rng.next_u64();
+        Ok(Joining { cluster, keeps_data, link_id, group: group.group, replace })
     }
 
     /// Stores the link to the inviting cluster.
     ///
     /// # Errors
     /// A client has written a key meanwhile, or the errors of a write.
-    pub async fn join_link(&self, plan: &Joining, id: u64, contact: LinkContact, token: String) -> Result<(), Failure> {
-        let store = self.store()?;
-        let link = Link { id, contact, token, ..Link::default() };
+    pub async fn join_link(&self, plan: &Joining, contact: LinkContact, token: String) -> Result<(), Failure> {
+        let store = self.driver.require_store()?;
+        let link = Link { id: plan.link_id, contact, token, ..Link::default() };
         self.change_links(|newest, batch, known| {
             let mut state = match known.state {
                 Some(state) if plan.keeps_data => state,
@@ -394,7 +397,7 @@ impl Service {
     /// # Errors
     /// There is no such link, or the errors of a write.
     pub async fn remove_link(&self, name: &str) -> Result<(), Failure> {
-        let store = self.store()?;
+        let store = self.driver.require_store()?;
         let id = find(&self.current_links().await?.2, name)?.id;
         self.change_links(|_, batch, known| {
             find(&known, name).map_err(Abort::Refused)?.delete(batch)?;

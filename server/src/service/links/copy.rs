@@ -25,7 +25,7 @@ use super::merge::{Origin, Stamp, Times, merge};
 use super::stored::{self, STATE};
 use super::{Link, VERSION, conflicts};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, Service, detach_from_lease, put_next_version};
+use crate::service::{Class, Code, Failure, RoleChecks, Service, detach_from_lease, put_next_version};
 
 /// The copier waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -89,7 +89,7 @@ impl Service {
         let (own, link) = known.state.zip(known.links.into_iter().find(|l| l.id == id)).ok_or_else(removed)?;
         Ok(Copier {
             service: self.clone(),
-            store: Arc::clone(self.store()?),
+            store: Arc::clone(self.driver.require_store()?),
             epoch,
             items: block_in_place(|| Items::new(&view, own.old_origin))?,
             own,

@@ -29,7 +29,7 @@ use super::stored::{self, STATE};
 use super::{VERSION, compare, conflicts};
 use crate::service::system_keys::SystemKey;
 use crate::service::watch::read_log;
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Maximum size of the records in one message, unless it has only one. That is about 1,000 small writes.
 const MESSAGE_BYTES: usize = 128 << 10;
@@ -130,7 +130,7 @@ impl Service {
             (live.call, live.is_read) = (live.call + 1, true);
             live.call
         });
-        let store = Arc::clone(self.store()?);
+        let store = Arc::clone(self.driver.require_store()?);
         let (origin, sent) = (state.origin, Lsn(start.lsn));
         let mut call = Call { service: self, store, start, number, origin, items, reader: None, sent, out };
         let serve = async {
@@ -139,7 +139,7 @@ impl Service {
         };
         tokio::select! {
             served = serve => served,
-            () = self.until_role_ends(epoch) => Err(Failure::epoch_ended()),
+            () = self.driver.until_role_ends(epoch) => Err(Failure::epoch_ended()),
             () = out.closed() => Ok(()),
         }
     }

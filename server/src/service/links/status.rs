@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::serve::{Meaning, meaning};
 use super::{Link, Live};
-use crate::service::{Failure, Service, blocking};
+use crate::service::{Failure, RoleChecks, Service, blocking};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
 const COUNTED_BYTES: usize = 1 << 20;
@@ -88,7 +88,7 @@ impl Service {
     pub async fn list_links(&self) -> Result<ListLinksResponse, Failure> {
         let (_, _, known) = self.current_links().await?;
         let Some(state) = known.state else { return Ok(ListLinksResponse::default()) };
-        let store = Arc::clone(self.store()?);
+        let store = Arc::clone(self.driver.require_store()?);
         let mut missing: Vec<LinkedCluster> = Vec::new();
         let mut links = Vec::new();
         for mut link in known.links {
@@ -117,7 +117,7 @@ impl Service {
     pub fn links_for_clients(&self) -> FindPrimaryResponse {
         let known = Arc::clone(&self.links.known.borrow());
         let cluster = known.state.as_ref().and_then(|state| state.cluster.as_ref());
-        let Some(cluster) = cluster.filter(|_| !known.links.is_empty() && self.primary().is_ok()) else {
+        let Some(cluster) = cluster.filter(|_| !known.links.is_empty() && self.driver.require_primary().is_ok()) else {
             return FindPrimaryResponse::default();
         };
         let has_all = |live: &mut Live| live.caught_up.is_some_and(|at| at.elapsed() <= CAUGHT_UP);

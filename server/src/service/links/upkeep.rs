@@ -24,7 +24,7 @@ use super::stamp::still_joining;
 use super::stored::{self, STATE};
 use super::{Known, Link, Live};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, ReadAt, Service, blocking};
+use crate::service::{Abort, Failure, ReadAt, RoleChecks, Service, blocking};
 
 /// Time between two looks at the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -47,13 +47,13 @@ impl Service {
         let mut role = self.driver.role();
         loop {
             role.mark_unchanged();
-            if let Ok((_, epoch, _)) = self.primary() {
+            if let Ok((_, epoch, _)) = self.driver.require_primary() {
                 // A copier of an earlier epoch may have finished a message after that epoch had ended.
                 self.links.all_live(|all| all.values_mut().for_each(|live| live.position = None));
                 tokio::select! {
-                    () = self.until_role_ends(epoch) => {}
+                    () = self.driver.until_role_ends(epoch) => {}
                     () = self.lead_links(epoch) => {}
-                    () = work() => self.until_role_ends(epoch).await,
+                    () = work() => self.driver.until_role_ends(epoch).await,
                 }
                 // The next epoch may not have the records that led to these positions.
                 let restart = |live: &mut Live| {
@@ -72,7 +72,7 @@ impl Service {
     pub async fn watch_links(&self) {
         let mut slots = BTreeMap::new();
         loop {
-            if let Ok(store) = self.store() {
+            if let Ok(store) = self.driver.require_store() {
                 let view = store.view();
                 let lsn = view.lsn();
                 if let Ok(mut known) = blocking(move || Ok(Known::read(&view)?)).await {
@@ -103,7 +103,7 @@ impl Service {
         if !self.links.may_be_joining() {
             return Ok(());
         }
-        self.store().map_or(Ok(()), |store| self.check_joined(&store.view()))
+        self.driver.require_store().map_or(Ok(()), |store| self.check_joined(&store.view()))
     }
 
     /// How far the other cluster of a link has read, as far as this node knows.
@@ -148,7 +148,7 @@ impl Service {
 
     /// Draws a new origin if the data was restored. A new cluster from the backup of another one also drops its links.
     async fn renew_origin(&self) -> Result<(), Failure> {
-        let (store, _, start) = self.primary()?;
+        let (store, _, start) = self.driver.require_primary()?;
         store.applied().reached(start).await.map_err(|_| Failure::epoch_ended())?;
         let (identity, read) = (store.identity(), Arc::clone(store));
         let find = move || {
@@ -187,7 +187,7 @@ impl Service {
     /// Removes the markers that no linked cluster needs any more, and counts the others.
     async fn remove_markers(&self, epoch: Epoch) -> Result<(), Failure> {
         let (view, _) = self.system_view(ReadAt::default()).await?;
-        let store = self.store()?;
+        let store = self.driver.require_store()?;
         let mut links = Vec::new();
         for link in blocking(move || Ok(Known::read(&view)?.links)).await? {
             let position = self.links.live(link.id, |live| live.position.clone()).unwrap_or(link.position);

@@ -12,7 +12,7 @@ use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::{Error, Lsn};
 
 use super::change::{Change, Changed, KeyRange, Previous, Stored, is_before};
-use crate::service::{Failure, Service};
+use crate::service::{Failure, RoleChecks, Service};
 
 /// The effects that a watch asks for.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +116,7 @@ impl Effects<'_> {
     fn before(&mut self) -> Result<&View, Failure> {
         let view = match self.before.take() {
             Some(view) => view,
-            None => self.service.store()?.tree().view_with_expired(self.change.lsn.prev())?,
+            None => self.service.driver.require_store()?.tree().view_with_expired(self.change.lsn.prev())?,
         };
         Ok(self.before.insert(view))
     }

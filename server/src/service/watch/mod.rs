@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::read::undone;
 use super::{Code, Failure, Service};
+use crate::service::RoleChecks;
 pub use change::{Change, Changed, KeyRange, Stored};
 pub use effects::{Effect, Wanted};
 pub(super) use feed::{Feed, read_log};
@@ -41,7 +42,7 @@ impl Service {
         to: Lsn,
         prefix: &[u8],
     ) -> Result<impl Stream<Item = Result<Change, Failure>> + use<>, Failure> {
-        let store = self.store()?;
+        let store = self.driver.require_store()?;
         let from = if from == Lsn::ZERO { store.applied().get().next() } else { from };
         let to = if to == Lsn::ZERO { Lsn::MAX } else { to };
         let oldest = store.log().oldest();
@@ -53,11 +54,11 @@ impl Service {
         watcher.add(ONLY, KeyRange::prefix(prefix), from)?;
         let (tx, rx) = mpsc::channel(1);
         let service = self.clone();
-        let epoch = self.primary().ok().map(|(_, epoch, _)| epoch);
+        let epoch = self.driver.require_primary().ok().map(|(_, epoch, _)| epoch);
         tokio::spawn(async move {
             let ended = tokio::select! {
                 ended = service.follow(watcher, from, to, &tx) => ended,
-                () = service.until_role_ends(epoch.unwrap_or_default()), if epoch.is_some() => Err(Failure::epoch_ended()),
+                () = service.driver.until_role_ends(epoch.unwrap_or_default()), if epoch.is_some() => Err(Failure::epoch_ended()),
                 () = tx.closed() => Ok(()),
             };
             if let Err(f) = ended {

@@ -10,7 +10,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
 use tokio::sync::watch;
 
-use crate::service::Service;
+use crate::service::{RoleChecks, Service};
 
 /// Time between two moves of the slot.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -20,7 +20,7 @@ impl Service {
     pub async fn retain_log(self, window: Duration, mut end: watch::Receiver<bool>) {
         let mut slot: Option<Slot> = None;
         loop {
-            if let Ok(store) = self.store() {
+            if let Ok(store) = self.driver.require_store() {
                 let at = tokio::task::block_in_place(|| last_unneeded(store, window));
                 match &slot {
                     Some(slot) if !slot.lost() => slot.advance(at),

@@ -17,7 +17,7 @@ use super::change::{Change, KeyRange, follows_gap, user_ops};
 use super::feed::{CHUNK_BYTES, Feed, read_log};
 use super::index::WatchKey;
 use crate::net::{Counted, ReplyBudget};
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Time between two progress messages of a watch without changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Service {
     /// # Errors
     /// This node has no data.
     pub fn watcher(&self) -> Result<Watcher, Failure> {
-        let store = Arc::clone(self.store()?);
+        let store = Arc::clone(self.driver.require_store()?);
         let mut state = self.feed.state();
         state.last_watcher += 1;
         Ok(Watcher {

@@ -61,7 +61,7 @@ async fn until_without_primary(service: &Service) {
     let mut stale_seconds = 0;
     while stale_seconds < STALE_SECONDS_MAX {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let is_current = service.driver().data_age().is_some_and(|age| age < AGE_MAX);
+        let is_current = service.data_age().is_some_and(|age| age < AGE_MAX);
         stale_seconds = if is_current { 0 } else { stale_seconds + 1 };
     }
 }

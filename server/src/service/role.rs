@@ -1,0 +1,57 @@
+//! What a request needs of the role of this node, and the failure that says why the node does not have it.
+
+use std::sync::Arc;
+
+use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, Lsn};
+use mainstay_replication::driver::{Driver, RoleName};
+
+use super::{Class, Code, Failure};
+
+/// Adds the checks of requests to the replication driver.
+pub(crate) trait RoleChecks {
+    /// Returns the store if this node has data.
+    fn require_store(&self) -> Result<&Arc<Store>, Failure>;
+
+    /// Returns the store, the epoch and the epoch's first LSN if this node is the primary.
+    fn require_primary(&self) -> Result<(&Arc<Store>, Epoch, Lsn), Failure>;
+
+    /// Waits until this node is not the primary of `epoch`.
+    fn until_role_ends(&self, epoch: Epoch) -> impl Future<Output = ()> + Send;
+}
+
+impl RoleChecks for Driver {
+    fn require_store(&self) -> Result<&Arc<Store>, Failure> {
+        self.store().ok_or_else(|| {
+            let why = self.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
+            Failure::new(Code::NotReady, Class::NotExecuted, format!("this node has no data yet: {why}"))
+        })
+    }
+
+    fn require_primary(&self) -> Result<(&Arc<Store>, Epoch, Lsn), Failure> {
+        let roles = self.role();
+        let role = roles.borrow();
+        if role.role == RoleName::Primary {
+            let epoch = role.epoch;
+            let epoch_start = role.epoch_start;
+            drop(role);
+            return Ok((self.require_store()?, epoch, epoch_start));
+        }
+        let role = role.clone();
+        let known = role.primary.map_or_else(String::new, |p| format!("; the primary is node {p}"));
+        let trouble = role.trouble.map_or_else(String::new, |t| format!(" ({t})"));
+        let mut f = Failure::new(
+            Code::NotPrimary,
+            Class::NotExecuted,
+            format!("this node is not the primary (its role is {}){known}{trouble}", role.role.as_str()),
+        );
+        f.primary = role.primary_client_addr.unwrap_or_default();
+        f.epoch = role.epoch.0;
+        Err(f)
+    }
+
+    async fn until_role_ends(&self, epoch: Epoch) {
+        let mut role = self.role();
+        let _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != epoch).await;
+    }
+}
