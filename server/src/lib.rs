@@ -10,6 +10,7 @@
 //! - `overview` (what the state of a cluster means), `events`, `codes`, `format`.
 
 pub mod access;
+pub mod admin;
 pub mod cli;
 pub mod codes;
 pub mod config;

@@ -1,13 +1,14 @@
 //! Checks that the modules of the server use each other in one direction only.
 
 /// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 15] = [
+const SERVER: [&str; 16] = [
     "cli",
     "drill",
     "node",
     "console",
     "protocols",
     "peers",
+    "admin",
     "access",
     "service",
     "config",

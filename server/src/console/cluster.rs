@@ -14,13 +14,14 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::DAY_US;
+use crate::admin::Node;
 use crate::format::size::millis;
 use crate::format::time::now_us;
 use crate::metrics::callers::{Used, used};
 use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::Channels;
 use crate::overview::{self, Loss, Overview};
-use crate::service::{Class, Code, Failure, Node};
+use crate::service::{Class, Code, Failure};
 
 /// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,8 +6,9 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, Uri};
 use mainstay_replication::driver::RoleName;
 
+use crate::admin::Node;
 use crate::protocols::http::query::Query;
-use crate::service::{Failure, Node};
+use crate::service::Failure;
 
 /// Maximum wait for the proof that this node is still the primary.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(1);

@@ -18,12 +18,13 @@ use axum::routing::{get, post};
 use mainstay_proto::v1;
 use serde::Serialize;
 
+use crate::admin::Node;
 use crate::events::{Merged, merge};
 use crate::format::json::json_line;
 use crate::format::time::now_us;
 use crate::protocols::http::query::Query;
 use crate::protocols::http::same_site::only_console;
-use crate::service::{Class, Code, Failure, Node};
+use crate::service::{Class, Code, Failure};
 use cluster::Cluster;
 
 /// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.

@@ -1,26 +1,28 @@
 //! Reports what a failover in mode `async` has lost: the bound at first, and the records once the old primary is back.
 
+use std::sync::Arc;
+
 use mainstay_engine::log::CutTail;
+use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
 
+use crate::admin::{Node, failover_message};
 use crate::events::{Kind, emit};
 use crate::format::size;
 use crate::overview::failover_loss_text;
-use crate::service::Service;
-use crate::service::lag::failover_message;
 
 /// Emits events until `end` is true.
-pub(super) async fn report(service: Service, mut end: watch::Receiver<bool>) {
+pub(super) async fn report(node: Node, driver: Arc<Driver>, mut end: watch::Receiver<bool>) {
     tokio::select! {
-        () = report_failovers(&service) => {}
-        () = report_tails(&service) => {}
+        () = report_failovers(&driver) => {}
+        () = report_tails(&node, &driver) => {}
         _ = end.wait_for(|e| *e) => {}
     }
 }
 
 /// The new primary's part.
-async fn report_failovers(service: &Service) {
-    let mut losses = service.driver().failover_loss();
+async fn report_failovers(driver: &Driver) {
+    let mut losses = driver.failover_loss();
     let mut reported = None;
     losses.mark_changed();
     while losses.changed().await.is_ok() {
@@ -37,12 +39,12 @@ async fn report_failovers(service: &Service) {
 }
 
 /// The part of a node that had the lost records.
-async fn report_tails(service: &Service) {
-    let mut tails = service.driver().lost_tail();
+async fn report_tails(node: &Node, driver: &Driver) {
+    let mut tails = driver.lost_tail();
     tails.mark_changed();
     while tails.changed().await.is_ok() {
         let Some(CutTail { path, bytes, .. }) = tails.borrow_and_update().clone() else { continue };
-        let Some((lost, first)) = service.lost_file(path).await else { continue };
+        let Some((lost, first)) = node.lost_file(path).await else { continue };
         let time = size::millis(lost.ts.0.saturating_sub(first.0).div_ceil(1000));
         let text = format!(
             "the cluster continued without {} writes of this node ({}, written within {time}), which may have been \

@@ -31,6 +31,7 @@ use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::admin::Node;
 use crate::config::Config;
 use crate::events;
 use crate::net::Tls;
@@ -150,7 +151,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
-    let servers = Servers::new(config, &listeners, &service, &archive, tls.clone());
+    let servers = Servers::new(config, &listeners, &driver, &service, &archive, tls.clone());
     let ready_line = ReadyLine {
         config,
         client: listeners.client_addr,
@@ -159,7 +160,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
         etcd: listeners.etcd_addr,
     };
     let ports = servers.serve(config, listeners, &peers_runtime.handle, &end)?;
-    let tasks = start_tasks(config, &service, &archive, &servers, &end);
+    let tasks = start_tasks(config, &driver, servers.node(), &end);
 
     let outcome = tokio::select! {
         outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
@@ -192,22 +193,16 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 }
 
 /// Starts the work of a node that does not wait for requests. It ends when `end` is true.
-fn start_tasks(
-    config: &Config,
-    service: &Service,
-    archive: &Archive,
-    servers: &Servers,
-    end: &watch::Receiver<bool>,
-) -> Vec<JoinHandle<()>> {
-    let driver = service.driver();
+fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &watch::Receiver<bool>) -> Vec<JoinHandle<()>> {
+    let Node { service, archive, .. } = node;
     // The hook gets only the events after its start.
     let hook = tokio::spawn(hook::run(config, Arc::clone(driver), end.clone()));
     vec![
         hook,
         tokio::spawn(signs::report(driver.signs(), end.clone())),
-        tokio::spawn(observer::observe(servers.node().clone(), end.clone())),
+        tokio::spawn(observer::observe(node.clone(), end.clone())),
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
-        tokio::spawn(lost_writes::report(service.clone(), end.clone())),
+        tokio::spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
         tokio::spawn(events::store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),

@@ -12,11 +12,11 @@ use std::time::Duration;
 use mainstay_proto::v1::{PeerStatus, StatusResponse};
 use tokio::sync::watch;
 
+use crate::admin::Node;
+use crate::admin::max_lag_of;
 use crate::events::{Kind, emit, emit_after};
 use crate::metrics::Disk;
 use crate::overview::{clocks_differ, objectives_at_risk, spares};
-use crate::service::Node;
-use crate::service::lag::max_lag_of;
 
 /// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -74,8 +74,9 @@ struct Observer {
 /// Emits events until `end` is true.
 pub(super) async fn observe(node: Node, mut end: watch::Receiver<bool>) {
     let mut observer = Observer::default();
-    let mut role = node.service.driver().role();
+    let mut role = node.service.role();
     let mut refuses_since = None;
+    let began = tokio::time::Instant::now();
     loop {
         tokio::select! {
             // A new role is reported at once.
@@ -85,7 +86,7 @@ pub(super) async fn observe(node: Node, mut end: watch::Receiver<bool>) {
         }
         let status = node.report().await;
         let disk = node.storage_facts().await.map(|s| s.disk());
-        let now = node.service.driver().now();
+        let now = began.elapsed();
         let is_primary = status.role == "primary";
         for (kind, text) in observer.compare(status, disk, now) {
             match (kind, refuses_since) {

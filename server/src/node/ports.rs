@@ -14,6 +14,7 @@ use mainstay_proto::v1::kv_server::KvServer;
 use mainstay_proto::v1::links_server::LinksServer;
 use mainstay_proto::v1::peer_server::PeerServer;
 use mainstay_proto::v1::users_server::UsersServer;
+use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
@@ -21,6 +22,7 @@ use tonic::transport::Server;
 
 use super::http;
 use crate::access::{Access, Accounts};
+use crate::admin::Node;
 use crate::config::Config;
 use crate::net::{AddressBook, Addresses, Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
 use crate::peers::PeerApi;
@@ -35,9 +37,7 @@ use crate::protocols::native::users::UsersApi;
 use crate::protocols::native::{self, Limits, health};
 use crate::protocols::{self, guard};
 use crate::service::archive::Archive;
-use crate::service::repair::Repair;
-use crate::service::status::DiskQuery;
-use crate::service::{Cluster, Node, Service, directory};
+use crate::service::{Service, directory};
 
 pub(super) struct Listeners {
     pub(super) client: std::net::TcpListener,
@@ -103,6 +103,7 @@ pub(super) async fn bind_and_claim(config: &Config, env: &Env) -> anyhow::Result
 /// Serves all ports of a node.
 pub(super) struct Servers {
     node: Node,
+    driver: Arc<Driver>,
     accounts: Accounts,
     access: Access,
 }
@@ -111,26 +112,17 @@ impl Servers {
     pub(super) fn new(
         config: &Config,
         listeners: &Listeners,
+        driver: &Arc<Driver>,
         service: &Service,
         archive: &Archive,
         tls: Option<Arc<Tls>>,
     ) -> Self {
-        let driver = service.driver();
         let accounts = Accounts::new(service.clone());
+        // Changes of users do not wait for the archive: it must always be possible to revoke a token.
+        let service = service.enforcing(config.backups.rpo.filter(|_| config.backups.enforce_rpo));
         Self {
-            node: Node {
-                // Changes of users do not wait for the archive: it must always be possible to revoke a token.
-                service: service.enforcing(config.backups.rpo.filter(|_| config.backups.enforce_rpo)),
-                archive: archive.clone(),
-                repair: Repair::new(Arc::clone(driver), archive.clone()),
-                disk_query: DiskQuery::default(),
-                link_rpo: config.link_rpo,
-                has_caught_up: Arc::default(),
-                cluster: Cluster(Arc::clone(driver)),
-                configuration: Arc::new(config.values()),
-                addresses: Arc::new(AddressBook::new(listeners.addresses(config), tls.clone())),
-                tls,
-            },
+            node: Node::new(config, Arc::clone(driver), service, archive.clone(), listeners.addresses(config), tls),
+            driver: Arc::clone(driver),
             access: Access::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real()),
             accounts,
         }
@@ -219,7 +211,7 @@ impl Servers {
         listener: Listener,
         end: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let peer = PeerServer::new(PeerApi(Arc::clone(self.node.service.driver()), copies))
+        let peer = PeerServer::new(PeerApi(Arc::clone(&self.driver), copies))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Executes the operations of clients and operators, independently of the protocol.
+//! Executes the operations on keys, independently of the protocol.
 //!
 //! It relies on the replication driver to know whether this node is the primary.
 
@@ -6,30 +6,24 @@ mod acknowledge;
 mod append;
 pub mod archive;
 mod backlog;
-mod cluster;
 pub(crate) mod directory;
 mod expiry;
 mod failure;
 mod history;
-pub mod lag;
+mod lag;
 mod lease;
 pub mod links;
-mod lost;
 pub mod metadata;
-mod node;
 mod range;
 mod read;
-pub mod repair;
 mod role;
 mod session;
 pub mod standby;
 mod state;
-pub mod status;
 pub mod system_keys;
 mod transaction;
 pub mod watch;
 mod write;
-mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,13 +39,10 @@ use crate::net::{Arrivals, ReplyBudget};
 
 pub use acknowledge::{Outcome, Unacknowledged, Written};
 pub use append::Rejected;
-pub use cluster::{Cluster, Forced};
 pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
 pub use history::{History, KeyChange};
 pub use lease::{LEASE_TTL_MAX, Lease, LeaseState, Revoked, detach as detach_from_lease, exists as lease_exists};
-pub use lost::Lost;
-pub use node::{Check, Node};
 pub use range::prefix_end;
 pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
@@ -126,12 +117,6 @@ impl Service {
         }
     }
 
-    /// The node's replication driver.
-    #[must_use]
-    pub const fn driver(&self) -> &Arc<Driver> {
-        &self.driver
-    }
-
     /// What this node counts and times.
     #[must_use]
     pub const fn metrics(&self) -> &Metrics {
@@ -170,12 +155,6 @@ impl Service {
         let took = self.driver.now().saturating_sub(began);
         self.metrics.finished(request, took, result.as_ref().err().map(|f| f.code));
         result
-    }
-
-    /// The last LSN in the archive.
-    #[must_use]
-    pub const fn archived(&self) -> &Watermark {
-        &self.archived
     }
 
     /// The same as `require_primary`, but waits while this node hands over to another one. The failure then names the new

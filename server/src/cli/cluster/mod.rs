@@ -14,9 +14,9 @@ use serde::Serialize;
 use super::failure::usage;
 use super::observe::status::ask;
 use super::{Global, connect, output};
+use crate::admin::max_lag_message;
 use crate::codes::Exit;
 use crate::config::{check_bound, parse_loss, parse_max_lag};
-use crate::service::lag::max_lag_message;
 use lost_writes::LostWritesArgs;
 use votes::{AddVoterArgs, ReplaceArgs, SpareAfterArgs};
 

@@ -45,9 +45,10 @@ use super::forward::Forwarder;
 use super::metered::Metered;
 use super::native::Limits;
 use crate::access::Access;
+use crate::admin::Node;
 use crate::metrics;
 use crate::net::MESSAGE_BYTES_MAX;
-use crate::service::{Node, Service};
+use crate::service::Service;
 use error::Error;
 pub(crate) use forward::PROTOCOL;
 

@@ -22,8 +22,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
 use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
+use crate::admin::Node;
 use crate::net::{Channels, Connection, ReplyBudget};
-use crate::service::{Class, Code, Failure, Node, deadline};
+use crate::service::{Class, Code, Failure, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
 pub(crate) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);

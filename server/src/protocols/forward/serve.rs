@@ -17,9 +17,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
 use super::{CHECKSUM, COMMITTED, LENGTH, PATH, Protocol, whole};
+use crate::admin::Node;
 use crate::net::{Connection, Kind, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
-use crate::service::Node;
 
 /// The largest message must fit, with its headers.
 const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (1 << 20);

@@ -18,9 +18,10 @@ use super::failure::Refused;
 use super::query::Query;
 use super::write::{execute, position, receive};
 use crate::access::{Caller, Keys};
+use crate::admin::Node;
 use crate::format::text::unbase64;
 use crate::format::time::parse_duration;
-use crate::service::{Failure, Node, Operation, prefix_end};
+use crate::service::{Failure, Operation, prefix_end};
 
 /// Maximum number of conditions, and of operations.
 const ITEMS_MAX: usize = 10_000;

@@ -10,8 +10,8 @@ use axum::response::{IntoResponse, Response};
 use super::failure::{Refusal, Refused};
 use super::query::Query;
 use super::write::receive;
+use crate::admin::Node;
 use crate::protocols::forward::{Effect, Forwarder, Protocol};
-use crate::service::Node;
 
 pub(crate) const PROTOCOL: Protocol =
     Protocol { name: "http", is_not_executed: |response| response.status() == StatusCode::SERVICE_UNAVAILABLE };

@@ -19,9 +19,10 @@ use super::failure::{Refused, refuse};
 use super::query::{Query, decode};
 use super::write::{execute, position, receive};
 use crate::access::{Action, Caller, Keys};
+use crate::admin::Node;
 use crate::metrics::Request;
 use crate::net::Connection;
-use crate::service::{Failure, Node, Operation};
+use crate::service::{Failure, Operation};
 
 const PATH: &str = "/v1/kv/";
 

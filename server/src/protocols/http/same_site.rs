@@ -13,7 +13,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 
 use super::failure::refuse;
-use crate::service::{Code, Node};
+use crate::admin::Node;
+use crate::service::Code;
 
 /// The header that the console sends with each change.
 const CONSOLE_HEADER: &str = "mainstay-console";

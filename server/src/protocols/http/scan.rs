@@ -13,10 +13,11 @@ use serde_json::{Map, Value, json};
 use super::LSN;
 use super::query::Query;
 use crate::access::{Action, Caller, Keys};
+use crate::admin::Node;
 use crate::format::text::base64;
 use crate::metrics::Request;
 use crate::net::{Connection, ReplyBudget};
-use crate::service::{Class, Code, Entry, Failure, Node, Range, ReadAt, prefix_end};
+use crate::service::{Class, Code, Entry, Failure, Range, ReadAt, prefix_end};
 
 pub(super) const PATH: &str = "/v1/scan";
 const PARAMETERS: [&str; 10] =

@@ -9,9 +9,10 @@ use mainstay_engine::store::WriteId;
 use super::LSN;
 use super::failure::Refused;
 use crate::access::{Action, Caller, Keys};
+use crate::admin::Node;
 use crate::metrics::Request;
 use crate::protocols::body;
-use crate::service::{Ack, Code, Failure, Node, Operation, Write, Written, deadline};
+use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
 
 /// Epoch of the write.
 const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");

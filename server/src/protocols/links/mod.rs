@@ -13,7 +13,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::guard;
 use super::native::{noted, status};
 use crate::access::{Accounts, Action};
-use crate::service::{Class, Code, Failure, Node};
+use crate::admin::Node;
+use crate::service::{Class, Code, Failure};
 pub use follow::follow_links;
 
 /// Maximum size of a message between clusters. The largest record must fit, with a stamp for each of its keys.

@@ -12,8 +12,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{kv, noted, status};
+use crate::admin::{Lost, Node};
 use crate::events;
-use crate::service::{Failure, Lost, Node, without_advice};
+use crate::service::{Failure, without_advice};
 
 /// Implements `mainstay.v1.Admin`.
 #[derive(Clone, Debug)]
@@ -92,7 +93,7 @@ impl Admin for AdminApi {
         &self,
         _: Request<v1::ListLostWritesRequest>,
     ) -> Result<Response<Self::ListLostWritesStream>, Status> {
-        let files = self.0.service.lost_writes().await.map_err(status)?;
+        let files = self.0.lost_writes().await.map_err(status)?;
         let stream = ReceiverStream::new(files).map(|f| f.map(lost_writes).map_err(status));
         Ok(Response::new(Box::pin(stream)))
     }
@@ -101,7 +102,7 @@ impl Admin for AdminApi {
         &self,
         request: Request<v1::ReadLostWritesRequest>,
     ) -> Result<Response<Self::ReadLostWritesStream>, Status> {
-        let changes = self.0.service.read_lost_writes(request.into_inner().name).await.map_err(status)?;
+        let changes = self.0.read_lost_writes(request.into_inner().name).await.map_err(status)?;
         let stream = ReceiverStream::new(changes).map(|c| c.map(kv::event).map_err(status));
         Ok(Response::new(Box::pin(stream)))
     }

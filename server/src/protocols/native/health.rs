@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
-use crate::service::Node;
+use crate::admin::Node;
 
 /// Time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -65,7 +65,7 @@ pub enum Bases {
 
 impl Bases {
     /// Returns the commit timestamp of the base backup that a restore would start from, or zero if none is known.
-    pub(super) fn ts(&self) -> CommitTs {
+    pub(crate) fn ts(&self) -> CommitTs {
         match self {
             Self::Newest(base) | Self::Inherited(base) => base.ts,
             Self::Unknown | Self::None => CommitTs(0),

@@ -115,7 +115,7 @@ pub struct Change {
 }
 
 impl Change {
-    pub(in crate::service) fn decode(record: &Record<'_>) -> Result<Self, Error> {
+    pub(crate) fn decode(record: &Record<'_>) -> Result<Self, Error> {
         let body = Bytes::copy_from_slice(record.body);
         let decode = |op: Result<Op<'_>, Error>| {
             Ok(match op? {

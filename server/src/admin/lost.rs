@@ -10,8 +10,8 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_replication::driver::kept_data;
 use tokio::sync::mpsc;
 
-use super::watch::Change;
-use super::{Failure, RoleChecks, Service, blocking, without_advice};
+use super::Node;
+use crate::service::{Change, Failure, RoleChecks, blocking, without_advice};
 
 /// A file with lost records, or a directory with the whole data that contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Lost {
     pub whole_data: bool,
 }
 
-impl Service {
+impl Node {
     /// Lists the files with lost records. Files without a write are left out.
     ///
     /// # Errors

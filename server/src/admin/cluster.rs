@@ -8,14 +8,14 @@ use mainstay_replication::core::{Change, Force};
 use mainstay_replication::driver::{Driver, NotDone};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
-use super::lag::max_lag_of;
-use super::{Class, Code, Failure};
+use super::max_lag_of;
 use crate::config::check_max_lag;
 use crate::events;
+use crate::service::{Class, Code, Failure};
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Cluster(pub Arc<Driver>);
+pub struct Cluster(pub(super) Arc<Driver>);
 
 /// The result of a forced promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::archive::Archive;
-use super::{Class, Code, Failure, blocking};
+use crate::service::archive::Archive;
+use crate::service::{Class, Code, Failure, blocking};
 
 /// Number of bytes that one step of a scrub reads.
 const SCRUB_STEP: u64 = 4 << 20;

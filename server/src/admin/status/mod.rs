@@ -2,6 +2,9 @@
 //!
 //! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
 
+pub(super) mod bounded_loss;
+mod zones;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +17,13 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, PeerProgress, RoleName};
+use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use tokio::sync::Semaphore;
 
-use super::archive::test_restore::Tested;
-use super::archive::{Archive, Bases};
-use super::{Service, without_advice};
+use crate::service::archive::test_restore::Tested;
+use crate::service::archive::{Archive, Bases};
+use crate::service::without_advice;
 
 /// Maximum wait for the disk.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,7 +31,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Reads from the disk with a timeout, and only once at a time. So a disk that hangs does not delay `status`, and
 /// blocks only one thread. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct DiskQuery(Arc<Semaphore>);
+pub(super) struct DiskQuery(Arc<Semaphore>);
 
 impl Default for DiskQuery {
     fn default() -> Self {
@@ -38,7 +41,7 @@ impl Default for DiskQuery {
 
 impl DiskQuery {
     /// Returns the result of `query`, or `None` after the timeout.
-    pub(crate) async fn run<T: Send + 'static>(&self, query: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(&self, query: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
         let result = async {
             let permit = Arc::clone(&self.0).acquire_owned().await.ok()?;
             let running = tokio::task::spawn_blocking(move || {
@@ -55,8 +58,7 @@ impl DiskQuery {
 const IDLE_MS: u64 = 500;
 
 /// Returns the node's status.
-pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery) -> v1::StatusResponse {
-    let driver = service.driver();
+pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &DiskQuery) -> v1::StatusResponse {
     let role = driver.role().borrow().clone();
     let cluster = driver.cluster();
     let rule = cluster.configuration.as_ref().map(|c| &c.rule);
@@ -79,17 +81,17 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
         clocks: driver.clock_difference().map(clocks),
         ..Default::default()
     };
-    super::zones::add(&cluster, leads, &mut out);
+    zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
     let now_us = driver.store().map_or(0, |store| store.env().clock.wall().0);
     let mut unarchived = None;
     let mut needed = (0, 0);
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
-        out.archived_lsn = service.archived().get().0;
+        out.archived_lsn = archive.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
-            needed = needed_log(store, archiver, service.archived().get());
-            unarchived = oldest_unarchived(store, service.archived().get(), archiver, disk_query).await;
+            needed = needed_log(store, archiver, archive.archived().get());
+            unarchived = oldest_unarchived(store, archive.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
         out.damaged_files = damaged.len() as u64;
@@ -107,7 +109,7 @@ pub async fn report(service: &Service, archive: &Archive, disk_query: &DiskQuery
     }
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
         repository,
-        archived_lsn: service.archived().get().0,
+        archived_lsn: archive.archived().get().0,
         lag_ms: unarchived.zip(driver.store()).map_or(0, |(ts, store)| store.time().0.saturating_sub(ts.0) / 1000),
         last_error: s.last_error.unwrap_or_default(),
         no_base: leads && matches!(archive.bases(), Bases::None),

@@ -1,4 +1,11 @@
-//! Everything that protocols and the console need of a node.
+//! The operations of operators: status, changes of the cluster, repair, and lost writes.
+//!
+//! [`Node`] has all parts of a running node that protocols and the console use.
+
+mod cluster;
+mod lost;
+mod repair;
+mod status;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,15 +13,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_proto::v1;
+use mainstay_replication::driver::Driver;
 use tokio::sync::mpsc;
 
-use super::archive::Archive;
-use super::repair::Repair;
-use super::status::{DiskQuery, report};
-use super::{Class, Cluster, Code, Failure, Forced, Service};
+use crate::config::Config;
 use crate::events;
 use crate::metrics::StorageFacts;
-use crate::net::{AddressBook, Tls};
+use crate::net::{AddressBook, Addresses, Tls};
+use crate::service::archive::Archive;
+use crate::service::{Class, Code, Failure, Service};
+pub use cluster::{Cluster, Forced};
+pub use lost::Lost;
+pub use repair::Repair;
+pub use status::bounded_loss::{failover_message, max_lag_message, max_lag_of};
+use status::{DiskQuery, bounded_loss};
 
 /// A replica has caught up when its data is provably at most this old.
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
@@ -24,6 +36,7 @@ const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// A running node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Node {
+    driver: Arc<Driver>,
     /// Reads and writes of clients.
     pub service: Service,
     /// The node's archive.
@@ -31,12 +44,12 @@ pub struct Node {
     /// Repair of the node's tables.
     pub repair: Repair,
     /// Limits how `status` reads from the disk.
-    pub disk_query: DiskQuery,
+    disk_query: DiskQuery,
     /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
     /// writes does not take all replicas out of service.
-    pub has_caught_up: Arc<AtomicBool>,
+    has_caught_up: Arc<AtomicBool>,
     /// The objective `link.rpo`.
-    pub link_rpo: Duration,
+    link_rpo: Duration,
     /// Operations on the cluster.
     pub cluster: Cluster,
     /// The node's configuration, without secrets.
@@ -51,9 +64,34 @@ pub struct Node {
 pub type Check = (&'static str, Option<&'static str>);
 
 impl Node {
+    /// Connects the parts of a node.
+    #[must_use]
+    pub fn new(
+        config: &Config,
+        driver: Arc<Driver>,
+        service: Service,
+        archive: Archive,
+        addresses: Addresses,
+        tls: Option<Arc<Tls>>,
+    ) -> Self {
+        Self {
+            service,
+            repair: Repair::new(Arc::clone(&driver), archive.clone()),
+            archive,
+            disk_query: DiskQuery::default(),
+            has_caught_up: Arc::default(),
+            link_rpo: config.link_rpo,
+            cluster: Cluster(Arc::clone(&driver)),
+            configuration: Arc::new(config.values()),
+            addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
+            tls,
+            driver,
+        }
+    }
+
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
-        let mut status = report(&self.service, &self.archive, &self.disk_query).await;
+        let mut status = status::report(&self.driver, &self.archive, &self.disk_query).await;
         if status.role == "primary" && self.service.has_had_links() {
             let links = tokio::time::timeout(LINKS_TIMEOUT, self.service.list_links()).await;
             status.links = links.ok().and_then(Result::ok);
@@ -64,7 +102,7 @@ impl Node {
             status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
-        super::lag::add_to_status(self.service.driver(), &mut status);
+        bounded_loss::add_to_status(&self.driver, &mut status);
         status
     }
 
@@ -88,7 +126,7 @@ impl Node {
 
     /// Returns the statistics of this node's storage, or `None` if it has no data or the disk does not answer.
     pub async fn storage_facts(&self) -> Option<StorageFacts> {
-        let store = Arc::clone(self.service.driver().store()?);
+        let store = Arc::clone(self.driver.store()?);
         self.disk_query.run(move || Some(StorageFacts::read(&store))).await
     }
 
@@ -96,11 +134,11 @@ impl Node {
     pub async fn checks(&self) -> [Check; 3] {
         let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
         let mut status = self.report().await;
-        if status.role != "primary" && !self.service.driver().cluster().has_live_primary {
+        if status.role != "primary" && !self.driver.cluster().has_live_primary {
             // The status names a dead primary until another one is elected.
             status.primary_id = 0;
         }
-        if is_caught_up(&status, self.service.driver().data_age()) {
+        if is_caught_up(&status, self.driver.data_age()) {
             self.has_caught_up.store(true, Ordering::Relaxed);
         }
         checks(&status, self.has_caught_up.load(Ordering::Relaxed), refuses_writes)
@@ -112,7 +150,7 @@ impl Node {
     /// Those of [`Cluster::force`], or of the standby.
     pub async fn promote(&self, accept_loss: bool, destroyed: &[u64], exercise: bool) -> Result<Forced, Failure> {
         match self.archive.standby() {
-            Some(standby) => Ok(Forced { epoch: standby.promote(self.service.driver(), exercise).await?, lossy: true }),
+            Some(standby) => Ok(Forced { epoch: standby.promote(&self.driver, exercise).await?, lossy: true }),
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => self.cluster.force(accept_loss, destroyed).await,
         }
@@ -127,9 +165,9 @@ impl Node {
         request: v1::CreateBackupRequest,
     ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
         let no_data = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet");
-        let store = self.service.driver().store().cloned().ok_or_else(no_data)?;
+        let store = self.driver.store().cloned().ok_or_else(no_data)?;
         self.service.until_acknowledged_is_applied().await?;
-        self.archive.create_base(self.service.driver(), store, request).await
+        self.archive.create_base(&self.driver, store, request).await
     }
 
     /// Whether this node can do its part in the cluster.

@@ -1,0 +1,48 @@
+//! The part of a node's status about mode `async` with `max_lag`, and the messages that carry the bound.
+
+use std::time::Duration;
+
+use mainstay_proto::v1;
+use mainstay_replication::driver::{Driver, FailoverLoss};
+use mainstay_replication::policy::MaxLag;
+
+/// Returns the bound as `status` and a change of the mode carry it.
+#[must_use]
+pub fn max_lag_message(max_lag: MaxLag) -> v1::MaxLag {
+    match max_lag {
+        MaxLag::Time(time) => v1::MaxLag { ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX), bytes: 0 },
+        MaxLag::Bytes(bytes) => v1::MaxLag { ms: 0, bytes },
+    }
+}
+
+/// Returns the bound in a message, unless it has both a time and a size, or neither.
+#[must_use]
+pub const fn max_lag_of(message: &v1::MaxLag) -> Option<MaxLag> {
+    match (message.ms, message.bytes) {
+        (ms @ 1.., 0) => Some(MaxLag::Time(Duration::from_millis(ms))),
+        (0, bytes @ 1..) => Some(MaxLag::Bytes(bytes)),
+        _ => None,
+    }
+}
+
+/// Returns what a failover has lost, as `status` carries it.
+#[must_use]
+pub fn failover_message(loss: FailoverLoss) -> v1::FailoverLoss {
+    let max_lag = Some(max_lag_message(loss.failover.max_lag));
+    v1::FailoverLoss { node_id: loss.failover.from.node.0, max_lag, records: loss.records }
+}
+
+/// Adds the bound to the status of a node.
+pub(in crate::admin) fn add_to_status(driver: &Driver, out: &mut v1::StatusResponse) {
+    out.acknowledged_lsn = driver.acknowledged().get().0;
+    out.failover_loss = driver.failover_loss().borrow().map(failover_message);
+    let cluster = driver.cluster();
+    let Some(rule) = cluster.configuration.as_ref().map(|c| &c.rule) else { return };
+    out.bounded_loss = rule.max_lag().map(|max_lag| v1::BoundedLoss {
+        max_lag: Some(max_lag_message(max_lag)),
+        automatic: rule.policy.accepts_loss,
+        // The other number promises that nothing is lost.
+        tolerated_failures: std::mem::take(&mut out.tolerated_failures),
+        holds_writes: driver.holds_writes(),
+    });
+}
