@@ -15,6 +15,7 @@ pub mod cli;
 pub mod codes;
 pub mod config;
 pub mod console;
+mod directory;
 pub mod drill;
 pub mod events;
 mod format;

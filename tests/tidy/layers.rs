@@ -1,7 +1,7 @@
 //! Checks that the modules of the server use each other in one direction only.
 
 /// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 16] = [
+const SERVER: [&str; 17] = [
     "cli",
     "drill",
     "node",
@@ -11,6 +11,7 @@ const SERVER: [&str; 16] = [
     "admin",
     "access",
     "service",
+    "directory",
     "config",
     "net",
     "metrics",

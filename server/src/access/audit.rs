@@ -14,7 +14,7 @@ use mainstay_engine::Env;
 use mainstay_engine::fs::{File, OpenMode};
 use serde::Serialize;
 
-use crate::service::directory::AUDIT_FILE;
+use crate::directory::AUDIT_FILE;
 
 /// Name of the file with the entries before those in [`AUDIT_FILE`].
 const OLD_FILE: &str = "audit.old.jsonl";

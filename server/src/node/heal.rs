@@ -17,10 +17,10 @@ use mainstay_replication::rule::MemberKind;
 use tokio::sync::watch;
 
 use crate::config::Config;
+use crate::directory;
 use crate::events;
 use crate::net::Tls;
 use crate::peers::{GrpcTransport, Identified};
-use crate::service::directory;
 
 /// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
 const REJOIN: &str = "REJOIN";

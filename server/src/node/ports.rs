@@ -24,6 +24,7 @@ use super::http;
 use crate::access::{Access, Accounts};
 use crate::admin::Node;
 use crate::config::Config;
+use crate::directory;
 use crate::net::{AddressBook, Addresses, Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
 use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
@@ -36,8 +37,8 @@ use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
 use crate::protocols::native::{self, Limits, health};
 use crate::protocols::{self, guard};
+use crate::service::Service;
 use crate::service::archive::Archive;
-use crate::service::{Service, directory};
 
 pub(super) struct Listeners {
     pub(super) client: std::net::TcpListener,

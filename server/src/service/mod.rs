@@ -6,7 +6,6 @@ mod acknowledge;
 mod append;
 pub mod archive;
 mod backlog;
-pub(crate) mod directory;
 mod expiry;
 mod failure;
 mod history;

@@ -25,8 +25,9 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
 
-use super::{Class, Code, Failure, blocking, directory};
+use super::{Class, Code, Failure, blocking};
 use crate::config::Config;
+use crate::directory;
 use crate::events;
 
 /// Time between two checks for new records in the archive.

@@ -19,9 +19,9 @@ use crate::cli::server::NodeArgs;
 use crate::cli::{Global, output};
 use crate::codes::Exit;
 use crate::config::Config;
+use crate::directory;
 use crate::format::size;
 use crate::net::{Tls, TlsFiles};
-use crate::service::directory;
 
 /// Number of syncs to measure, and the maximum time for all of them.
 const SYNCS: usize = 200;

@@ -19,8 +19,8 @@ use mainstay_replication::driver::SCRATCH_DIR;
 use super::{Keys, Node, Report, Table, key};
 use crate::cli::failure::Hint;
 use crate::codes::Exit;
+use crate::directory::claim;
 use crate::format::text::hex;
-use crate::service::directory::claim;
 use crate::service::without_advice;
 
 /// Size of one part when a file is sent to a node, in bytes.

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::known_repository::touch;
 use super::{Archive, lock};
-use crate::service::directory::identity_written_us;
+use crate::directory::identity_written_us;
 
 /// Time between two comparisons if this timeline continues the cluster.
 const INTERVAL: Duration = Duration::from_secs(300);

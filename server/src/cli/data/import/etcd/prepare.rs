@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::cli::{Global, output};
 use crate::codes::Exit;
-use crate::service::directory;
+use crate::directory;
 
 #[derive(Serialize)]
 struct Prepared {
