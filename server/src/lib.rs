@@ -11,6 +11,7 @@
 
 pub mod access;
 pub mod admin;
+pub mod archive;
 pub mod cli;
 pub mod codes;
 pub mod config;

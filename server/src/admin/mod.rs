@@ -16,11 +16,11 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use tokio::sync::mpsc;
 
+use crate::archive::Archive;
 use crate::config::Config;
 use crate::events;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Addresses, Tls};
-use crate::service::archive::Archive;
 use crate::service::{Class, Code, Failure, Service};
 pub use cluster::{Cluster, Forced};
 pub use lost::Lost;

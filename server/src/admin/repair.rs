@@ -19,7 +19,7 @@ use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::service::archive::Archive;
+use crate::archive::Archive;
 use crate::service::{Class, Code, Failure, blocking};
 
 /// Number of bytes that one step of a scrub reads.

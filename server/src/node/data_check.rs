@@ -9,9 +9,9 @@ use mainstay_replication::driver::{Driver, Ended};
 use mainstay_replication::rule::MemberKind;
 
 use super::addresses::Addresses;
+use crate::archive::Archive;
 use crate::config::Config;
 use crate::peers::{GrpcTransport, Identified};
-use crate::service::archive::Archive;
 
 /// Maximum time that a starting node waits for answers of the other nodes. Also the pause before it asks them again.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);

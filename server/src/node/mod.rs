@@ -32,14 +32,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::admin::Node;
+use crate::archive::{Archive, LogRetention, Standby};
 use crate::config::Config;
 use crate::directory;
 use crate::events;
 use crate::net::Tls;
 use crate::peers::GrpcTransport;
 use crate::service::Service;
-use crate::service::archive::{Archive, LogRetention};
-use crate::service::standby::Standby;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
 use ports::{Listeners, Servers, bind_and_claim};

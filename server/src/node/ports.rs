@@ -23,6 +23,7 @@ use tonic::transport::Server;
 use super::http;
 use crate::access::{Access, Accounts};
 use crate::admin::Node;
+use crate::archive::Archive;
 use crate::config::Config;
 use crate::directory;
 use crate::net::{AddressBook, Addresses, Listener, MESSAGE_BYTES_MAX, Port, Tls, connections_max, trace};
@@ -38,7 +39,6 @@ use crate::protocols::native::users::UsersApi;
 use crate::protocols::native::{self, Limits, health};
 use crate::protocols::{self, guard};
 use crate::service::Service;
-use crate::service::archive::Archive;
 
 pub(super) struct Listeners {
     pub(super) client: std::net::TcpListener,

@@ -4,7 +4,6 @@
 
 mod acknowledge;
 mod append;
-pub mod archive;
 mod backlog;
 mod expiry;
 mod failure;
@@ -17,7 +16,6 @@ mod range;
 mod read;
 mod role;
 mod session;
-pub mod standby;
 mod state;
 pub mod system_keys;
 mod transaction;

@@ -21,8 +21,8 @@ use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleNa
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use tokio::sync::Semaphore;
 
-use crate::service::archive::test_restore::Tested;
-use crate::service::archive::{Archive, Bases};
+use crate::archive::test_restore::Tested;
+use crate::archive::{Archive, Bases};
 use crate::service::without_advice;
 
 /// Maximum wait for the disk.

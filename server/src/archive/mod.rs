@@ -7,6 +7,7 @@
 mod backups;
 mod known_repository;
 mod merging;
+mod standby;
 pub mod test_restore;
 mod timelines;
 
@@ -30,12 +31,12 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName, RoleView, SCRATCH_DIR};
 use tokio::sync::{mpsc, watch};
 
-use super::standby::Standby;
-use super::{Class, Code, Failure};
 use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::{Channels, Tls};
+use crate::service::{Class, Code, Failure};
 use known_repository::recall;
+pub use standby::Standby;
 use test_restore::{TestRestore, Tested, recall as recall_test};
 
 /// Time between two checks of a replica for what the primary has archived.

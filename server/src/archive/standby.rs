@@ -25,10 +25,10 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
 
-use super::{Class, Code, Failure, blocking};
 use crate::config::Config;
 use crate::directory;
 use crate::events;
+use crate::service::{Class, Code, Failure, blocking};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
