@@ -20,6 +20,7 @@ mod directory;
 pub mod drill;
 pub mod events;
 mod format;
+pub mod links;
 pub mod metrics;
 pub mod net;
 pub mod node;

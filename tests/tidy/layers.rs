@@ -1,7 +1,7 @@
 //! Checks that the modules of the server use each other in one direction only.
 
 /// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 18] = [
+const SERVER: [&str; 19] = [
     "cli",
     "drill",
     "node",
@@ -9,6 +9,7 @@ const SERVER: [&str; 18] = [
     "protocols",
     "peers",
     "admin",
+    "links",
     "archive",
     "access",
     "service",

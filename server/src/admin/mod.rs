@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use crate::archive::Archive;
 use crate::config::Config;
 use crate::events;
+use crate::links::Links;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Addresses, Tls};
 use crate::service::{Class, Code, Failure, Service};
@@ -39,6 +40,8 @@ pub struct Node {
     driver: Arc<Driver>,
     /// Reads and writes of clients.
     pub service: Service,
+    /// The links to other clusters.
+    pub links: Arc<Links>,
     /// The node's archive.
     pub archive: Archive,
     /// Repair of the node's tables.
@@ -75,6 +78,7 @@ impl Node {
         tls: Option<Arc<Tls>>,
     ) -> Self {
         Self {
+            links: Arc::new(Links::new(service.clone(), Arc::clone(&driver))),
             service,
             repair: Repair::new(Arc::clone(&driver), archive.clone()),
             archive,
@@ -92,8 +96,8 @@ impl Node {
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
         let mut status = status::report(&self.driver, &self.archive, &self.disk_query).await;
-        if status.role == "primary" && self.service.has_had_links() {
-            let links = tokio::time::timeout(LINKS_TIMEOUT, self.service.list_links()).await;
+        if status.role == "primary" && self.links.has_had_links() {
+            let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
             status.links = links.ok().and_then(Result::ok);
             status.link_rpo_ms = u64::try_from(self.link_rpo.as_millis()).unwrap_or(u64::MAX);
         }

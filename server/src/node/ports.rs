@@ -163,7 +163,8 @@ impl Servers {
             tokio::spawn(self.client(&limits, forwarded, listen(Port::Clients, listeners.client)?, end.clone())?);
         let http = listen(Port::Http, listeners.http)?;
         let http = tokio::spawn(http::serve(web, http, end.clone()));
-        let mut ports = vec![client, http, tokio::spawn(links::follow_links(service.clone(), end.clone()))];
+        let mut ports =
+            vec![client, http, tokio::spawn(links::follow_links(Arc::clone(&self.node.links), end.clone()))];
         if let Some(socket) = listeners.etcd {
             let router = etcd::with_http(&api, services)?;
             ports.push(tokio::spawn(serve_etcd(router, listen(Port::Etcd, socket)?, end.clone())));
@@ -184,9 +185,13 @@ impl Servers {
         listener: Listener,
         end: watch::Receiver<bool>,
     ) -> anyhow::Result<impl Future<Output = ()> + Send + use<>> {
-        let kv = KvServer::new(KvApi { service: self.node.service.clone(), end: end.clone() })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let kv = KvServer::new(KvApi {
+            service: self.node.service.clone(),
+            links: Arc::clone(&self.node.links),
+            end: end.clone(),
+        })
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let admin = limits.administration(AdminServer::new(AdminApi(self.node.clone())));
         let users = limits.administration(UsersServer::new(UsersApi(self.accounts.clone())));
         let links = LinksApi { node: self.node.clone(), accounts: self.accounts.clone(), end: end.clone() };

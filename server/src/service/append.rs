@@ -11,9 +11,9 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position};
 
 use super::acknowledge::unknown;
-use super::links::{Clock, add_part};
 use super::metadata::Portable;
 use super::session::{self, Attempt};
+use super::stamps::{Clock, add_part};
 use super::system_keys::SystemKey;
 use super::transaction::etcd_field;
 use super::write::Results;
@@ -50,7 +50,9 @@ impl Service {
             if attempt == Attempt::First
                 && write.conditions.is_empty()
                 && !write.has_results()
-                && let Some(position) = self.append_blind(store, epoch, write).map_err(|e| self.append_failed(e))?
+                && let Some(position) = store
+                    .append_at_time(write.id, epoch, |now| self.stamps.stamp_blindly(epoch, &write.batch, now))
+                    .map_err(|e| self.append_failed(e))?
             {
                 return Ok((position, Results::default()));
             }
@@ -63,7 +65,7 @@ impl Service {
                 {
                     return Ok((Some(position), earlier_results(newest, write, &position)?));
                 }
-                let clock = if write.increments.is_empty() { None } else { self.link_clock(store, epoch, newest)? };
+                let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
                 Ok((None, execute(newest, write, clock, batch)?))
             })?;
             let depends_on = Some((epoch, done.depends_on));
@@ -71,6 +73,11 @@ impl Service {
             let empty = || Failure::bad("the write contains no operation");
             Ok((done.position.or(earlier).ok_or_else(empty)?, results))
         })
+    }
+
+    /// Fails while the cluster is joining. For writes that can answer from the data without changing it.
+    pub(crate) fn check_joined_now(&self) -> Result<(), Failure> {
+        self.driver.store().map_or(Ok(()), |store| self.stamps.check_joined(|| store.view()))
     }
 
     /// Returns the failure of a rejected write, as soon as it is final.

@@ -15,7 +15,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn, Result};
 use tokio::sync::watch;
 
-use super::links::mark_expired;
+use super::stamps::mark_expired;
 use super::system_keys::SystemKey;
 use super::{RoleChecks, Service};
 

@@ -10,12 +10,12 @@ mod failure;
 mod history;
 mod lag;
 mod lease;
-pub mod links;
 pub mod metadata;
 mod range;
 mod read;
 mod role;
 mod session;
+pub(crate) mod stamps;
 mod state;
 pub mod system_keys;
 mod transaction;
@@ -83,7 +83,7 @@ pub struct Service {
     /// Allows only one table at a time to be checked after a failed read.
     checking: Arc<Semaphore>,
     feed: Arc<watch::Feed>,
-    links: Arc<links::Links>,
+    stamps: Arc<stamps::Stamps>,
     metrics: Metrics,
 }
 
@@ -109,7 +109,7 @@ impl Service {
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
             checking: Arc::new(Semaphore::new(1)),
             feed: Arc::default(),
-            links: Arc::default(),
+            stamps: Arc::default(),
             metrics: Metrics::default(),
         }
     }
@@ -118,6 +118,11 @@ impl Service {
     #[must_use]
     pub const fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// What reads and writes know about the links of the cluster.
+    pub(crate) fn stamps(&self) -> &stamps::Stamps {
+        &self.stamps
     }
 
     /// The requests on all ports that have not arrived completely.

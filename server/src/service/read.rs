@@ -109,7 +109,7 @@ impl Service {
     /// This node cannot serve the read.
     pub async fn view_for(&self, at: ReadAt, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let (view, epoch) = self.confirmed_view(at, keys).await?;
-        self.check_joined(&view)?;
+        self.stamps.check_joined(|| view.clone())?;
         Ok((view, epoch))
     }
 

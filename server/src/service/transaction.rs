@@ -130,7 +130,7 @@ impl Service {
             let mut batch = Batch::new();
             match decide(newest, &mut batch) {
                 Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
-                Ok(result) => match self.stamp(store, epoch, newest, batch) {
+                Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
                     Ok(batch) => Ok((Some(batch), Ok(result))),
                     Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
                     Err(Abort::Store(e)) => Err(e),
@@ -143,7 +143,7 @@ impl Service {
     }
 
     /// Converts the error of an append or a transaction.
-    pub(super) fn append_failed(&self, e: Error) -> Failure {
+    pub(crate) fn append_failed(&self, e: Error) -> Failure {
         match e {
             Error::Record(_) => Failure::epoch_ended(),
             e => self.read_failed(e),

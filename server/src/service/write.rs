@@ -347,7 +347,7 @@ impl Service {
     }
 
     /// Waits until this node can append writes of this size. Returns the store and the epoch.
-    pub(super) async fn until_ready(&self, bytes: usize) -> Result<(&Arc<Store>, Epoch), Failure> {
+    pub(crate) async fn until_ready(&self, bytes: usize) -> Result<(&Arc<Store>, Epoch), Failure> {
         let (store, epoch, _) = self.writable().await?;
         // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
         let wait = store.pace(bytes);

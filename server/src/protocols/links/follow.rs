@@ -3,6 +3,7 @@
 //! Only the primary of the other cluster answers, so a link tries its addresses in turn.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_proto::v1::follow_request::Request;
@@ -14,8 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
 use super::dial::{dial, failure, more_telling, no_answer};
-use crate::service::links::Copier;
-use crate::service::{Class, Code, Failure, Service};
+use crate::links::{Copier, Links};
+use crate::service::{Class, Code, Failure};
 
 /// Time between two rounds over the addresses of a cluster. It is longer if the cluster has refused the link.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -28,22 +29,22 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Copies from all linked clusters whenever this node is the primary, until `end` is true.
-pub async fn follow_links(service: Service, mut end: watch::Receiver<bool>) {
+pub async fn follow_links(links: Arc<Links>, mut end: watch::Receiver<bool>) {
     tokio::select! {
         _ = end.wait_for(|end| *end) => {}
-        () = service.watch_links() => {}
-        () = service.while_primary(|| follow_all(&service)) => {}
+        () = links.watch_links() => {}
+        () = links.while_primary(|| follow_all(&links)) => {}
     }
 }
 
-async fn follow_all(service: &Service) {
-    let mut known = service.known_links();
+async fn follow_all(links: &Arc<Links>) {
+    let mut known = links.known_links();
     let mut tasks = BTreeMap::new();
     loop {
         let ids: Vec<u64> = known.borrow_and_update().links.iter().map(|link| link.id).collect();
         tasks.retain(|id, _| ids.contains(id));
         for id in ids {
-            tasks.entry(id).or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(follow(service.clone(), id))));
+            tasks.entry(id).or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(follow(links.clone(), id))));
         }
         if known.changed().await.is_err() {
             return;
@@ -52,10 +53,10 @@ async fn follow_all(service: &Service) {
 }
 
 /// Follows one cluster. Never ends.
-async fn follow(service: Service, id: u64) {
-    service.note_link_down(id, String::new());
+async fn follow(links: Arc<Links>, id: u64) {
+    links.note_link_down(id, String::new());
     let mut copier = loop {
-        match service.copier(id).await {
+        match links.copier(id).await {
             Ok(copier) => break copier,
             Err(_) => sleep(RETRY_PAUSE).await,
         }
@@ -83,7 +84,7 @@ async fn follow(service: Service, id: u64) {
         if worst.is_some() && copier.is_new() && began.elapsed() < JOIN_TIME {
             sleep(RETRY_PAUSE).await;
         } else if let Some(failure) = worst {
-            if service.note_link_down(id, failure.message.clone()) {
+            if links.note_link_down(id, failure.message.clone()) {
                 tracing::warn!(link = name, error = %failure, "cannot read from a linked cluster; trying again");
             }
             sleep(if failure.class == Class::NeverRetry { REFUSED_PAUSE } else { RETRY_PAUSE }).await;

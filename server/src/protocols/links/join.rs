@@ -54,7 +54,7 @@ impl LinksApi {
             let text = format!("for a link, the file with the CA can have at most {} bytes", ACCEPT_BYTES_MAX / 2);
             return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
         }
-        self.node.service.link_contact(name, addresses, ca).await
+        self.node.links.link_contact(name, addresses, ca).await
     }
 
     /// Returns whether the user of a link exists. Fails if a user with another role has its name.
@@ -86,19 +86,19 @@ impl LinksApi {
     pub(super) async fn create_invitation(&self, request: InviteRequest) -> Result<Invitation, Failure> {
         let contact = self.contact(&request.name, request.addresses).await?;
         let secret = secret()?;
-        let expiry = self.node.service.invite(&request.name, &secret).await?;
+        let expiry = self.node.links.invite(&request.name, &secret).await?;
         Ok(Invitation { contact: Some(contact), secret, expires_us: expiry.0 })
     }
 
     /// The part of the inviting cluster.
     pub(super) async fn redeem(&self, request: AcceptRequest) -> Result<AcceptResponse, Failure> {
-        let service = &self.node.service;
-        let mut answer = service.accept_link(&AcceptRequest { dry_run: true, ..request.clone() }).await?;
+        let links = &self.node.links;
+        let mut answer = links.accept_link(&AcceptRequest { dry_run: true, ..request.clone() }).await?;
         let name = request.contact.as_ref().and_then(|c| c.cluster.as_ref()).map_or("", |c| &c.name);
         self.has_user(name).await?;
         if !request.dry_run {
             // Only the call that has used up the invitation gets a token.
-            answer = service.accept_link(&request).await?;
+            answer = links.accept_link(&request).await?;
             answer.token = self.create_user(name).await?;
             tracing::info!(link = name, "a cluster has joined with an invitation");
         }
@@ -107,22 +107,22 @@ impl LinksApi {
 
     /// The part of the joining cluster.
     pub(super) async fn join_group(&self, request: JoinLinkRequest) -> Result<JoinLinkResponse, Failure> {
-        let service = &self.node.service;
+        let links = &self.node.links;
         let Invitation { contact, secret, .. } = request.invitation.unwrap_or_default();
         let mut own = self.contact(&request.name, request.addresses).await?;
-        let inviter = service.check_inviter(&own, contact.as_ref()).await?;
+        let inviter = links.check_inviter(&own, contact.as_ref()).await?;
         let contact = contact.unwrap_or_default();
         self.has_user(&inviter.name).await?;
         let question = AcceptRequest { secret, contact: Some(own.clone()), dry_run: true, ..AcceptRequest::default() };
         let (address, group) = ask(&contact, &question).await?;
-        let plan = service.plan_join(&own, &inviter, &group, request.replace).await?;
+        let plan = links.plan_join(&own, &inviter, &group, request.replace).await?;
         own.cluster = Some(plan.cluster.clone());
         let link_id = plan.link_id;
         let token = self.create_user(&inviter.name).await?;
         let accept = AcceptRequest { contact: Some(own), dry_run: false, token, link_id, ..question };
         let store = async {
             let accepted = accept_at(address, &contact.ca, accept).await?;
-            service.join_link(&plan, contact.clone(), accepted.token).await
+            links.join_link(&plan, contact.clone(), accepted.token).await
         };
         store.await.map_err(|failure| {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");

@@ -60,28 +60,28 @@ impl v1::links_server::Links for LinksApi {
     }
 
     async fn list_links(&self, _: Request<v1::ListLinksRequest>) -> Answer<v1::ListLinksResponse> {
-        answer(self.node.service.list_links().await)
+        answer(self.node.links.list_links().await)
     }
 
     async fn remove_link(&self, request: Request<v1::RemoveLinkRequest>) -> Answer<v1::RemoveLinkResponse> {
         let name = noted(request, |r| format!("link {:?}", r.name))?.name;
-        self.node.service.remove_link(&name).await.map_err(status)?;
+        self.node.links.remove_link(&name).await.map_err(status)?;
         answer(self.delete_user(&name).await.map(|()| v1::RemoveLinkResponse {}))
     }
 
     async fn compare_link(&self, request: Request<v1::CompareLinkRequest>) -> Answer<v1::CompareLinkResponse> {
         let name = noted(request, |r| format!("link {:?}", r.name))?.name;
-        answer(self.node.service.compare_link(&name).await.map(|()| v1::CompareLinkResponse {}))
+        answer(self.node.links.compare_link(&name).await.map(|()| v1::CompareLinkResponse {}))
     }
 
     async fn list_conflicts(&self, request: Request<v1::ListConflictsRequest>) -> Answer<v1::ListConflictsResponse> {
         let r = request.into_inner();
-        answer(self.node.service.list_conflicts(r.prefix, r.from).await)
+        answer(self.node.links.list_conflicts(r.prefix, r.from).await)
     }
 
     async fn take_conflict(&self, request: Request<v1::TakeConflictRequest>) -> Answer<v1::TakeConflictResponse> {
         let r = noted(request, |r| format!("conflict {:?}", r.id))?;
-        let taken = self.node.service.take_conflict(&r.id, r.force).await;
+        let taken = self.node.links.take_conflict(&r.id, r.force).await;
         answer(taken.map(|(key, lsn)| v1::TakeConflictResponse { key: key.into(), lsn: lsn.0 }))
     }
 
@@ -93,10 +93,10 @@ impl v1::links_server::Links for LinksApi {
         let caller = guard::caller(request.extensions()).map_err(status)?;
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), |r| r.ok()?.request);
         let (tx, rx) = mpsc::channel(2);
-        let (service, mut end) = (self.node.service.clone(), self.end.clone());
+        let (links, mut end) = (self.node.links.clone(), self.end.clone());
         tokio::spawn(async move {
             let served = tokio::select! {
-                served = service.serve_link(requests, &tx, || caller.check(Action::Follow, [])) => served,
+                served = links.serve_link(requests, &tx, || caller.check(Action::Follow, [])) => served,
                 _ = end.wait_for(|end| *end) => Ok(()),
             };
             if let Err(failure) = served {

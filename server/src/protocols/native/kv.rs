@@ -1,5 +1,6 @@
 //! The gRPC service for reading and writing data, `mainstay.v1.Kv`. It only converts messages.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
@@ -17,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{pipeline, status};
 use crate::access::{Action, Caller, Keys};
+use crate::links::Links;
 use crate::metrics::Request as Call;
 use crate::protocols::guard;
 use crate::service::{
@@ -28,6 +30,8 @@ use crate::service::{
 pub struct KvApi {
     /// The node's service.
     pub service: Service,
+    /// The links of the cluster.
+    pub links: Arc<Links>,
     /// Becomes true when the node stops.
     pub end: watch::Receiver<bool>,
 }
@@ -227,7 +231,7 @@ impl Kv for KvApi {
             is_primary: role.role == RoleName::Primary,
             epoch: role.epoch.0,
             primary_addr: role.primary_client_addr.unwrap_or_default(),
-            ..self.service.links_for_clients()
+            ..self.links.links_for_clients()
         });
         Ok(Response::new(answer.unwrap_or_default()))
     }

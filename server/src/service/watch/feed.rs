@@ -239,7 +239,7 @@ fn watch_bytes(range: &KeyRange) -> usize {
 }
 
 /// Reads the first records between two applied LSNs. Reuses `reader` if it is at the right place.
-pub(in crate::service) fn read_log(
+pub(crate) fn read_log(
     store: &Store,
     reader: &mut Option<Reader>,
     from: Lsn,

@@ -21,7 +21,8 @@ use super::{Code, Failure, Service};
 use crate::service::RoleChecks;
 pub use change::{Change, Changed, KeyRange, Stored};
 pub use effects::{Effect, Wanted};
-pub(super) use feed::{Feed, read_log};
+pub(super) use feed::Feed;
+pub(crate) use feed::read_log;
 pub use watcher::{Page, Watcher};
 
 /// The ID of the watch in a stream that has only one.

@@ -3,8 +3,6 @@
 //! One cluster creates an invitation, and the other one joins with it. The inviting cluster keeps its data. The joining cluster
 //! starts with nothing seen, and replaces what it has, unless it already belongs to the group.
 
-use std::sync::atomic::Ordering;
-
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::tree::View;
@@ -12,13 +10,14 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
 
-use super::item::OLD;
-use super::merge::{Origin, Seen, Until};
-use super::stamp::{just_restored, still_joining};
+use super::merge::{Seen, Until};
 use super::stored::{self, STATE};
-use super::{Known, Link};
+use super::{Known, Link, Links};
+use crate::service::stamps::encoding::OLD;
+use crate::service::stamps::item::Origin;
+use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Failure, ReadAt, RoleChecks, Service, blocking, deadline};
+use crate::service::{Abort, Class, Code, Failure, ReadAt, RoleChecks, blocking, deadline};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -184,10 +183,10 @@ fn find<'a>(known: &'a Known, name: &str) -> Result<&'a Link, Failure> {
     found.ok_or_else(|| Failure::bad(format!("there is no link {:?}", name.chars().take(64).collect::<String>())))
 }
 
-impl Service {
+impl Links {
     /// Returns the committed data and links of a primary, also while the cluster is joining.
     pub(super) async fn current_links(&self) -> Result<(View, Epoch, Known), Failure> {
-        let (view, epoch) = self.system_view(ReadAt::default()).await?;
+        let (view, epoch) = self.service.system_view(ReadAt::default()).await?;
         let read = view.clone();
         let known = blocking(move || Ok(Known::read(&read)?)).await?;
         let identity = self.driver.require_store()?.identity();
@@ -204,11 +203,11 @@ impl Service {
     ) -> Result<(), Failure> {
         let decide = |newest: &Newest, batch: &mut Batch| {
             let state = change(newest, batch, Known::read(newest.view())?)?;
-            self.links.mode.forget(newest);
+            self.service.stamps().forget_mode(newest);
             Ok(stored::put(batch, &STATE, &state)?)
         };
-        let done = self.transact::<_, Failure>(0, deadline(None), decide).await;
-        self.links.changed.notify_one();
+        let done = self.service.transact::<_, Failure>(0, deadline(None), decide).await;
+        self.changed.notify_one();
         done.map(drop)
     }
 
@@ -250,7 +249,7 @@ impl Service {
     /// The cluster is joining, or the errors of a write.
     pub async fn invite(&self, name: &str, secret: &str) -> Result<CommitTs, Failure> {
         let store = self.driver.require_store()?;
-        let expiry = CommitTs(self.now().0.saturating_add(INVITATION_US));
+        let expiry = CommitTs(self.service.now().0.saturating_add(INVITATION_US));
         self.change_links(|_, batch, known| {
             let cluster = named(store, &known, name).map_err(Abort::Refused)?;
             let state = known.state.unwrap_or_else(|| {
@@ -278,7 +277,7 @@ impl Service {
     /// The invitation or the request is invalid, or the errors of a write.
     pub async fn accept_link(&self, request: &AcceptRequest) -> Result<AcceptResponse, Failure> {
         let check = |view: &View, known: &Known| {
-            check_invitation(view, self.now(), &request.secret)?;
+            check_invitation(view, self.service.now(), &request.secret)?;
             let state = known.state.clone().filter(|state| !state.joining).ok_or_else(still_joining)?;
             check_other(known, &state.cluster.clone().unwrap_or_default(), request.contact.as_ref())?;
             Ok::<_, Failure>(state)
@@ -298,7 +297,7 @@ impl Service {
         }
         let mut linked = before.linked;
         for link in &known.links {
-            let newest = self.links.live(link.id, |live| live.position.as_ref().and_then(|at| at.state.clone()));
+            let newest = self.live(link.id, |live| live.position.as_ref().and_then(|at| at.state.clone()));
             for other in newest.or_else(|| link.position.state.clone()).into_iter().flat_map(|state| state.linked) {
                 if !before.cluster.iter().chain(&linked).any(|c| c.cluster_id == other.cluster_id) {
                     linked.push(other);
@@ -352,7 +351,7 @@ impl Service {
                 ));
             }
             if !replace {
-                let now = self.now();
+                let now = self.service.now();
                 blocking(move || check_empty(&view, now, COUNTED_KEYS)).await?;
             }
             // Another member of the group may be inviting a cluster at the same time, so do not take the next free number.
@@ -382,7 +381,7 @@ impl Service {
                     let conflicts = SystemKey::Conflict as u8;
                     batch.delete_range_in(Keyspace::SYSTEM, &[conflicts], &[conflicts + 1])?;
                     known.links.iter().try_for_each(|link| link.delete(batch))?;
-                    self.links.joins_at.fetch_max(newest.view().lsn().next().0, Ordering::Relaxed);
+                    self.service.stamps().begin_join(newest);
                     LinkState { joining: true, ..fresh(store, earlier.as_ref(), plan.cluster.clone(), plan.group) }
                 }
             };
@@ -411,7 +410,7 @@ impl Service {
             Ok(state)
         })
         .await?;
-        self.links.live(id, |live| live.call += 1);
+        self.live(id, |live| live.call += 1);
         Ok(())
     }
 
@@ -421,7 +420,7 @@ impl Service {
     /// There is no such link, or this node is not the primary.
     pub async fn compare_link(&self, name: &str) -> Result<(), Failure> {
         let id = find(&self.current_links().await?.2, name)?.id;
-        self.links.live(id, |live| (live.wants_comparison, live.comparison) = (true, Some(LinkComparison::default())));
+        self.live(id, |live| (live.wants_comparison, live.comparison) = (true, Some(LinkComparison::default())));
         Ok(())
     }
 }

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use super::cluster::{Cluster, Id, Item, Key, Link, Lsn, Record, Value, shown};
 use super::rules::{Rule, Rules};
-use crate::service::links::merge::{Origin, Part, Seen, Stamp, Time};
+use crate::links::merge::Seen;
+use crate::service::stamps::item::{Origin, Part, Stamp, Time};
 
 pub(super) const PLAIN: Range<Key> = 0..5;
 /// Keys that are only incremented.

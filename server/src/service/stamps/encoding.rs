@@ -1,4 +1,4 @@
-//! The state of a key as links see it, and how it is stored and sent.
+//! How the state of a key in a linked cluster is stored.
 //!
 //! A value has its stamp and its parts in its metadata. The marker of a delete is in a keyspace of its own. A put does not
 //! remove the marker, so a marker only counts if the key has no value. A value with a lease is not copied: for other clusters,
@@ -13,19 +13,18 @@ use mainstay_engine::codec::{Cursor, put_slice};
 use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Lsn, Result};
-use mainstay_proto::v1::{LinkItem, LinkPart};
 
-use super::merge::{self, Origin, Part, Stamp, Time};
+use super::item::{self, Origin, Part, Stamp, Time};
 use crate::service::expiry::indexed_key;
 use crate::service::metadata::{EtcdField, Portable, next_field};
 use crate::service::system_keys::SystemKey;
 
 /// The markers of deletes, by the user's key.
-pub(super) const MARKERS: Keyspace = Keyspace(2);
+pub(crate) const MARKERS: Keyspace = Keyspace(2);
 /// Values that are sent again without being changed. The record that puts one also deletes it, so they exist only in the log.
-pub(super) const RESENT: Keyspace = Keyspace(3);
+pub(crate) const RESENT: Keyspace = Keyspace(3);
 /// The time in the stamp of all values from before the first link.
-pub(super) const OLD: Time = 1;
+pub(crate) const OLD: Time = 1;
 
 /// Tags of the fields in the metadata.
 const STAMP: u8 = 1;
@@ -36,17 +35,17 @@ pub(super) const LEASED_FIELD: [u8; 2] = [LEASED, 0];
 
 /// What a put has written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Content {
+pub(crate) struct Content {
     pub data: Bytes,
     /// The fields of the metadata that travel with the value.
     pub fields: Bytes,
 }
 
-pub(super) type Item = merge::Item<Content>;
+pub(crate) type Item = item::Item<Content>;
 
 /// An item of this cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Here {
+pub(crate) struct Here {
     pub item: Item,
     pub lsn: Lsn,
     pub is_leased: bool,
@@ -56,7 +55,7 @@ pub(super) struct Here {
 
 /// Reads items.
 #[derive(Debug, Default)]
-pub(super) struct Items {
+pub(crate) struct Items {
     /// The origin of values without a stamp.
     old_origin: Origin,
     /// The keys whose value has a lease and no stamp. Nothing in such a value says that it has a lease.
@@ -77,22 +76,22 @@ pub(super) fn stamp_of(metadata: &[u8]) -> Option<Stamp> {
     Some(Stamp(c.u64().ok()?, c.u32().ok()?))
 }
 
-pub(super) fn put_marker(batch: &mut Batch, key: &[u8], stamp: Stamp) -> Result<()> {
+pub(crate) fn put_marker(batch: &mut Batch, key: &[u8], stamp: Stamp) -> Result<()> {
     batch.put_with(MARKERS, key, &Value { expiry: None, metadata: &stamp_field(stamp), data: &[] })?;
     Ok(())
 }
 
 /// Decodes the entry of a marker.
-pub(super) fn marker(envelope: &[u8]) -> Result<Item> {
+pub(crate) fn marker(envelope: &[u8]) -> Result<Item> {
     Ok(Item { stamp: stamp_of(Value::decode(envelope)?.metadata).unwrap_or_default(), ..Item::default() })
 }
 
-pub(super) fn number(data: &[u8]) -> Option<i64> {
+pub(crate) fn number(data: &[u8]) -> Option<i64> {
     str::from_utf8(data).ok()?.parse().ok()
 }
 
 /// Returns the bytes that a client reads.
-pub(super) fn shown(item: &Item) -> Bytes {
+pub(crate) fn shown(item: &Item) -> Bytes {
     let data = item.value.as_ref().map(|value| value.data.clone()).unwrap_or_default();
     if item.parts.is_empty() {
         return data;
@@ -103,7 +102,7 @@ pub(super) fn shown(item: &Item) -> Bytes {
 }
 
 /// Calls `with` with the stored form of an item that is not a marker.
-pub(super) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
+pub(crate) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
     let mut metadata = stamp_field(item.stamp).to_vec();
     if !item.parts.is_empty() {
         let base = item.value.as_ref().and_then(|value| number(&value.data));
@@ -133,12 +132,12 @@ fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<Origin, Part>)>
 
 impl Items {
     /// Creates a reader that takes values from before the first link for values without a lease.
-    pub(super) fn without_old_leases(old_origin: Origin) -> Self {
+    pub(crate) fn without_old_leases(old_origin: Origin) -> Self {
         Self { old_origin, old_leased: HashSet::new() }
     }
 
     /// Creates a reader. It stays valid, because no value without a stamp is written after the first link.
-    pub(super) fn new(view: &View, old_origin: Origin) -> Result<Self> {
+    pub(crate) fn new(view: &View, old_origin: Origin) -> Result<Self> {
         let mut items = Self::without_old_leases(old_origin);
         for entry in view.scan_prefix(Keyspace::SYSTEM, &[SystemKey::LeaseKey as u8], false) {
             let entry = entry?;
@@ -154,7 +153,7 @@ impl Items {
     }
 
     /// Decodes a value.
-    pub(super) fn value(&self, key: &[u8], lsn: Lsn, envelope: &Bytes) -> Result<Here> {
+    pub(crate) fn value(&self, key: &[u8], lsn: Lsn, envelope: &Bytes) -> Result<Here> {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         let stamp = stamp_of(metadata);
         let mut is_leased = stamp.is_none() && self.old_leased.contains(key);
@@ -177,7 +176,7 @@ impl Items {
     }
 
     /// Reads the item of a key. `view` must show expired values.
-    pub(super) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Here>> {
+    pub(crate) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Here>> {
         if let Some(found) = view.get(Keyspace::USER, key)? {
             return self.value(key, found.lsn, &found.envelope.into()).map(Some);
         }
@@ -185,7 +184,7 @@ impl Items {
     }
 
     /// Iterates over the items in `start..end`. An empty `end` means the end of the keyspace.
-    pub(super) fn scan(&self, view: &View, start: &[u8], end: &[u8]) -> impl Iterator<Item = Result<(Bytes, Here)>> {
+    pub(crate) fn scan(&self, view: &View, start: &[u8], end: &[u8]) -> impl Iterator<Item = Result<(Bytes, Here)>> {
         let mut values = view.with_expired().scan(Keyspace::USER, start, end, false).peekable();
         let mut markers = view.scan(MARKERS, start, end, false).peekable();
         std::iter::from_fn(move || {
@@ -208,23 +207,4 @@ impl Items {
 
 fn marker_here(lsn: Lsn, envelope: &[u8]) -> Result<Here> {
     Ok(Here { item: marker(envelope)?, lsn, is_leased: false, etcd: None })
-}
-
-pub(super) fn to_message(key: Bytes, item: Option<Item>) -> LinkItem {
-    let Item { stamp, value, expiry, parts } = item.unwrap_or_default();
-    let parts = parts.into_iter().map(|(origin, p)| LinkPart { origin, sum: p.sum, first: p.first, last: p.last });
-    let (value, fields) = value.map_or((None, Bytes::new()), |content| (Some(content.data), content.fields));
-    LinkItem { key, time: stamp.0, origin: stamp.1, value, fields, expiry_us: expiry, parts: parts.collect() }
-}
-
-pub(super) fn from_message(message: LinkItem) -> Result<(Bytes, Option<Item>)> {
-    // Another cluster must not set the fields that describe a write here.
-    let fields = Portable::of(&message.fields)?.fields.into();
-    let item = Item {
-        stamp: Stamp(message.time, message.origin),
-        value: message.value.map(|data| Content { data, fields }),
-        expiry: message.expiry_us,
-        parts: message.parts.iter().map(|p| (p.origin, Part { sum: p.sum, first: p.first, last: p.last })).collect(),
-    };
-    Ok((message.key, (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item)))
 }

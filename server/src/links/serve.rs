@@ -22,14 +22,14 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 
-use super::item::{self, Item, Items, MARKERS, RESENT};
-use super::merge::Origin;
-use super::stamp::still_joining;
 use super::stored::{self, STATE};
-use super::{VERSION, compare, conflicts};
+use super::{Links, VERSION, compare, conflicts, message};
+use crate::service::stamps::encoding::{self, Item, Items, MARKERS, RESENT};
+use crate::service::stamps::item::Origin;
+use crate::service::stamps::still_joining;
 use crate::service::system_keys::SystemKey;
 use crate::service::watch::read_log;
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use crate::service::{Class, Code, Failure, RoleChecks};
 
 /// Maximum size of the records in one message, unless it has only one. That is about 1,000 small writes.
 const MESSAGE_BYTES: usize = 128 << 10;
@@ -79,7 +79,7 @@ pub(super) fn meaning(record: &Record<'_>, cluster_id: &str, origin: Origin) -> 
 
 /// One call of a reader.
 struct Call<'a> {
-    service: &'a Service,
+    links: &'a Links,
     store: Arc<Store>,
     start: FollowStart,
     number: u64,
@@ -101,7 +101,7 @@ fn no_link() -> Failure {
     )
 }
 
-impl Service {
+impl Links {
     /// Serves a linked cluster until it stops reading. `is_allowed` checks its permission again and again.
     ///
     /// # Errors
@@ -126,13 +126,13 @@ impl Service {
             return Err(still_joining());
         }
         let items = block_in_place(|| Items::new(&view, state.old_origin))?;
-        let number = self.links.live(start.link_id, |live| {
+        let number = self.live(start.link_id, |live| {
             (live.call, live.is_read) = (live.call + 1, true);
             live.call
         });
         let store = Arc::clone(self.driver.require_store()?);
         let (origin, sent) = (state.origin, Lsn(start.lsn));
-        let mut call = Call { service: self, store, start, number, origin, items, reader: None, sent, out };
+        let mut call = Call { links: self, store, start, number, origin, items, reader: None, sent, out };
         let serve = async {
             call.begin(view, state).await?;
             call.run(requests, is_allowed).await
@@ -147,7 +147,7 @@ impl Service {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.service.links.live(self.start.link_id, |live| live.is_read &= live.call != self.number);
+        self.links.live(self.start.link_id, |live| live.is_read &= live.call != self.number);
     }
 }
 
@@ -157,11 +157,11 @@ impl Call<'_> {
         let is_in_log =
             self.sent > Lsn::ZERO && self.sent <= view.lsn() && self.sent.next() >= self.store.log().oldest();
         let restart = self.start.timeline != state.timeline || !is_in_log;
-        let mut first = FollowResponse { restart, addresses: self.service.member_addresses(), ..Default::default() };
+        let mut first = FollowResponse { restart, addresses: self.links.member_addresses(), ..Default::default() };
         if restart {
             self.sent = view.lsn();
             (first.commit_ts_us, first.state) = (view.ts().0, Some(state));
-            self.service.links.live(self.start.link_id, |live| live.report = Some(Default::default()));
+            self.links.live(self.start.link_id, |live| live.report = Some(Default::default()));
         }
         self.send(first).await?;
         let mut from = (restart || self.start.wants_conflicts).then(Vec::new);
@@ -191,7 +191,7 @@ impl Call<'_> {
             let (applied, digests) = tokio::select! {
                 request = requests.next() => match request {
                     Some(Request::Report(report)) => {
-                        self.service.links.live(self.start.link_id, |live| live.report = Some(report));
+                        self.links.live(self.start.link_id, |live| live.report = Some(report));
                         continue;
                     }
                     Some(Request::Digests(digests)) => (self.sent, Some(digests)),
@@ -214,7 +214,7 @@ impl Call<'_> {
     }
 
     fn check_link(&self) -> Result<(), Failure> {
-        if self.service.links.live(self.start.link_id, |live| live.call) != self.number {
+        if self.links.live(self.start.link_id, |live| live.call) != self.number {
             return Err(ended("the link was removed, or another node has started to read for it"));
         }
         Ok(())
@@ -236,7 +236,7 @@ impl Call<'_> {
             self.send_changes(view.lsn()).await?;
         }
         let answer = block_in_place(|| compare::answer(&self.items, &view, digests));
-        let (page, items) = answer.map_err(|e| self.service.read_failed(e))?;
+        let (page, items) = answer.map_err(|e| self.links.service.read_failed(e))?;
         self.send(FollowResponse { page: Some(page), items, ..Default::default() }).await
     }
 
@@ -257,7 +257,7 @@ impl Call<'_> {
             if message.state.as_ref().is_some_and(|state| state.origin != self.origin) {
                 return Err(still_joining());
             }
-            message.items = changed.into_iter().map(|(key, item)| item::to_message(key, item)).collect();
+            message.items = changed.into_iter().map(|(key, item)| message::to_message(key, item)).collect();
             self.sent = chunk.last;
         }
         message.at_end = self.sent >= last;
@@ -296,7 +296,7 @@ impl Call<'_> {
                     (key, Some(self.items.value(key, record.header.lsn, &bytes.slice_ref(envelope))?.item))
                 }
                 Op::Put { keyspace: MARKERS, key, envelope } if is_wanted(changed, key) => {
-                    (key, Some(item::marker(envelope)?))
+                    (key, Some(encoding::marker(envelope)?))
                 }
                 // A marker follows, unless another cluster has shown that the value is gone. Markers also follow a range.
                 Op::Delete { keyspace: Keyspace::USER, key } if is_wanted(changed, key) => (key, None),

@@ -1,7 +1,7 @@
 //! Links between clusters that all accept writes.
 //!
 //! A link only reads: the primary follows the log of the other cluster (`serve`), and writes what it finds into its own log
-//! (`copy`). Every value has a stamp (`stamp`), and `merge` decides between two states of a key. If the log does not reach
+//! (`copy`). Every value has a stamp (`service::stamps`), and `merge` decides between two states of a key. If the log does not reach
 //! back far enough, the clusters compare their keys (`compare`). The copies, what was seen, and the position in the other log
 //! must always be in the same record.
 
@@ -9,44 +9,41 @@ mod admin;
 mod compare;
 mod conflicts;
 mod copy;
-mod item;
-pub mod merge;
+mod merge;
+mod message;
 mod serve;
 #[cfg(test)]
 mod simulation;
-mod stamp;
 mod status;
 mod stored;
 mod upkeep;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mainstay_proto::v1::{FollowReport, LinkComparison, LinkPosition};
+use mainstay_replication::driver::Driver;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::service::Service;
 pub use admin::Joining;
 pub use copy::Copier;
-pub(super) use stamp::{Clock, add_part, mark_expired};
 pub use stored::{Known, Link};
 
 /// Version of the protocol between clusters.
 const VERSION: u32 = 1;
 
-/// What a node keeps in memory about the links of its cluster.
+/// The links of a node's cluster.
 #[derive(Debug)]
-pub(super) struct Links {
-    mode: stamp::CachedMode,
+pub struct Links {
+    service: Service,
+    driver: Arc<Driver>,
     /// What is stored, as of a moment ago.
     known: watch::Sender<Arc<Known>>,
     /// Asks for `known` to be read again now.
     changed: Notify,
-    /// The LSN at which the cluster was last found not to be joining, or 0 if it is.
-    joined_at: AtomicU64,
-    /// The LSN of the last record with which this node began to join. Until `joined_at` reaches it, reads look up the state.
-    joins_at: AtomicU64,
     markers: AtomicU64,
     /// By the ID of the link.
     live: Mutex<BTreeMap<u64, Live>>,
@@ -72,23 +69,18 @@ struct Live {
     is_read: bool,
 }
 
-impl Default for Links {
-    fn default() -> Self {
+impl Links {
+    /// Creates the links of a node. They do nothing until [`Self::watch_links`] and [`Self::while_primary`] run.
+    #[must_use]
+    pub fn new(service: Service, driver: Arc<Driver>) -> Self {
         Self {
-            mode: stamp::CachedMode::default(),
+            service,
+            driver,
             known: watch::Sender::default(),
             changed: Notify::new(),
-            joined_at: AtomicU64::new(0),
-            joins_at: AtomicU64::new(1),
             markers: AtomicU64::new(0),
             live: Mutex::default(),
         }
-    }
-}
-
-impl Links {
-    fn may_be_joining(&self) -> bool {
-        self.joined_at.load(Ordering::Relaxed) < self.joins_at.load(Ordering::Relaxed)
     }
 
     fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Live>) -> T) -> T {

@@ -6,14 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
-pub type Time = u64;
-/// Names a cluster between two restores.
-pub type Origin = u32;
-
-/// When and where a version was written. The default stands for "no value was written".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp(pub Time, pub Origin);
+use crate::service::stamps::item::{Item, Origin, Stamp, Time};
 
 /// For each origin, the time up to which all its writes were taken into account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,66 +91,6 @@ impl Seen {
     }
 }
 
-/// What one origin has added to a number since the number was set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// The sum of the increments.
-    pub sum: i64,
-    /// The time of the first increment.
-    pub first: Time,
-    /// The time of the last increment.
-    pub last: Time,
-}
-
-/// The state of a key. Without a value and parts, it is the marker of a delete. The rules only pass the value on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item<V> {
-    /// The stamp of the put or delete.
-    pub stamp: Stamp,
-    /// What the put has written.
-    pub value: Option<V>,
-    /// The commit timestamp at which the value expires.
-    pub expiry: Option<u64>,
-    /// The increments since the put or delete.
-    pub parts: BTreeMap<Origin, Part>,
-}
-
-impl<V> Default for Item<V> {
-    fn default() -> Self {
-        Self { stamp: Stamp::default(), value: None, expiry: None, parts: BTreeMap::new() }
-    }
-}
-
-impl<V: Clone> Item<V> {
-    /// Whether the item stands for a delete.
-    #[must_use]
-    pub fn is_marker(&self) -> bool {
-        self.value.is_none() && self.parts.is_empty()
-    }
-
-    /// Whether the item is only kept for other clusters. `now` is a commit timestamp.
-    #[must_use]
-    pub fn has_ended(&self, now: u64) -> bool {
-        self.is_marker() || self.expiry.is_some_and(|expiry| expiry <= now)
-    }
-
-    /// The highest time in the item.
-    #[must_use]
-    pub fn newest(&self) -> Time {
-        self.parts.values().map(|p| p.last).fold(self.stamp.0, Time::max)
-    }
-
-    /// Returns what is left of this item if another cluster has `other`, and has seen `seen`.
-    fn without_gone(&self, other: &Self, seen: &Times) -> Self {
-        let mut left = self.clone();
-        if self.stamp != other.stamp && seen.covers(self.stamp) {
-            left = Item { parts: left.parts, ..Item::default() };
-        }
-        left.parts.retain(|o, p| other.parts.contains_key(o) || !seen.covers(Stamp(p.first, *o)));
-        left
-    }
-}
-
 /// Merges the states that two clusters have of a key. Each state is an item, or none, and what the cluster has seen of the
 /// key. `now` is a commit timestamp. Returns the new item, and what was lost in a conflict.
 #[must_use]
@@ -171,7 +104,7 @@ pub fn merge<V: Clone>(
     let (a, b) = (mine.cloned().unwrap_or_default(), theirs.cloned().unwrap_or_default());
     // Gone wins. But each cluster removes its own markers and expired values, because other clusters may still need them.
     let keep = (a.has_ended(now), b.has_ended(now) && mine.is_some());
-    let left = (a.without_gone(&b, their_seen), b.without_gone(&a, seen));
+    let left = (without_gone(&a, &b, their_seen), without_gone(&b, &a, seen));
     let (a, b) = (if keep.0 { a } else { left.0 }, if keep.1 { b } else { left.1 });
     let (mut winner, mut loser) = if b.stamp > a.stamp { (b, a) } else { (a, b) };
     let mut parts = std::mem::take(&mut winner.parts);
@@ -188,4 +121,14 @@ pub fn merge<V: Clone>(
     (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.0);
     let some = |item: Item<V>| (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item);
     (some(winner), some(loser))
+}
+
+/// Returns what is left of an item if another cluster has `other`, and has seen `seen`.
+fn without_gone<V: Clone>(item: &Item<V>, other: &Item<V>, seen: &Times) -> Item<V> {
+    let mut left = item.clone();
+    if item.stamp != other.stamp && seen.covers(item.stamp) {
+        left = Item { parts: left.parts, ..Item::default() };
+    }
+    left.parts.retain(|o, p| other.parts.contains_key(o) || !seen.covers(Stamp(p.first, *o)));
+    left
 }

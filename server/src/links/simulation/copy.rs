@@ -6,7 +6,8 @@ use std::rc::Rc;
 use super::cluster::{Change, Conflict, Ids, Item, Key, Link, Lsn, Record};
 use super::rules::Rule;
 use super::world::{KEYS, Op, World};
-use crate::service::links::merge::{Seen, Stamp, Until};
+use crate::links::merge::{Seen, Until};
+use crate::service::stamps::item::Stamp;
 
 impl World {
     /// Merges the state that another cluster has of a key. Returns whether this changes anything, and the loser of a

@@ -1,8 +1,6 @@
 //! What a cluster stores about itself and its links, in the system keyspace.
 
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::codec::Malformed;
-use mainstay_engine::store::Identity;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Result};
@@ -10,10 +8,8 @@ use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTim
 use prost::Message;
 
 use super::merge::{Seen, Times, Until};
+pub(super) use crate::service::stamps::state::{STATE, decode, get, is_of, is_restored};
 use crate::service::system_keys::SystemKey;
-
-/// The key of the [`LinkState`].
-pub(super) const STATE: [u8; 1] = [SystemKey::LinkState as u8];
 
 /// A link to another cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -79,28 +75,9 @@ pub(super) fn key(kind: SystemKey, rest: &[u8]) -> Vec<u8> {
     [&[kind as u8], rest].concat()
 }
 
-pub(super) fn decode<T: Message + Default>(envelope: &[u8]) -> Result<T> {
-    Ok(T::decode(Value::decode(envelope)?.data).map_err(|_| Malformed("the record of a link is malformed"))?)
-}
-
-pub(super) fn get<T: Message + Default>(view: &View, key: &[u8]) -> Result<Option<T>> {
-    view.get_with(Keyspace::SYSTEM, key, |_, envelope| decode(envelope))?.transpose()
-}
-
 pub(super) fn put(batch: &mut Batch, key: &[u8], message: &impl Message) -> Result<()> {
     batch.put_with(Keyspace::SYSTEM, key, &Value::plain(&message.encode_to_vec()))?;
     Ok(())
-}
-
-/// Whether the data was restored since the cluster drew its origin. It must draw a new one before it writes or sends anything,
-/// because it may have forgotten some of its own writes.
-pub(super) fn is_restored(state: &LinkState, identity: Identity) -> bool {
-    state.timeline != identity.timeline.0 || !is_of(state, identity)
-}
-
-/// Whether the state belongs to this cluster, and not to the one from whose backup it was created.
-pub(super) fn is_of(state: &LinkState, identity: Identity) -> bool {
-    state.cluster.as_ref().is_some_and(|c| c.cluster_id == identity.cluster.to_string())
 }
 
 /// Converts the end of a range of keys, which is empty if the range has no end.

@@ -17,10 +17,11 @@ use mainstay_proto::v1::{Conflict, LinkEntry, ListConflictsResponse, StoredConfl
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::item::{self, Item, Items};
-use super::merge::{Origin, Stamp, Time};
+use super::Links;
+use crate::service::stamps::encoding::{self, Item, Items};
+use crate::service::stamps::item::{Origin, Stamp, Time};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Ack, Class, Code, Failure, Operation, Service, Write, blocking, deadline};
+use crate::service::{Ack, Class, Code, Failure, Operation, Write, blocking, deadline};
 
 const KIND: u8 = SystemKey::Conflict as u8;
 /// Length of the key of an entry before the user's key: the kind, the stamp, and whether increments were lost.
@@ -81,7 +82,7 @@ pub(super) fn add(
             is_increment,
             lost_from: name(stamp.1),
             winner_from: winner.map(|winner| name(winner.stamp.1)).unwrap_or_default(),
-            winner: winner.filter(|w| !w.is_marker()).map(|winner| start_of(&item::shown(winner), WINNER_BYTES)),
+            winner: winner.filter(|w| !w.is_marker()).map(|winner| start_of(&encoding::shown(winner), WINNER_BYTES)),
             winner_time: winner.map_or(0, Item::newest),
             expiry_us: loser.expiry.filter(|_| !is_increment),
             fields: if fields.len() <= FIELDS_BYTES { fields } else { Bytes::new() },
@@ -163,14 +164,14 @@ fn find(view: &View, id: &str) -> Result<Entry, Failure> {
     found.ok_or_else(|| Failure::bad(format!("there is no conflict {id}; it may have expired")))
 }
 
-impl Service {
+impl Links {
     /// Lists a page of the conflicts whose keys have a prefix. The page can be empty although more follow.
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn list_conflicts(&self, prefix: Bytes, from: Bytes) -> Result<ListConflictsResponse, Failure> {
         let (view, ..) = self.current_links().await?;
-        let now = self.now();
+        let now = self.service.now();
         blocking(move || {
             let (entries, next) = page(&view, &from)?;
             let mut conflicts = Vec::new();
@@ -205,11 +206,11 @@ impl Service {
         }
         let (view, _, known) = self.current_links().await?;
         let items = Items::without_old_leases(known.state.map_or(0, |state| state.old_origin));
-        let (id, now) = (id.to_ascii_lowercase(), self.now());
+        let (id, now) = (id.to_ascii_lowercase(), self.service.now());
         let (key, write) = blocking(move || {
             let entry = find(&view, &id)?;
             let (key, conflict, lost) = decode(&entry.key, &entry.envelope)?;
-            let is_visible = |here: &item::Here| here.etcd.is_some() && here.item.expiry.is_none_or(|e| e > now.0);
+            let is_visible = |here: &encoding::Here| here.etcd.is_some() && here.item.expiry.is_none_or(|e| e > now.0);
             let here = items.get(&view.with_expired(), &key)?.filter(is_visible);
             let is_same = here.as_ref().map_or(conflict.winner.is_none(), |h| h.item.newest() == conflict.winner_time);
             if !is_same && !force {
@@ -220,7 +221,7 @@ impl Service {
             let unchanged = (!force).then(|| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
             let mut write = Write::new(Vec::from_iter(unchanged), Ack::Committed, deadline(None), WriteId::default());
             let ttl = conflict.expiry_us.map(|expiry| Duration::from_micros(expiry.saturating_sub(now.0)));
-            let operation = match item::number(lost).filter(|_| conflict.is_increment) {
+            let operation = match encoding::number(lost).filter(|_| conflict.is_increment) {
                 Some(by) => Operation::Increment(&key, by),
                 None => Operation::Rewrite { key: &key, value: lost, ttl, lease: 0, fields: &conflict.fields },
             };
@@ -228,6 +229,6 @@ impl Service {
             Ok((key, write))
         })
         .await?;
-        Ok((key, self.write(write).await?.position.lsn))
+        Ok((key, self.service.write(write).await?.position.lsn))
     }
 }

@@ -20,12 +20,13 @@ use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use super::compare::{self, Asked};
-use super::item::{self, Here, Item, Items, MARKERS, RESENT};
-use super::merge::{Origin, Stamp, Times, merge};
+use super::merge::{Times, merge};
 use super::stored::{self, STATE};
-use super::{Link, VERSION, conflicts};
+use super::{Link, Links, VERSION, conflicts, message};
+use crate::service::stamps::encoding::{self, Here, Item, Items, MARKERS, RESENT};
+use crate::service::stamps::item::{Origin, Stamp};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, RoleChecks, Service, detach_from_lease, put_next_version};
+use crate::service::{Class, Code, Failure, RoleChecks, detach_from_lease, put_next_version};
 
 /// The copier waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -43,7 +44,7 @@ type Change = (Bytes, Option<Item>);
 /// Copies from one cluster while this node is the primary of one epoch.
 #[derive(Debug)]
 pub struct Copier {
-    service: Service,
+    links: Arc<Links>,
     store: Arc<Store>,
     epoch: Epoch,
     own: LinkState,
@@ -79,16 +80,16 @@ struct Counts {
     conflicts: u64,
 }
 
-impl Service {
+impl Links {
     /// Creates the copier of a link.
     ///
     /// # Errors
     /// This node is not the primary, the link was removed, or reading failed.
-    pub async fn copier(&self, id: u64) -> Result<Copier, Failure> {
+    pub async fn copier(self: &Arc<Self>, id: u64) -> Result<Copier, Failure> {
         let (view, epoch, known) = self.current_links().await?;
         let (own, link) = known.state.zip(known.links.into_iter().find(|l| l.id == id)).ok_or_else(removed)?;
         Ok(Copier {
-            service: self.clone(),
+            links: Arc::clone(self),
             store: Arc::clone(self.driver.require_store()?),
             epoch,
             items: block_in_place(|| Items::new(&view, own.old_origin))?,
@@ -104,7 +105,7 @@ impl Service {
 
     /// Notes why this cluster does not read from another one. Returns whether it did until now.
     pub fn note_link_down(&self, id: u64, why: String) -> bool {
-        self.links.live(id, |live| {
+        self.live(id, |live| {
             let before = live.down.take();
             live.down = Some((before.as_ref().map_or_else(Instant::now, |(since, _)| *since), why));
             before.is_none_or(|(_, why)| why.is_empty())
@@ -138,7 +139,7 @@ impl Copier {
     /// Whether an operator has asked for a comparison, which needs a new call.
     #[must_use]
     pub fn wants_comparison(&self) -> bool {
-        self.service.links.live(self.link.id, |live| live.wants_comparison)
+        self.links.live(self.link.id, |live| live.wants_comparison)
     }
 
     /// Returns the first message of a call.
@@ -167,7 +168,7 @@ impl Copier {
             return Ok(None);
         };
         let asked = block_in_place(|| compare::ask(&self.items, self.store.view(), start));
-        Ok(Some(self.asked.insert(asked.map_err(|e| self.service.read_failed(e))?).digests.clone()))
+        Ok(Some(self.asked.insert(asked.map_err(|e| self.links.service.read_failed(e))?).digests.clone()))
     }
 
     /// Whether the copier can take another message.
@@ -211,7 +212,7 @@ impl Copier {
         let must_store = is_due || message.restart || message.page.is_some();
         let mut counts = Counts::default();
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
-            self.service.until_ready(bytes).await?;
+            self.links.service.until_ready(bytes).await?;
             let work =
                 Work { changes: &changes, conflicts: &message.conflicts, at: &at, is_last: true, only_losers: false };
             block_in_place(|| self.write(work, must_store, &mut counts))?;
@@ -219,7 +220,7 @@ impl Copier {
         let lsn = if at.compare_from.is_none() { at.lsn } else { 0 };
         self.uncommitted.push_back((self.appended, bytes, FollowReport { lsn, stored_lsn: self.stored.0 }));
         self.link.position = at.clone();
-        self.service.links.live(self.link.id, |live| {
+        self.links.live(self.link.id, |live| {
             live.down = None;
             live.copied += counts.copied;
             live.conflicts += counts.conflicts;
@@ -264,7 +265,7 @@ impl Copier {
         if message.restart || message.commit_ts_us != 0 {
             (at.lsn, at.commit_ts_us) = (message.lsn, message.commit_ts_us);
         }
-        if let Some(report) = self.service.links.live(self.link.id, |live| live.report) {
+        if let Some(report) = self.links.live(self.link.id, |live| live.report) {
             (at.report, at.report_timeline) = (Some(report), self.own.timeline);
         }
         Ok(at)
@@ -276,7 +277,7 @@ impl Copier {
         message: &mut FollowResponse,
         at: &mut LinkPosition,
     ) -> Result<(Vec<Change>, u64), Failure> {
-        let changes = std::mem::take(&mut message.items).into_iter().map(item::from_message);
+        let changes = std::mem::take(&mut message.items).into_iter().map(message::from_message);
         let mut changes: Vec<Change> = changes.collect::<Result<_, _>>()?;
         let latest = self.store.time().0.saturating_add(AHEAD_MAX_US);
         if changes.iter().any(|(_, item)| item.as_ref().is_some_and(|item| item.newest() > latest)) {
@@ -293,7 +294,7 @@ impl Copier {
         let mut theirs: BTreeMap<_, _> = changes.into_iter().collect();
         let compared = block_in_place(|| asked.complete(&self.items, &self.store.view(), page, &mut theirs));
         at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
-        Ok((theirs.into_iter().collect(), compared.map_err(|e| self.service.read_failed(e))?))
+        Ok((theirs.into_iter().collect(), compared.map_err(|e| self.links.service.read_failed(e))?))
     }
 
     /// Appends a record, or several if one would be too large. Merging a change again does no harm, so only the last one has
@@ -323,7 +324,7 @@ impl Copier {
                 };
                 return parts.into_iter().try_for_each(|part| self.write(part, true, counts));
             }
-            done => done.map_err(|e| self.service.append_failed(e))?,
+            done => done.map_err(|e| self.links.service.append_failed(e))?,
         };
         let more = done.result.ok_or_else(removed)?;
         *counts = Counts { copied: counts.copied + more.copied, conflicts: counts.conflicts + more.conflicts };
@@ -380,7 +381,7 @@ impl Copier {
             state.joining &= work.at.compare_from.is_some();
         }
         if before != (state.ahead_us, state.joining) {
-            self.service.links.mode.forget(newest);
+            self.links.service.stamps().forget_mode(newest);
         }
         stored::put(&mut batch, &STATE, &state)?;
         if link.contact.as_ref() != Some(&self.link.contact) {
@@ -401,7 +402,7 @@ impl Copier {
         };
         let of_others = || {
             let find = |live: &super::Live| name(live.position.as_ref()?.state.as_ref()?);
-            self.service.links.all_live(|all| all.values().find_map(find))
+            self.links.all_live(|all| all.values().find_map(find))
         };
         name(own).or_else(|| name(at.state.as_ref()?)).or_else(of_others).unwrap_or_default()
     }
@@ -433,7 +434,7 @@ fn resolve(
     }
     // Increments may meet a value that expires or is no number. The result must not depend on the time or on the cluster.
     if let Some(item) = merged.as_mut().filter(|item| !item.parts.is_empty()) {
-        let is_number = item.value.as_ref().is_none_or(|value| item::number(&value.data).is_some());
+        let is_number = item.value.as_ref().is_none_or(|value| encoding::number(&value.data).is_some());
         if item.expiry.is_some_and(|expiry| item.parts.values().any(|part| part.first >= expiry)) {
             // A new number has begun after the value expired.
             (item.value, item.expiry) = (None, None);
@@ -458,9 +459,9 @@ fn store_item(
     if keeps_lease || merged == here.map(|here| &here.item) {
         // All clusters need the result of a conflict. Clients must not see a change.
         match merged.filter(|_| is_conflict) {
-            Some(item) if item.is_marker() => item::put_marker(batch, key, item.stamp)?,
+            Some(item) if item.is_marker() => encoding::put_marker(batch, key, item.stamp)?,
             Some(item) => {
-                item::encode(item, |value| batch.put_with(RESENT, key, &value)?.delete_in(RESENT, key).map(drop))?
+                encoding::encode(item, |value| batch.put_with(RESENT, key, &value)?.delete_in(RESENT, key).map(drop))?
             }
             None => {}
         }
@@ -470,7 +471,7 @@ fn store_item(
     match merged {
         Some(item) if !item.is_marker() => {
             let previous = stored.filter(|_| here.is_some_and(|here| here.item.expiry.is_none_or(|e| e > now.0)));
-            item::encode(item, |value| put_next_version(batch, key, value, previous, 0))?;
+            encoding::encode(item, |value| put_next_version(batch, key, value, previous, 0))?;
             return Ok(true);
         }
         _ if stored.is_some() => {
@@ -480,7 +481,7 @@ fn store_item(
         _ => {}
     }
     match merged {
-        Some(marker) => item::put_marker(batch, key, marker.stamp)?,
+        Some(marker) => encoding::put_marker(batch, key, marker.stamp)?,
         // An older marker must not take the place of the value.
         None => _ = batch.delete_in(MARKERS, key)?,
     }

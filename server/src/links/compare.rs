@@ -11,8 +11,9 @@ use mainstay_engine::tree::View;
 use mainstay_proto::v1::{KeyDigest, KeyDigests, LinkItem, LinkPage};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::item::{Item, Items, to_message};
+use super::message::to_message;
 use super::stored::until;
+use crate::service::stamps::encoding::{Item, Items};
 
 /// Maximum number of keys in a group, and of groups in a request.
 const GROUP_KEYS: u32 = 64;

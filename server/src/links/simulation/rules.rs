@@ -1,7 +1,7 @@
 //! The rules of linked clusters that a simulation can leave out.
 
 use super::cluster::Item;
-use crate::service::links::merge::{Times, merge};
+use crate::links::merge::{Times, merge};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {

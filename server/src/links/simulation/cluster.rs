@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use crate::service::links::merge::{self, Origin, Seen, Stamp, Time, Until};
+use crate::links::merge::{Seen, Until};
+use crate::service::stamps::item::{self, Origin, Stamp, Time};
 
 pub(super) type Key = u8;
 pub(super) type Lsn = u64;
 /// Number of a write in the ledger.
 pub(super) type Id = usize;
-pub(super) type Item = merge::Item<Value>;
+pub(super) type Item = item::Item<Value>;
 /// A version that lost. The ID is that of its value.
 pub(super) type Conflict = (Key, Stamp, Option<Id>);
 

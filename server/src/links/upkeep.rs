@@ -11,20 +11,19 @@ use std::time::Duration;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Store, WriteId};
-use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::{FollowReport, LinkState, LinkedCluster};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::admin::new_origin;
-use super::item::{self, Items, MARKERS};
-use super::merge::{Seen, Time, Until};
-use super::stamp::still_joining;
+use super::merge::{Seen, Until};
 use super::stored::{self, STATE};
-use super::{Known, Link, Live};
+use super::{Known, Link, Links, Live};
+use crate::service::stamps::encoding::{self, Items, MARKERS};
+use crate::service::stamps::item::Time;
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, ReadAt, RoleChecks, Service, blocking};
+use crate::service::{Abort, Failure, ReadAt, RoleChecks, blocking};
 
 /// Time between two looks at the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -35,11 +34,11 @@ const PAUSE_FACTOR: u32 = 10;
 const RECORD_MARKERS: usize = 256;
 const STEP_MARKERS: usize = 8192;
 
-impl Service {
+impl Links {
     /// The links of the cluster, as they change.
     #[must_use]
     pub fn known_links(&self) -> watch::Receiver<Arc<Known>> {
-        self.links.known.subscribe()
+        self.known.subscribe()
     }
 
     /// Runs `work` whenever this node is the primary, and stops it at the end of the epoch. Never ends.
@@ -49,7 +48,7 @@ impl Service {
             role.mark_unchanged();
             if let Ok((_, epoch, _)) = self.driver.require_primary() {
                 // A copier of an earlier epoch may have finished a message after that epoch had ended.
-                self.links.all_live(|all| all.values_mut().for_each(|live| live.position = None));
+                self.all_live(|all| all.values_mut().for_each(|live| live.position = None));
                 tokio::select! {
                     () = self.driver.until_role_ends(epoch) => {}
                     () = self.lead_links(epoch) => {}
@@ -60,7 +59,7 @@ impl Service {
                     *live =
                         Live { copied: live.copied, conflicts: live.conflicts, call: live.call + 1, ..Live::default() };
                 };
-                self.links.all_live(|all| all.values_mut().for_each(restart));
+                self.all_live(|all| all.values_mut().for_each(restart));
             } else if role.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -81,35 +80,21 @@ impl Service {
                         known.links.clear();
                     }
                     let is_joining = known.state.as_ref().is_some_and(|state| state.joining);
-                    self.links.joined_at.store(if is_joining { 0 } else { lsn.0 }, Ordering::Relaxed);
+                    self.service.stamps().observe_join(lsn, is_joining);
                     self.retain_log_for(store, &known, &mut slots);
-                    if **self.links.known.borrow() != known {
-                        self.links.known.send_replace(Arc::new(known));
+                    if **self.known.borrow() != known {
+                        self.known.send_replace(Arc::new(known));
                     }
                 }
             }
-            let _ = tokio::time::timeout(INTERVAL, self.links.changed.notified()).await;
+            let _ = tokio::time::timeout(INTERVAL, self.changed.notified()).await;
         }
-    }
-
-    /// Fails while the cluster does not have the data of its group.
-    pub(in crate::service) fn check_joined(&self, view: &View) -> Result<(), Failure> {
-        let is_joining = || matches!(stored::get::<LinkState>(view, &STATE), Ok(Some(state)) if state.joining);
-        if self.links.may_be_joining() && is_joining() { Err(still_joining()) } else { Ok(()) }
-    }
-
-    /// Fails while the cluster is joining. For writes that can answer from the data without changing it.
-    pub(crate) fn check_joined_now(&self) -> Result<(), Failure> {
-        if !self.links.may_be_joining() {
-            return Ok(());
-        }
-        self.driver.require_store().map_or(Ok(()), |store| self.check_joined(&store.view()))
     }
 
     /// How far the other cluster of a link has read, as far as this node knows.
     pub(super) fn report_of(&self, store: &Store, link: &Link) -> FollowReport {
         let stored = link.position.report.filter(|_| link.position.report_timeline == store.identity().timeline.0);
-        self.links.live(link.id, |live| live.report).or(stored).unwrap_or_default()
+        self.live(link.id, |live| live.report).or(stored).unwrap_or_default()
     }
 
     fn retain_log_for(&self, store: &Store, known: &Known, slots: &mut BTreeMap<u64, Slot>) {
@@ -132,7 +117,7 @@ impl Service {
         let mut pause = MARKER_INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
-            if self.links.known.borrow().state.is_none() {
+            if self.known.borrow().state.is_none() {
                 continue;
             }
             let began = Instant::now();
@@ -186,11 +171,11 @@ impl Service {
 
     /// Removes the markers that no linked cluster needs any more, and counts the others.
     async fn remove_markers(&self, epoch: Epoch) -> Result<(), Failure> {
-        let (view, _) = self.system_view(ReadAt::default()).await?;
+        let (view, _) = self.service.system_view(ReadAt::default()).await?;
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
         for link in blocking(move || Ok(Known::read(&view)?.links)).await? {
-            let position = self.links.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
+            let position = self.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
             links.push((stored::reached(&position), stored::seen_at(&position)));
         }
         let links = Arc::new(links);
@@ -201,7 +186,7 @@ impl Service {
             store.applied().reached(step.written).await.map_err(|_| Failure::epoch_ended())?;
             (from, kept) = (step.next, kept + step.kept);
         }
-        self.links.markers.store(kept, Ordering::Relaxed);
+        self.markers.store(kept, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -243,7 +228,7 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Seen)], start: &[u8
             step.next = Some(entry.key);
             break;
         }
-        let stamp = item::marker(&entry.envelope)?.stamp;
+        let stamp = encoding::marker(&entry.envelope)?.stamp;
         let is_seen =
             links.iter().all(|(reached, seen)| reached.contains(&entry.key) && seen.of(&entry.key).covers(stamp));
         // A value has replaced the marker. If the marker is from before the join, no other cluster will ever see it.

@@ -11,8 +11,8 @@ use mainstay_proto::v1::{FindPrimaryResponse, LinkStatus, LinkedCluster, ListLin
 use tokio::time::Instant;
 
 use super::serve::{Meaning, meaning};
-use super::{Link, Live};
-use crate::service::{Failure, RoleChecks, Service, blocking};
+use super::{Link, Links, Live};
+use crate::service::{Failure, RoleChecks, blocking};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
 const COUNTED_BYTES: usize = 1 << 20;
@@ -74,11 +74,11 @@ fn status(store: &Store, link: &Link, live: Live, confirmed: Lsn) -> LinkStatus 
     }
 }
 
-impl Service {
+impl Links {
     /// Whether the cluster had a link or an invitation a moment ago. This reads nothing, and never waits.
     #[must_use]
     pub fn has_had_links(&self) -> bool {
-        self.links.known.borrow().state.is_some()
+        self.known.borrow().state.is_some()
     }
 
     /// Returns the links and their state.
@@ -92,7 +92,7 @@ impl Service {
         let mut missing: Vec<LinkedCluster> = Vec::new();
         let mut links = Vec::new();
         for mut link in known.links {
-            let live = self.links.live(link.id, |live| live.clone());
+            let live = self.live(link.id, |live| live.clone());
             // The end of a comparison only counts when it is committed.
             if link.position.compare_from.is_none() {
                 link.position = live.position.clone().unwrap_or(link.position);
@@ -107,7 +107,7 @@ impl Service {
         }
         let describe =
             move || Ok(links.into_iter().map(|(lsn, link, live)| status(&store, &link, live, lsn)).collect());
-        let markers = self.links.markers.load(Ordering::Relaxed);
+        let markers = self.markers.load(Ordering::Relaxed);
         let links = blocking(describe).await?;
         Ok(ListLinksResponse { cluster: state.cluster, links, joining: state.joining, markers, missing })
     }
@@ -115,7 +115,7 @@ impl Service {
     /// Returns what a primary tells clients about the links. This reads nothing.
     #[must_use]
     pub fn links_for_clients(&self) -> FindPrimaryResponse {
-        let known = Arc::clone(&self.links.known.borrow());
+        let known = Arc::clone(&self.known.borrow());
         let cluster = known.state.as_ref().and_then(|state| state.cluster.as_ref());
         let Some(cluster) = cluster.filter(|_| !known.links.is_empty() && self.driver.require_primary().is_ok()) else {
             return FindPrimaryResponse::default();
@@ -125,7 +125,7 @@ impl Service {
             cluster_id: cluster.cluster_id.clone(),
             cluster_number: cluster.number,
             linked_clusters: known.links.iter().map(|link| link.cluster().cluster_id).collect(),
-            links_caught_up: known.links.iter().all(|link| self.links.live(link.id, has_all)),
+            links_caught_up: known.links.iter().all(|link| self.live(link.id, has_all)),
             ..FindPrimaryResponse::default()
         }
     }

@@ -1,0 +1,62 @@
+//! The state of one key as linked clusters see it. Nothing here reads or writes anything.
+
+use std::collections::BTreeMap;
+
+/// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
+pub type Time = u64;
+/// Names a cluster between two restores.
+pub type Origin = u32;
+
+/// When and where a version was written. The default stands for "no value was written".
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stamp(pub Time, pub Origin);
+
+/// What one origin has added to a number since the number was set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// The sum of the increments.
+    pub sum: i64,
+    /// The time of the first increment.
+    pub first: Time,
+    /// The time of the last increment.
+    pub last: Time,
+}
+
+/// The state of a key. Without a value and parts, it is the marker of a delete. The rules only pass the value on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item<V> {
+    /// The stamp of the put or delete.
+    pub stamp: Stamp,
+    /// What the put has written.
+    pub value: Option<V>,
+    /// The commit timestamp at which the value expires.
+    pub expiry: Option<u64>,
+    /// The increments since the put or delete.
+    pub parts: BTreeMap<Origin, Part>,
+}
+
+impl<V> Default for Item<V> {
+    fn default() -> Self {
+        Self { stamp: Stamp::default(), value: None, expiry: None, parts: BTreeMap::new() }
+    }
+}
+
+impl<V: Clone> Item<V> {
+    /// Whether the item stands for a delete.
+    #[must_use]
+    pub fn is_marker(&self) -> bool {
+        self.value.is_none() && self.parts.is_empty()
+    }
+
+    /// Whether the item is only kept for other clusters. `now` is a commit timestamp.
+    #[must_use]
+    pub fn has_ended(&self, now: u64) -> bool {
+        self.is_marker() || self.expiry.is_some_and(|expiry| expiry <= now)
+    }
+
+    /// The highest time in the item.
+    #[must_use]
+    pub fn newest(&self) -> Time {
+        self.parts.values().map(|p| p.last).fold(self.stamp.0, Time::max)
+    }
+}

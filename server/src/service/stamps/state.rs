@@ -1,0 +1,34 @@
+//! What a cluster that has or had a link stores about itself.
+
+use mainstay_engine::Result;
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::codec::Malformed;
+use mainstay_engine::store::Identity;
+use mainstay_engine::tree::View;
+use mainstay_engine::value::Value;
+use mainstay_proto::v1::LinkState;
+use prost::Message;
+
+use crate::service::system_keys::SystemKey;
+
+/// The key of the [`LinkState`].
+pub(crate) const STATE: [u8; 1] = [SystemKey::LinkState as u8];
+
+pub(crate) fn decode<T: Message + Default>(envelope: &[u8]) -> Result<T> {
+    Ok(T::decode(Value::decode(envelope)?.data).map_err(|_| Malformed("the record of a link is malformed"))?)
+}
+
+pub(crate) fn get<T: Message + Default>(view: &View, key: &[u8]) -> Result<Option<T>> {
+    view.get_with(Keyspace::SYSTEM, key, |_, envelope| decode(envelope))?.transpose()
+}
+
+/// Whether the data was restored since the cluster drew its origin. It must draw a new one before it writes or sends anything,
+/// because it may have forgotten some of its own writes.
+pub(crate) fn is_restored(state: &LinkState, identity: Identity) -> bool {
+    state.timeline != identity.timeline.0 || !is_of(state, identity)
+}
+
+/// Whether the state belongs to this cluster, and not to the one from whose backup it was created.
+pub(crate) fn is_of(state: &LinkState, identity: Identity) -> bool {
+    state.cluster.as_ref().is_some_and(|c| c.cluster_id == identity.cluster.to_string())
+}
