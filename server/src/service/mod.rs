@@ -2,9 +2,6 @@
 //!
 //! It relies on the replication driver to know whether this node is the primary.
 
-mod acknowledge;
-mod append;
-mod backlog;
 mod expiry;
 mod failure;
 mod history;
@@ -14,11 +11,9 @@ pub mod metadata;
 mod range;
 mod read;
 mod role;
-mod session;
 pub(crate) mod stamps;
 mod state;
 pub mod system_keys;
-mod transaction;
 pub mod watch;
 mod write;
 
@@ -34,8 +29,6 @@ use tokio::sync::Semaphore;
 use crate::metrics::{Metrics, Request};
 use crate::net::{Arrivals, ReplyBudget};
 
-pub use acknowledge::{Outcome, Unacknowledged, Written};
-pub use append::Rejected;
 pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
 pub use history::{History, KeyChange};
@@ -43,9 +36,12 @@ pub use lease::{LEASE_TTL_MAX, Lease, LeaseState, Revoked, detach as detach_from
 pub use range::prefix_end;
 pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
-pub use transaction::{Abort, Decided, put_next_version};
 pub use watch::{Change, Changed};
-pub use write::{Ack, Appended, Operation, Write, deadline};
+pub use write::{
+    Abort, Ack, Appended, Decided, Operation, Outcome, Rejected, Unacknowledged, Write, Written, deadline,
+    put_next_version,
+};
+use write::{backlog, session};
 
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
 /// are rejected, not queued.

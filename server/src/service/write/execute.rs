@@ -11,13 +11,15 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position};
 
 use super::acknowledge::unknown;
-use super::metadata::Portable;
+use super::request::Results;
 use super::session::{self, Attempt};
-use super::stamps::{Clock, add_part};
-use super::system_keys::SystemKey;
 use super::transaction::etcd_field;
-use super::write::Results;
-use super::{Abort, Class, Code, Current, Failure, Service, Write, expiry, lease, lease_exists, put_next_version};
+use crate::service::metadata::Portable;
+use crate::service::stamps::{Clock, add_part};
+use crate::service::system_keys::SystemKey;
+use crate::service::{
+    Abort, Class, Code, Current, Failure, Service, Write, expiry, lease, lease_exists, put_next_version,
+};
 
 /// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
 const CURRENT_VALUE_MAX: usize = 4096;

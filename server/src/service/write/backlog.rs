@@ -12,7 +12,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
 use tokio::time::Instant;
 
-use super::{Class, Code, Failure, RoleChecks, Service};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Maximum wait of a write. Clients wait longer by default, so they learn that nothing was written.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -35,7 +35,7 @@ struct Group {
 
 /// The writes that are not archived yet, and those that were archived recently.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(in crate::service) struct Backlog {
     rpo: Duration,
     waiting: VecDeque<Group>,
     waiting_bytes: usize,

@@ -10,10 +10,10 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
 use tokio::time::Instant;
 
-use super::metadata::EtcdField;
-use super::read::CONFIRM_TIMEOUT;
-use super::write::{Results, check_deadline};
-use super::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, expiry, lease};
+use super::request::{Results, check_deadline};
+use crate::service::metadata::EtcdField;
+use crate::service::read::CONFIRM_TIMEOUT;
+use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, expiry, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub struct Decided<T> {
 }
 
 /// Adds a put that continues the history of a key for etcd's clients. `previous` belongs to the current value. The caller
-/// has checked that `lease` is 0 or [exists](super::lease_exists).
+/// has checked that `lease` is 0 or [exists](crate::service::lease_exists).
 ///
 /// # Errors
 /// The put exceeds a limit.
@@ -119,7 +119,7 @@ impl Service {
     }
 
     /// Runs a transaction without waiting for its commit.
-    pub(super) fn run<T, E: From<Failure>>(
+    pub(in crate::service) fn run<T, E: From<Failure>>(
         &self,
         store: &Store,
         epoch: Epoch,

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mainstay_engine::store::{Newest, WriteId};
 use mainstay_engine::{Epoch, Position};
 
-use super::{Abort, Failure};
+use crate::service::{Abort, Failure};
 
 /// Number of sessions in memory at which the idle ones are removed.
 const SESSIONS_MAX: usize = 1 << 16;
 
 /// The sessions that wrote recently.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
+pub(in crate::service) struct Sessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
 /// The sequence number of a session's last write, if it is known. It is valid in one epoch of this node as primary.
 type LastWrite = Mutex<Option<(Epoch, u64)>>;

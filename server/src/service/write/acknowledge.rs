@@ -9,8 +9,8 @@ use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
 use tokio::time::Instant;
 
-use super::write::Results;
-use super::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
+use super::request::Results;
+use crate::service::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
 
 /// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
