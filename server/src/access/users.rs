@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::store::WriteId;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error};
@@ -22,7 +21,7 @@ use tokio::time::Instant;
 
 use super::{Permissions, Role, hash};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Ack, Class, Code, Failure, ReadAt, Service, Write, deadline};
+use crate::service::{Class, Code, Failure, ReadAt, Service, Write};
 
 /// First byte of the key of a user in the system keyspace. The name follows.
 const USER: u8 = SystemKey::User as u8;
@@ -172,12 +171,10 @@ impl Accounts {
     ) -> Result<T, Failure> {
         let _turn = self.changing.lock().await;
         let all = self.users().await?;
-        let mut write = Write::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
-        // A revoked token must not return with a failover.
-        write.may_be_lost = false;
-        let done = change(&all, &mut write.batch)?;
-        if !write.batch.is_empty() {
-            self.service.write(write).await?;
+        let mut batch = Batch::new();
+        let done = change(&all, &mut batch)?;
+        if !batch.is_empty() {
+            self.service.write(Write::of_users(batch)).await?;
         }
         Ok(done)
     }

@@ -189,12 +189,6 @@ impl Archive {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Whether a repository is configured.
-    #[must_use]
-    pub fn is_configured(&self) -> bool {
-        self.inner.repository.is_some()
-    }
-
     /// The repository, if one is configured.
     #[must_use]
     pub fn repository(&self) -> Option<&Repository> {

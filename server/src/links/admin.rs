@@ -17,7 +17,7 @@ use crate::service::stamps::encoding::OLD;
 use crate::service::stamps::item::Origin;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Class, Code, Failure, ReadAt, RoleChecks, blocking, deadline};
+use crate::service::{Abort, Class, Code, Demand, Failure, ReadAt, RoleChecks, blocking};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -206,7 +206,7 @@ impl Links {
             self.service.stamps().forget_mode(newest);
             Ok(stored::put(batch, &STATE, &state)?)
         };
-        let done = self.service.transact::<_, Failure>(0, deadline(None), decide).await;
+        let done = self.service.transact::<_, Failure>(Demand::control(), decide).await;
         self.changed.notify_one();
         done.map(drop)
     }

@@ -26,7 +26,7 @@ use super::{Link, Links, VERSION, conflicts, message};
 use crate::service::stamps::encoding::{self, Here, Item, Items, MARKERS, RESENT};
 use crate::service::stamps::item::{Origin, Stamp};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, RoleChecks, detach_from_lease, put_next_version};
+use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline, detach_from_lease, put_next_version};
 
 /// The copier waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -212,7 +212,8 @@ impl Copier {
         let must_store = is_due || message.restart || message.page.is_some();
         let mut counts = Counts::default();
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
-            self.links.service.until_ready(bytes).await?;
+            let demand = Demand::new(Source::Link, bytes, deadline(None));
+            self.links.service.admit(&[demand]).await.remove(0)?;
             let work =
                 Work { changes: &changes, conflicts: &message.conflicts, at: &at, is_last: true, only_losers: false };
             block_in_place(|| self.write(work, must_store, &mut counts))?;

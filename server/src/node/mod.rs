@@ -146,8 +146,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     check_part(config, &driver);
     let addresses = data_check.addresses(listeners.peer_addr);
     let new_cluster = NewCluster::prepare(config, &driver, archive.repository(), identity.is_some());
-    let archived = archive.archived().clone();
-    let service = Service::new(Arc::clone(&driver), archived, archive.is_configured(), config.memory_limit);
+    let service = Service::new(config, Arc::clone(&driver), archive.archived().clone());
 
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));

@@ -119,10 +119,15 @@ impl Servers {
         tls: Option<Arc<Tls>>,
     ) -> Self {
         let accounts = Accounts::new(service.clone());
-        // Changes of users do not wait for the archive: it must always be possible to revoke a token.
-        let service = service.enforcing(config.backups.rpo.filter(|_| config.backups.enforce_rpo));
         Self {
-            node: Node::new(config, Arc::clone(driver), service, archive.clone(), listeners.addresses(config), tls),
+            node: Node::new(
+                config,
+                Arc::clone(driver),
+                service.clone(),
+                archive.clone(),
+                listeners.addresses(config),
+                tls,
+            ),
             driver: Arc::clone(driver),
             access: Access::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real()),
             accounts,

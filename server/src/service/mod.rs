@@ -5,7 +5,6 @@
 mod expiry;
 mod failure;
 mod history;
-mod lag;
 mod lease;
 pub mod metadata;
 mod range;
@@ -20,12 +19,11 @@ mod write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::Epoch;
-use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_replication::driver::Driver;
 use tokio::sync::Semaphore;
 
+use crate::config::Config;
 use crate::metrics::{Metrics, Request};
 use crate::net::{Arrivals, ReplyBudget};
 
@@ -38,40 +36,25 @@ pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
 pub use watch::{Change, Changed};
 pub use write::{
-    Abort, Ack, Appended, Decided, Operation, Outcome, Rejected, Unacknowledged, Write, Written, deadline,
-    put_next_version,
+    Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
+    deadline, put_next_version,
 };
-use write::{backlog, session};
 
-/// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
-/// are rejected, not queued.
-const WRITES_BYTES_MIN: u64 = 64 << 20;
-/// Size with which a small write counts, in KiB. So there is also a limit for the number of writes.
-const WRITE_KIB_MIN: usize = 16;
-/// Maximum number of writes that wait for the archive. They are committed, so they must not keep others from writing.
-const ARCHIVE_WAITS_MAX: usize = 4096;
 /// Time that a client has to take an answer while others wait for memory.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for the results of scans and watches, which a program may process slowly.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
 const SCANS_MAX: usize = 256;
-/// Maximum time that a write waits for another node to take over.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves client operations on one node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Service {
     driver: Arc<Driver>,
     archived: Watermark,
-    archiving: bool,
-    /// Set if writes wait for an archive that is behind.
-    backlog: Option<Arc<std::sync::Mutex<backlog::Backlog>>>,
-    sessions: Arc<session::Sessions>,
+    limits: Arc<write::Limits>,
+    sessions: Arc<write::Sessions>,
     leases: Arc<lease::Timers>,
-    /// One permit for each KiB of unacknowledged writes.
-    writes: Arc<Semaphore>,
-    archive_waits: Arc<Semaphore>,
     scans: Arc<Semaphore>,
     arrivals: Arrivals,
     answers: ReplyBudget,
@@ -84,20 +67,16 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates the service of a node. `archived` is the archiver's watermark. `archiving` says whether a repository is
-    /// configured. Unacknowledged writes may use as much memory as the store, which has the limit `memory_limit`.
+    /// Creates the service of a node. `archived` is the archiver's watermark.
     #[must_use]
-    pub fn new(driver: Arc<Driver>, archived: Watermark, archiving: bool, memory_limit: u64) -> Self {
-        let kib = usize::try_from(memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
+    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark) -> Self {
+        let memory_limit = config.memory_limit;
         Self {
             driver,
             archived,
-            archiving,
-            backlog: None,
+            limits: Arc::new(write::Limits::new(config)),
             sessions: Arc::default(),
             leases: Arc::default(),
-            writes: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
-            archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             arrivals: Arrivals::new(memory_limit),
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
@@ -153,16 +132,5 @@ impl Service {
         let took = self.driver.now().saturating_sub(began);
         self.metrics.finished(request, took, result.as_ref().err().map(|f| f.code));
         result
-    }
-
-    /// The same as `require_primary`, but waits while this node hands over to another one. The failure then names the new
-    /// primary, so the client can send the write there.
-    async fn writable(&self) -> Result<(&Arc<Store>, Epoch, mainstay_engine::Lsn), Failure> {
-        if self.driver.role().borrow().is_handing_over {
-            let mut role = self.driver.role();
-            let decided = role.wait_for(|r| !r.is_handing_over && r.role != RoleName::Candidate && r.primary.is_some());
-            let _ = tokio::time::timeout(HAND_OVER_TIMEOUT, decided).await;
-        }
-        self.driver.require_primary()
     }
 }

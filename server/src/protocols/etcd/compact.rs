@@ -13,7 +13,7 @@ use super::Etcd;
 use super::error::Error;
 use crate::access::{Action, Caller, Keys};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, deadline};
+use crate::service::{Abort, Demand};
 
 const KEY: &[u8] = &[SystemKey::CompactRevision as u8];
 
@@ -52,7 +52,7 @@ impl Etcd {
         // It affects the readers of all keys.
         caller.check(Action::Write, [Keys::Prefix(b"")])?;
         let lsn = Lsn(u64::try_from(revision).map_err(|_| Error::Compacted)?);
-        let decided = self.service().transact(0, deadline(None), move |newest, batch| {
+        let decided = self.service().transact(Demand::control(), move |newest, batch| {
             let before = newest.get_with(Keyspace::SYSTEM, KEY, |_, envelope| decode(envelope))?;
             if before.transpose().map_err(mainstay_engine::Error::from)? >= Some(lsn) {
                 return Err(Abort::Refused(Error::Compacted));

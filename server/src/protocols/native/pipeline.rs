@@ -81,16 +81,12 @@ type Read = (Ticket, Instant, Vec<bytes::Bytes>);
 struct Done {
     /// Size of the requests.
     bytes: usize,
-    /// Writes that are in the log.
-    appended: Vec<(Ticket, Appended)>,
-    /// Writes that were rejected.
-    rejected: Vec<(Ticket, Rejected)>,
+    /// Writes that are in the log, or were rejected.
+    appended: Vec<(Ticket, Result<Appended, Rejected>)>,
     /// Replies that can be sent.
     ready: Vec<v1::Reply>,
     /// Number of requests whose replies were sent already.
     sent: usize,
-    /// The rest of a request that no longer needs its content.
-    rest: Option<BoxFuture<'static, Done>>,
     /// A request that has waited for the quota of its user, and when it arrived.
     due: Option<(Instant, v1::Request)>,
 }
@@ -155,11 +151,12 @@ impl Pipeline {
                     self.bytes -= done.bytes;
                     self.open -= done.sent;
                     self.ready.extend(done.ready);
-                    self.running.extend(done.rest);
                     due = done.due;
-                    done.appended.into_iter().for_each(|(ticket, write)| self.writes.push(ticket, write));
-                    for (ticket, rejected) in done.rejected {
-                        self.running.push(explain(self.service.clone(), ticket, rejected).boxed());
+                    for (ticket, appended) in done.appended {
+                        match appended {
+                            Ok(write) if write.waits_only_for_commit() => self.writes.push(ticket, write),
+                            other => self.running.push(finish_alone(self.service.clone(), ticket, other).boxed()),
+                        }
                     }
                     continue;
                 }
@@ -241,12 +238,8 @@ impl Pipeline {
             });
             let started = allowed.and_then(|()| match request.request {
                 Some(Kind::Write(w)) => kv::write(w, deadline, now).map(|write| {
-                    if write.is_plain() {
-                        writes.push((ticket, write));
-                        write_bytes += bytes;
-                    } else {
-                        self.run_group(bytes, write_alone(self.service.clone(), ticket, write));
-                    }
+                    writes.push((ticket, write));
+                    write_bytes += bytes;
                 }),
                 Some(Kind::Get(g)) => kv::get_at(&g).map(|at| {
                     let read = (ticket, deadline, g.keys);
@@ -282,33 +275,13 @@ impl Pipeline {
 /// Appends writes to the log.
 async fn append(service: Service, writes: Vec<(Ticket, Write)>) -> Done {
     let (tickets, writes): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
-    let mut done = Done::default();
-    for (ticket, appended) in tickets.into_iter().zip(service.append(writes).await) {
-        match appended {
-            Ok(write) => done.appended.push((ticket, write)),
-            Err(rejected) => done.rejected.push((ticket, rejected)),
-        }
-    }
-    done
+    Done { appended: tickets.into_iter().zip(service.append(writes).await).collect(), ..Done::default() }
 }
 
-/// Finds out why a write was rejected.
-async fn explain(service: Service, ticket: Ticket, rejected: Rejected) -> Done {
-    let failure = service.explain(rejected).await;
-    Done { ready: vec![ticket.reply(&service, Err(failure))], ..Done::default() }
-}
-
-/// Executes a write that waits for more than its commit.
-async fn write_alone(service: Service, ticket: Ticket, write: Write) -> Done {
-    let outcome = service.start(write).await;
-    let rest = async move {
-        let written = match outcome {
-            Ok(outcome) => outcome.await.map(|w| Answer::Write(kv::written(w))),
-            Err(rejected) => Err(rejected),
-        };
-        Done { ready: vec![ticket.reply(&service, written)], ..Done::default() }
-    };
-    Done { rest: Some(rest.boxed()), ..Done::default() }
+/// Waits for a write that was rejected, or that waits for something other than its commit.
+async fn finish_alone(service: Service, ticket: Ticket, appended: Result<Appended, Rejected>) -> Done {
+    let written = service.outcome(appended).await.map(|w| Answer::Write(kv::written(w)));
+    Done { ready: vec![ticket.reply(&service, written)], ..Done::default() }
 }
 
 /// Executes a read. Returns the answer and its size, or `None` if it has to wait for memory.

@@ -14,7 +14,7 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use tokio::task::block_in_place;
 
 use super::expiry::{SCAN_INTERVAL, SCANS_PER_PASS};
-use super::{Abort, Class, Code, Decided, Failure, ReadAt, Service, deadline};
+use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
 pub(super) use stored::{attach, put};
@@ -83,7 +83,7 @@ impl Service {
         if !(TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from 1 to 9 billion seconds"));
         }
-        let (store, epoch, _) = self.writable().await?;
+        let (store, epoch) = self.until_writable().await?;
         // The clients of etcd expect a positive i64.
         let id = if id == 0 { (store.env().rng.next_u64() >> 1).max(1) } else { id };
         // Count the lease before the write. Otherwise, many calls at once could exceed the limit.
@@ -94,7 +94,7 @@ impl Service {
         let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
             Ok(stored::grant(newest.view(), batch, id, ttl)?.then_some(Lease { id, ttl }))
         };
-        let granted = self.transact(0, deadline(None), grant).await;
+        let granted = self.transact(Demand::control(), grant).await;
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
             timers.remove(id, Lsn::ZERO);
             if let Ok(Decided { result: Some(_), lsn, .. }) = granted {
@@ -211,7 +211,7 @@ impl Service {
             }
             Ok((revoked, stored::end(view, batch, id, Lsn::MAX)?))
         };
-        let Decided { result: (result, mut is_done), mut lsn, epoch } = self.transact(0, deadline(None), begin).await?;
+        let Decided { result: (result, mut is_done), mut lsn, epoch } = self.transact(Demand::control(), begin).await?;
         let ended = lsn;
         if !is_done && let Some(mut timers) = self.leases.of(epoch) {
             // The deletion must continue if this call is dropped.
@@ -219,7 +219,7 @@ impl Service {
         }
         while !is_done {
             let next =
-                self.transact(0, deadline(None), |newest, batch| Ok(stored::end(newest.view(), batch, id, ended)?));
+                self.transact(Demand::control(), |newest, batch| Ok(stored::end(newest.view(), batch, id, ended)?));
             let next = next.await.map_err(|e: Failure| {
                 let text = format!("the lease has ended, but some of its keys may remain for a moment: {e}");
                 Failure::new(Code::Indeterminate, Class::Indeterminate, text)
@@ -282,7 +282,7 @@ impl Service {
         let due = self.timers(epoch)?.due(self.driver.now());
         let end = |&(id, granted): &(u64, Lsn)| {
             let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
-            self.run(store, epoch, WriteId::default(), end)
+            self.decide_and_append(store, epoch, WriteId::default(), end)
         };
         let mut outcome = Ok(());
         for leases in due.chunks(ENDS_AT_ONCE) {

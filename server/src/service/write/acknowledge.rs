@@ -4,6 +4,7 @@
 //! failure, never another one \[I1\].
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
@@ -32,7 +33,7 @@ pub type Outcome = Result<Written, Failure>;
 
 /// Writes that wait for the same kind of acknowledgement. Each has a tag that tells the caller which write it is.
 ///
-/// This does not wait for the archive. [`Service::write`] does that, after the write has given up its place.
+/// This does not wait for the archive. [`Service::outcome`] does that, after the write has given up its place.
 #[derive(Debug)]
 pub struct Unacknowledged<T> {
     service: Service,
@@ -127,13 +128,52 @@ pub(super) fn unknown(position: &Position, why: &str) -> Failure {
 
 impl Service {
     /// Waits for the outcome of a single write.
-    pub(super) async fn until_acknowledged(&self, write: Appended, ack: Ack) -> Outcome {
-        let mut waiting = Unacknowledged::new(self.clone(), ack);
+    pub(super) async fn until_acknowledged(&self, write: Appended) -> Outcome {
+        let mut waiting = Unacknowledged::new(self.clone(), write.ack);
         waiting.push((), write);
         loop {
             if let Some(((), outcome)) = waiting.next().await.pop() {
                 return outcome;
             }
+        }
+    }
+
+    /// Waits until a committed write is archived.
+    pub(super) async fn until_archived(
+        &self,
+        position: &Position,
+        epoch: Epoch,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let why = tokio::select! {
+            biased;
+            reached = self.archived.reached(position.lsn) => match reached {
+                Ok(_) => return Ok(()),
+                Err(_) => "the node is stopping",
+            },
+            () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
+            () = tokio::time::sleep_until(deadline) => "it was not archived in time",
+        };
+        Err(unknown(position, why))
+    }
+
+    /// Waits until everything that is acknowledged now is archived.
+    ///
+    /// # Errors
+    /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
+    pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
+        if !self.limits.has_repository() {
+            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
+        }
+        let (store, _, _) = self.driver.require_primary()?;
+        let target = store.committed().get().max(self.driver.acknowledged().get());
+        match tokio::time::timeout(timeout, self.archived.reached(target)).await {
+            Ok(Ok(at)) => Ok(at),
+            _ => Err(Failure::new(
+                Code::Archive,
+                Class::NotExecuted,
+                format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get()),
+            )),
         }
     }
 

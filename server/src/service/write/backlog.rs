@@ -5,17 +5,11 @@
 //! recently managed in a third of the objective.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn};
+use mainstay_engine::Lsn;
 use tokio::time::Instant;
 
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
-
-/// Maximum wait of a write. Clients wait longer by default, so they learn that nothing was written.
-const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Size of the backlog that is allowed while nothing is known about the speed of the archive, in bytes.
 const BYTES_MIN: usize = 1 << 20;
 /// Writes are counted in groups of about this many bytes, so that the lists stay short.
@@ -35,7 +29,7 @@ struct Group {
 
 /// The writes that are not archived yet, and those that were archived recently.
 #[derive(Debug)]
-pub(in crate::service) struct Backlog {
+pub(super) struct Backlog {
     rpo: Duration,
     waiting: VecDeque<Group>,
     waiting_bytes: usize,
@@ -44,12 +38,12 @@ pub(in crate::service) struct Backlog {
 }
 
 impl Backlog {
-    const fn new(rpo: Duration) -> Self {
+    pub(super) const fn new(rpo: Duration) -> Self {
         Self { rpo, waiting: VecDeque::new(), waiting_bytes: 0, archived: VecDeque::new(), archived_bytes: 0 }
     }
 
     /// Adds a write, unless it has to wait. `last` is the end of the log, and `archived` that of the archive.
-    fn admit(&mut self, bytes: usize, last: Lsn, archived: Lsn, now: Instant) -> bool {
+    pub(super) fn try_add(&mut self, bytes: usize, last: Lsn, archived: Lsn, now: Instant) -> bool {
         // A write whose condition has failed has no record, so the archive may never get beyond `after`.
         while let Some(group) = self.waiting.front().copied().filter(|g| archived > g.after || archived >= last) {
             self.waiting.pop_front();
@@ -76,38 +70,6 @@ impl Backlog {
     }
 }
 
-impl Service {
-    /// Returns a service whose writes wait before the archive is further behind than `rpo`.
-    #[must_use]
-    pub fn enforcing(&self, rpo: Option<Duration>) -> Self {
-        Self { backlog: rpo.map(|rpo| Arc::new(Mutex::new(Backlog::new(rpo)))), ..self.clone() }
-    }
-
-    /// Waits until the archive has room for writes of this size. The caller must append them without waiting again.
-    pub(super) async fn until_archive_allows(&self, store: &Store, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
-        // Writes without a size grant and revoke leases. A client must be able to release its lock.
-        let Some(backlog) = self.backlog.as_ref().filter(|_| bytes > 0) else { return Ok(()) };
-        let end = Instant::now() + WAIT_MAX;
-        loop {
-            let archived = self.archived.get();
-            let last = store.log().last().lsn;
-            if backlog.lock().unwrap_or_else(PoisonError::into_inner).admit(bytes, last, archived, Instant::now()) {
-                return Ok(());
-            }
-            let progress = tokio::select! {
-                progress = tokio::time::timeout_at(end, self.archived.reached(archived.next())) => progress,
-                () = self.driver.until_role_ends(epoch) => {
-                    return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, "this node is no longer the primary"));
-                }
-            };
-            if !matches!(progress, Ok(Ok(_))) {
-                let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
-                return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -124,7 +86,7 @@ mod tests {
             let mut archived = 0;
             for tick in 0..600 {
                 let now = start + Duration::from_millis(100) * tick;
-                while backlog.admit(64 << 10, Lsn(accepted.len() as u64), Lsn(archived as u64), now) {
+                while backlog.try_add(64 << 10, Lsn(accepted.len() as u64), Lsn(archived as u64), now) {
                     accepted.push(now);
                 }
                 assert!(now - accepted[archived] < RPO * 3 / 4, "speed {speed}, tick {tick}");
@@ -138,8 +100,8 @@ mod tests {
     fn a_write_without_a_record_holds_back_nothing() {
         let mut backlog = Backlog::new(RPO);
         let start = Instant::now();
-        assert!(backlog.admit(BYTES_MIN, Lsn(7), Lsn(7), start));
-        assert!(backlog.admit(1, Lsn(7), Lsn(7), start + RPO));
-        assert!(!backlog.admit(1, Lsn(8), Lsn(7), start + RPO * 2));
+        assert!(backlog.try_add(BYTES_MIN, Lsn(7), Lsn(7), start));
+        assert!(backlog.try_add(1, Lsn(7), Lsn(7), start + RPO));
+        assert!(!backlog.try_add(1, Lsn(8), Lsn(7), start + RPO * 2));
     }
 }

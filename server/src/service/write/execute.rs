@@ -1,5 +1,4 @@
-//! Appends a native write to the log. A write with conditions, leases, rewrites or increments is a transaction. Any other
-//! write reads nothing.
+//! Executes the writes that read first: those with conditions, leases, rewrites or increments, and repeated ones.
 
 use std::collections::HashSet;
 use std::str;
@@ -8,8 +7,9 @@ use mainstay_engine::batch::{Batch, Condition, Keyspace};
 use mainstay_engine::limits::SESSION_IDLE_US;
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position};
+use mainstay_engine::{CommitTs, Epoch, Error, Position};
 
+use super::Rejected;
 use super::acknowledge::unknown;
 use super::request::Results;
 use super::session::{self, Attempt};
@@ -26,71 +26,28 @@ const CURRENT_VALUE_MAX: usize = 4096;
 /// First byte of the key in the system keyspace that has the [`Results`] of a session's last write.
 const RESULTS: u8 = SystemKey::Increments as u8;
 
-/// The reason why a write was not appended.
-#[derive(Debug)]
-pub struct Rejected {
-    failure: Failure,
-    /// The last record that may have caused the rejection, and the epoch in which this node read it.
-    depends_on: Option<(Epoch, Lsn)>,
-}
-
-impl From<Failure> for Rejected {
-    fn from(failure: Failure) -> Self {
-        Self { failure, depends_on: None }
-    }
-}
-
 impl Service {
-    /// Appends a write if its conditions are met, unless an earlier attempt has appended it.
-    pub(super) fn append_one(
+    /// Appends a write that reads first, unless an earlier attempt has appended it.
+    pub(super) fn append_as_transaction(
         &self,
         store: &Store,
         epoch: Epoch,
         write: &Write,
+        attempt: Attempt,
     ) -> Result<(Position, Results), Rejected> {
-        self.sessions.append(epoch, write.id, |attempt| {
-            if attempt == Attempt::First
-                && write.conditions.is_empty()
-                && !write.has_results()
-                && let Some(position) = store
-                    .append_at_time(write.id, epoch, |now| self.stamps.stamp_blindly(epoch, &write.batch, now))
-                    .map_err(|e| self.append_failed(e))?
+        let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
+            if attempt == Attempt::Unknown
+                && let Some(position) = session::earlier_attempt(newest, write.id)?
             {
-                return Ok((position, Results::default()));
+                return Ok((Some(position), earlier_results(newest, write, &position)?));
             }
-            if attempt == Attempt::First && !write.conditions.is_empty() {
-                self.check_joined_now()?;
-            }
-            let done = self.run(store, epoch, write.id, |newest, batch| {
-                if attempt == Attempt::Unknown
-                    && let Some(position) = session::earlier_attempt(newest, write.id)?
-                {
-                    return Ok((Some(position), earlier_results(newest, write, &position)?));
-                }
-                let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
-                Ok((None, execute(newest, write, clock, batch)?))
-            })?;
-            let depends_on = Some((epoch, done.depends_on));
-            let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
-            let empty = || Failure::bad("the write contains no operation");
-            Ok((done.position.or(earlier).ok_or_else(empty)?, results))
-        })
-    }
-
-    /// Fails while the cluster is joining. For writes that can answer from the data without changing it.
-    pub(crate) fn check_joined_now(&self) -> Result<(), Failure> {
-        self.driver.store().map_or(Ok(()), |store| self.stamps.check_joined(|| store.view()))
-    }
-
-    /// Returns the failure of a rejected write, as soon as it is final.
-    pub async fn explain(&self, rejected: Rejected) -> Failure {
-        match rejected.depends_on {
-            // An unknown outcome must not be replaced by a failure that says "not executed" [I1].
-            Some((epoch, lsn)) if rejected.failure.class != Class::Indeterminate => {
-                self.until_final(epoch, lsn).await.err().unwrap_or(rejected.failure)
-            }
-            _ => rejected.failure,
-        }
+            let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
+            Ok((None, execute(newest, write, clock, batch)?))
+        })?;
+        let depends_on = Some((epoch, done.depends_on));
+        let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
+        let empty = || Failure::bad("the write contains no operation");
+        Ok((done.position.or(earlier).ok_or_else(empty)?, results))
     }
 }
 

@@ -1,31 +1,30 @@
-//! Appends writes to the log.
+//! The one way of a write: admission, the log, the acknowledgement.
 //!
-//! `acknowledge.rs` then waits for their acknowledgements. If the outcome is unknown, the client gets an `Indeterminate`
+//! This file has these steps from top to bottom. `admit` has all checks and waits that come before the log, `execute` the writes
+//! that read first, and `acknowledge` the wait for the commit. If the outcome is unknown, the client gets an `Indeterminate`
 //! failure, never another one \[I1\].
 
 mod acknowledge;
-pub(super) mod backlog;
+mod admit;
+mod backlog;
 mod execute;
 mod request;
-pub(super) mod session;
+mod session;
 mod transaction;
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::{Class, Code, Failure, RoleChecks, Service, WRITE_KIB_MIN};
-use acknowledge::unknown;
+use super::{Class, Failure, Service};
 pub use acknowledge::{Outcome, Unacknowledged, Written};
-pub use execute::Rejected;
+pub(super) use admit::Limits;
+use admit::{Admitted, Permits};
+pub use admit::{Demand, Source};
+use request::Results;
 pub use request::{Ack, Operation, Write, deadline};
-use request::{Results, check_deadline};
+use session::Attempt;
+pub(super) use session::Sessions;
 pub use transaction::{Abort, Decided, put_next_version};
 
 /// A write that is in the log, but was not acknowledged yet.
@@ -36,9 +35,32 @@ pub struct Appended {
     epoch: Epoch,
     deadline: Instant,
     results: Results,
+    ack: Ack,
     /// See [`Write::may_be_lost`].
     may_be_lost: bool,
-    _permit: OwnedSemaphorePermit,
+    permits: Permits,
+}
+
+impl Appended {
+    /// Whether the write waits only for its commit. Then [`Unacknowledged`] can serve it together with others.
+    #[must_use]
+    pub fn waits_only_for_commit(&self) -> bool {
+        self.ack == Ack::Committed
+    }
+}
+
+/// The reason why a write was not appended. [`Service::outcome`] returns it as soon as it is final.
+#[derive(Debug)]
+pub struct Rejected {
+    failure: Failure,
+    /// The last record that may have caused the rejection, and the epoch in which this node read it.
+    depends_on: Option<(Epoch, Lsn)>,
+}
+
+impl From<Failure> for Rejected {
+    fn from(failure: Failure) -> Self {
+        Self { failure, depends_on: None }
+    }
 }
 
 impl Service {
@@ -53,130 +75,63 @@ impl Service {
     /// # Errors
     /// The class of the failure is `Indeterminate` if the write may have been executed.
     pub async fn write(&self, write: Write) -> Outcome {
-        self.start(write).await?.await
+        let appended = self.append(vec![write]).await.remove(0);
+        self.outcome(appended).await
     }
 
-    /// Appends a write to the log. Returns a future that waits for the requested acknowledgement. It does not need the
-    /// content of the write any more.
-    ///
-    /// # Errors
-    /// The write was rejected.
-    pub async fn start(&self, write: Write) -> Result<BoxFuture<'static, Outcome>, Failure> {
-        let ack = write.ack;
-        let deadline = write.deadline;
-        let full = |_| {
-            let text = "too many writes are waiting for the archive; try again later, or use another level";
-            Failure::new(Code::Overloaded, Class::NotExecuted, text)
-        };
-        let place = || Arc::clone(&self.archive_waits).try_acquire_owned().map_err(full);
-        let place = (write.ack == Ack::Archived).then(place).transpose()?;
-        let permit = self.admit(&write)?;
-        let (store, epoch) = self.until_ready(write.bytes()).await?;
-        check_deadline(deadline, Instant::now())?;
-        let appended = match self.append_one(store, epoch, &write) {
-            Ok((position, results)) => {
-                Appended { position, epoch, deadline, results, may_be_lost: write.may_be_lost, _permit: permit }
-            }
-            Err(rejected) => return Err(self.explain(rejected).await),
-        };
-        let service = self.clone();
-        let acknowledged = async move {
-            let written = service.until_acknowledged(appended, ack).await?;
-            if place.is_some() {
-                service.until_archived(&written.position, epoch, deadline).await?;
-            }
-            Ok(written)
-        };
-        Ok(acknowledged.boxed())
-    }
-
-    /// Waits until a committed write is archived.
-    async fn until_archived(&self, position: &Position, epoch: Epoch, deadline: Instant) -> Result<(), Failure> {
-        let why = tokio::select! {
-            biased;
-            reached = self.archived.reached(position.lsn) => match reached {
-                Ok(_) => return Ok(()),
-                Err(_) => "the node is stopping",
-            },
-            () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
-            () = tokio::time::sleep_until(deadline) => "it was not archived in time",
-        };
-        Err(unknown(position, why))
-    }
-
-    /// Appends writes to the log, in their order. Returns a result for each. [`Service::explain`] returns the failure of a
-    /// rejected write.
+    /// Admits writes and appends them to the log, in their order. Returns a result for each.
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<Appended, Rejected>> {
-        let admitted: Vec<_> = writes.into_iter().map(|w| self.admit(&w).map(|permit| (w, permit))).collect();
-        let bytes = admitted.iter().flatten().map(|(write, _)| write.bytes()).sum();
-        let ready = self.until_ready(bytes).await;
-        let now = Instant::now();
-        let append = |admitted: Result<(Write, _), Failure>| {
-            let (write, permit) = admitted?;
-            let (store, epoch) = ready.clone()?;
-            check_deadline(write.deadline, now)?;
+        let demands: Vec<_> = writes.iter().map(Write::demand).collect();
+        let admitted = self.admit(&demands).await;
+        let append = |(write, admitted): (&Write, Result<Admitted<'_>, Failure>)| {
+            let Admitted { store, epoch, deadline, permits } = admitted?;
             // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
-            let (position, results) = self.append_one(store, epoch, &write)?;
-            let Write { deadline, may_be_lost, .. } = write;
-            Ok(Appended { position, epoch, deadline, results, may_be_lost, _permit: permit })
+            let append = |attempt| self.append_attempt(store, epoch, write, attempt);
+            let (position, results) = self.sessions.append(epoch, write.id, append)?;
+            Ok(Appended { position, epoch, deadline, results, ack: write.ack, may_be_lost: write.may_be_lost, permits })
         };
-        admitted.into_iter().map(append).collect()
+        writes.iter().zip(admitted).map(append).collect()
     }
 
-    /// Checks a write without looking at the data, and counts it as waiting.
-    fn admit(&self, write: &Write) -> Result<OwnedSemaphorePermit, Failure> {
-        if write.batch.is_empty() && !write.has_results() {
-            return Err(Failure::bad("the write contains no operation"));
+    /// Appends a write if its conditions are met, unless an earlier attempt has appended it.
+    fn append_attempt(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        write: &Write,
+        attempt: Attempt,
+    ) -> Result<(Position, Results), Rejected> {
+        // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
+        if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
+            let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
+            if let Some(position) = store.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))? {
+                return Ok((position, Results::default()));
+            }
         }
-        if write.ack == Ack::Archived && !self.archiving {
-            return Err(Failure::new(
-                Code::NoRepository,
-                Class::NeverRetry,
-                "the server has no repository, so it cannot acknowledge a write as archived; use another level",
-            ));
-        }
-        self.reserve(write.bytes())
+        self.append_as_transaction(store, epoch, write, attempt)
     }
 
-    /// Counts a write of this size as waiting, until the permit is dropped.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Failure> {
-        let full =
-            |_| Failure::new(Code::Overloaded, Class::NotExecuted, "too many writes are waiting; try again shortly");
-        let kib = (bytes / 1024 + 1).max(WRITE_KIB_MIN);
-        let permit = Arc::clone(&self.writes).try_acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX));
-        permit.map_err(full)
-    }
-
-    /// Waits until this node can append writes of this size. Returns the store and the epoch.
-    pub(crate) async fn until_ready(&self, bytes: usize) -> Result<(&Arc<Store>, Epoch), Failure> {
-        let (store, epoch, _) = self.writable().await?;
-        // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
-        let wait = store.pace(bytes);
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-        }
-        self.until_replicas_allow(epoch, bytes).await?;
-        self.until_archive_allows(store, epoch, bytes).await?;
-        Ok((store, epoch))
-    }
-
-    /// Waits until everything that is acknowledged now is archived.
+    /// Waits until the outcome of a write is known and final.
     ///
     /// # Errors
-    /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
-    pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
-        if !self.archiving {
-            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
+    /// Those of [`Service::write`].
+    pub async fn outcome(&self, appended: Result<Appended, Rejected>) -> Outcome {
+        let mut write = match appended {
+            Ok(write) => write,
+            // An unknown outcome must not be replaced by a failure that says "not executed" [I1].
+            Err(Rejected { failure, depends_on: Some((epoch, lsn)) }) if failure.class != Class::Indeterminate => {
+                self.until_final(epoch, lsn).await?;
+                return Err(failure);
+            }
+            Err(rejected) => return Err(rejected.failure),
+        };
+        let (epoch, deadline) = (write.epoch, write.deadline);
+        // The write gives back its memory with its commit, but counts as waiting until it is archived.
+        let archive_wait = write.permits.archive_wait.take();
+        let written = self.until_acknowledged(write).await?;
+        if archive_wait.is_some() {
+            self.until_archived(&written.position, epoch, deadline).await?;
         }
-        let (store, _, _) = self.driver.require_primary()?;
-        let target = store.committed().get().max(self.driver.acknowledged().get());
-        match tokio::time::timeout(timeout, self.archived.reached(target)).await {
-            Ok(Ok(at)) => Ok(at),
-            _ => Err(Failure::new(
-                Code::Archive,
-                Class::NotExecuted,
-                format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get()),
-            )),
-        }
+        Ok(written)
     }
 }

@@ -9,6 +9,7 @@ use mainstay_engine::value::Value;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::{Demand, Source};
 use crate::service::metadata::Portable;
 use crate::service::{Class, Code, Failure, expiry, lease};
 
@@ -75,15 +76,6 @@ pub fn deadline(timeout: Option<Duration>) -> Instant {
     Instant::now() + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
 }
 
-/// Fails if the client has stopped waiting.
-pub(super) fn check_deadline(deadline: Instant, now: Instant) -> Result<(), Failure> {
-    if deadline <= now {
-        let text = "the client's timeout expired before this node could execute the write";
-        return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
-    }
-    Ok(())
-}
-
 /// See [`Operation::Rewrite`].
 #[derive(Debug)]
 pub(super) struct Rewrite {
@@ -103,16 +95,17 @@ pub(super) struct Results {
 /// A write request.
 #[derive(Debug)]
 pub struct Write {
-    pub(crate) batch: Batch,
+    source: Source,
+    pub(in crate::service) batch: Batch,
     pub(in crate::service) conditions: Vec<Condition>,
     /// The numbers to increment, and by how much.
     pub(super) increments: Vec<(Vec<u8>, i64)>,
     pub(super) rewrites: Vec<Rewrite>,
     pub(super) ack: Ack,
     /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
-    pub(crate) may_be_lost: bool,
+    pub(in crate::service) may_be_lost: bool,
     /// When the client stops waiting. The write is not executed after that.
-    pub(super) deadline: Instant,
+    deadline: Instant,
     pub(super) id: WriteId,
 }
 
@@ -122,6 +115,7 @@ impl Write {
     #[must_use]
     pub fn new(conditions: Vec<Condition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
         let mut write = Self {
+            source: Source::Client,
             batch: Batch::new(),
             conditions: Vec::new(),
             increments: Vec::new(),
@@ -144,6 +138,13 @@ impl Write {
         write
     }
 
+    /// Creates a write that changes users or tokens.
+    pub(crate) fn of_users(batch: Batch) -> Self {
+        let write = Self::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
+        // A revoked token must not return with a failover.
+        Self { source: Source::Users, batch, may_be_lost: false, ..write }
+    }
+
     /// Adds a part of the request to its fingerprint. Nodes store it, so the same request must always get the same one. Times to
     /// live do not count: a client may shorten them with each attempt.
     fn note(&mut self, kind: u8, key: &[u8], value: &[u8]) {
@@ -153,22 +154,19 @@ impl Write {
         }
     }
 
-    /// Whether the write waits only for its commit. Then [`super::Unacknowledged`] can serve it together with others.
-    #[must_use]
-    pub fn is_plain(&self) -> bool {
-        self.ack == Ack::Committed
-    }
-
     /// Whether it has operations that read the current values.
     pub(super) const fn has_results(&self) -> bool {
         !self.increments.is_empty() || !self.rewrites.is_empty()
     }
 
-    /// The approximate size of its record.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn demand(&self) -> Demand {
         let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
         let increments = self.increments.iter().map(|(key, _)| key.len());
-        self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>()
+        let bytes = self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>();
+        let mut demand = Demand::new(self.source, bytes, self.deadline);
+        demand.needs_archive = self.ack == Ack::Archived;
+        demand.is_empty = self.batch.is_empty() && !self.has_results();
+        demand
     }
 
     /// Adds an operation. Times to live start at `now`, which must not be later than the commit timestamp.

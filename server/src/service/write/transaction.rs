@@ -8,9 +8,9 @@ use mainstay_engine::codec::Malformed;
 use mainstay_engine::store::{Newest, Store, Transacted, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
-use tokio::time::Instant;
 
-use super::request::{Results, check_deadline};
+use super::admit::{Admitted, Demand};
+use super::request::Results;
 use crate::service::metadata::EtcdField;
 use crate::service::read::CONFIRM_TIMEOUT;
 use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, expiry, lease};
@@ -81,7 +81,7 @@ pub(super) fn etcd_field(newest: &Newest, key: &[u8]) -> Result<Option<EtcdField
 }
 
 impl Service {
-    /// Runs a transaction and waits until its result is final. `bytes` is the size of the request.
+    /// Runs a transaction and waits until its result is final.
     ///
     /// `decide` gets an empty batch, and nothing is written if it stays empty. It may run several times, and only its last
     /// run counts. Other writes wait for it, so it should be quick.
@@ -90,16 +90,14 @@ impl Service {
     /// The refusal of `decide`, or a failure. Its class is `Indeterminate` if the batch may have been written.
     pub async fn transact<T, E: From<Failure>>(
         &self,
-        bytes: usize,
-        deadline: Instant,
+        demand: Demand,
         mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<Decided<T>, E> {
-        let permit = self.reserve(bytes)?;
-        let (store, epoch) = self.until_ready(bytes).await?;
-        check_deadline(deadline, Instant::now())?;
+        let Admitted { store, epoch, deadline, permits } = self.admit(&[demand]).await.remove(0)?;
         // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
-        let done = self
-            .run(store, epoch, WriteId::default(), |newest, batch| Ok((decide(newest, batch)?, newest.view().lsn())))?;
+        let done = self.decide_and_append(store, epoch, WriteId::default(), |newest, batch| {
+            Ok((decide(newest, batch)?, newest.view().lsn()))
+        })?;
         match done.position {
             Some(position) => {
                 let appended = Appended {
@@ -108,9 +106,10 @@ impl Service {
                     deadline,
                     results: Results::default(),
                     may_be_lost: false,
-                    _permit: permit,
+                    ack: Ack::Committed,
+                    permits,
                 };
-                self.until_acknowledged(appended, Ack::Committed).await?;
+                self.until_acknowledged(appended).await?;
             }
             None => self.until_final(epoch, done.depends_on).await?,
         }
@@ -119,7 +118,7 @@ impl Service {
     }
 
     /// Runs a transaction without waiting for its commit.
-    pub(in crate::service) fn run<T, E: From<Failure>>(
+    pub(in crate::service) fn decide_and_append<T, E: From<Failure>>(
         &self,
         store: &Store,
         epoch: Epoch,

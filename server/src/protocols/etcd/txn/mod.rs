@@ -20,7 +20,7 @@ use super::error::Error;
 use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
-use crate::service::{Abort, ReadAt, deadline};
+use crate::service::{Abort, Demand, ReadAt, Source, deadline};
 use evaluate::{Budget, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
@@ -62,13 +62,12 @@ impl Etcd {
             return self.read_only(txn).await;
         }
         caller.check_with(&permissions, Action::Write, uses.writes.iter().filter_map(|write| write.span().keys()))?;
-        self.service().check_joined_now()?;
         let answers = self.service().answers();
-        let deadline = deadline(None);
+        let demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
         let mut may_be_behind = true;
         let decided = loop {
             let mut lacks_memory = false;
-            let attempt = self.service().transact(txn.encoded_len(), deadline, |newest, batch| {
+            let attempt = self.service().transact(demand, |newest, batch| {
                 lacks_memory = answers.are_too_many();
                 let answer = if lacks_memory { ReplyBudget::SMALL } else { self.ranges.bytes_max };
                 let view = newest.view();

@@ -3,6 +3,8 @@
 //! Unless the client accepts stale data, a read first makes sure that this node is still the primary. No read returns
 //! uncommitted data \[I2\].
 
+mod acknowledged;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,37 +1,18 @@
-//! Mode `async` with `max_lag`: writes wait before the bound is exceeded, and reads wait for acknowledged writes.
+//! Mode `async` with `max_lag`: reads wait for acknowledged writes.
 //!
 //! A write can be acknowledged before it is committed, but it is never visible before \[I2\]. So a fresh read has to wait for
 //! the commit of the acknowledged writes that it would otherwise miss.
-
-use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Lsn};
 
-use super::{Class, Code, Failure, ReadAt, RoleChecks, Service};
+use crate::service::{Failure, ReadAt, RoleChecks, Service};
 
-/// Maximum wait of a write. Clients wait longer by default, so they learn that nothing was written.
-const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of keys for which a read checks whether it has to wait. Writes wait during the check.
 const KEYS_MAX: usize = 256;
 
 impl Service {
-    /// Waits while the replicas are `max_lag` behind.
-    pub(super) async fn until_replicas_allow(&self, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
-        // Writes without a size grant and revoke leases. They wait for their commit anyway.
-        if bytes == 0 || !self.driver.holds_writes() {
-            return Ok(());
-        }
-        if tokio::time::timeout(WAIT_MAX, self.driver.until_writes_are_free()).await.is_err() {
-            let text =
-                "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
-            return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
-        }
-        let (_, now, _) = self.driver.require_primary()?;
-        if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
-    }
-
     /// Whether it can help to give [`Service::view_for`] the keys of a read.
     #[must_use]
     pub fn lists_keys(&self) -> bool {
