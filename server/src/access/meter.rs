@@ -109,7 +109,7 @@ impl Meters {
 
 /// Counts one call or stream on the meter of its caller. Dropping it returns its places in flight; a clone has none.
 #[derive(Debug)]
-pub struct Tally {
+pub(super) struct Tally {
     meter: Arc<Meter>,
     places: u64,
 }
@@ -122,13 +122,12 @@ impl Clone for Tally {
 
 impl Tally {
     /// Whether the caller has a quota.
-    #[must_use]
-    pub fn is_limited(&self) -> bool {
+    fn is_limited(&self) -> bool {
         self.meter.is_limited.load(Relaxed)
     }
 
     /// Applies the quota that was just read with the permissions of the caller.
-    pub fn set_quota(&self, quota: Quota) {
+    pub(super) fn set_quota(&self, quota: Quota) {
         let is_limited = quota != Quota::default();
         if is_limited || self.is_limited() {
             let mut allowance = self.meter.allowance();
@@ -141,7 +140,7 @@ impl Tally {
     ///
     /// # Errors
     /// `QuotaExceeded`. The request must not be executed.
-    pub fn admit(&mut self, bytes: usize, is_in_flight: bool, patience: Duration) -> Result<Duration, Failure> {
+    pub(super) fn admit(&mut self, bytes: usize, is_in_flight: bool, patience: Duration) -> Result<Duration, Failure> {
         let usage = &self.meter.usage;
         let mut wait = Duration::ZERO;
         if self.is_limited() {
@@ -155,24 +154,24 @@ impl Tally {
             self.places += places;
             usage.delayed.fetch_add(u64::from(!wait.is_zero()), Relaxed);
         }
-        self.count(1, bytes);
+        self.count(bytes);
         Ok(wait)
     }
 
-    /// Counts requests without asking the quota.
-    pub fn count(&self, requests: usize, bytes: usize) {
-        self.meter.usage.requests.fetch_add(requests as u64, Relaxed);
+    /// Counts a request without asking the quota.
+    pub(super) fn count(&self, bytes: usize) {
+        self.meter.usage.requests.fetch_add(1, Relaxed);
         self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
     }
 
     /// Counts bytes of admitted requests or of their answers. Returns the time until the caller is within its quota again.
-    pub fn charge(&self, bytes: usize) -> Duration {
+    pub(super) fn charge(&self, bytes: usize) -> Duration {
         self.meter.usage.bytes.fetch_add(bytes as u64, Relaxed);
         if self.is_limited() { self.meter.allowance().charge(Instant::now(), bytes as u64) } else { Duration::ZERO }
     }
 
     /// Returns the places of finished requests. `in_flight` is the number of the others.
-    pub fn keep(&mut self, in_flight: usize) {
+    pub(super) fn keep(&mut self, in_flight: usize) {
         let finished = self.places.saturating_sub(in_flight as u64);
         if finished > 0 {
             self.places -= finished;
@@ -202,7 +201,7 @@ mod tests {
         (0..METERS_MAX).for_each(|n| drop(meters.open(&address(n))));
         assert_eq!(name(&address(1000)), "(others)");
         assert_eq!(name(&Who::User("billing".into())), "billing");
-        meters.open(&address(7)).count(1, 0);
+        meters.open(&address(7)).count(0);
         tokio::time::advance(IDLE).await;
         assert_eq!(name(&address(1000)), "0.0.3.232");
         assert_eq!(meters.open(&address(7)).meter.usage.requests.load(Relaxed), 1);

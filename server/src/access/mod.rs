@@ -1,37 +1,40 @@
-//! Decides which requests a node executes: who sends a request, and what this caller may do.
+//! The gate that every request of every port passes. It knows no protocol.
 //!
-//! Each protocol creates a [`Caller`] for a request before anything else sees it, and checks the action. Handlers that read or
-//! write keys must also check the keys with it.
+//! 1. **Authenticate**: [`Gate::authenticate`] returns the [`Caller`].
+//! 2. **Authorize**: [`Caller::authorize`] checks an action and its keys. [`Gate::enter`] does both steps before the keys are known.
+//! 3. **Apply the quota and count**: [`Caller::admit`] returns a [`Pass`] for one call. This comes after the decision to forward,
+//!    so that only the node that executes a call counts it.
+//!
+//! A connection or stream with many requests gets a [`PipelinePass`] instead, which does steps 2 and 3 for each of them.
 //!
 //! A node without TLS trusts every caller, because it listens only on its own machine or was started with `--insecure`.
 
 mod audit;
+mod caller;
 mod lease;
 mod meter;
+mod pass;
 mod quota;
 mod rules;
 mod users;
 
-use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use mainstay_proto::v1::Quota;
-
-use crate::format::text::escaped;
-use crate::net::{Certificate, Connection, Kind};
-use crate::service::{Class, Code, Failure};
-use audit::{Audit, Entry};
-pub use meter::Tally;
-use meter::{Meters, Who};
-pub use quota::WAIT_MAX;
+use crate::net::Connection;
+use crate::service::Failure;
+use audit::Audit;
+pub use caller::Caller;
+pub(crate) use caller::{hash, unauthenticated};
+use meter::Meters;
+pub use pass::{CallKind, Pass, PipelinePass};
 pub use rules::{Action, Keys, Permissions, Role};
 pub(crate) use users::secret;
 pub use users::{Accounts, Users};
 
 /// Checks the callers of a node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Access(Arc<Inner>);
+pub struct Gate(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -52,227 +55,34 @@ pub enum Login {
     Malformed,
 }
 
-/// How a caller has identified itself.
-#[derive(Clone, Debug)]
-enum Identity {
-    /// Not at all, but the node trusts every caller.
-    Trusted,
-    Certificate(Certificate),
-    /// The hash of a token.
-    Token([u8; 32]),
-    Unknown,
-}
-
-/// The sender of a request. Cheap to clone.
-///
-/// Every check uses the current permissions, so a revoked token or an expired certificate stops working at once, also on an
-/// open stream.
-#[derive(Clone, Debug)]
-pub struct Caller {
-    access: Access,
-    identity: Identity,
-    remote: Option<SocketAddr>,
-    route: &'static str,
-    notes: Arc<Notes>,
-}
-
-/// What the checks and the handler of a request have found out.
-#[derive(Debug, Default)]
-struct Notes {
-    /// For the audit log.
-    detail: OnceLock<String>,
-    /// The user and its quota at the first check.
-    user: OnceLock<(Who, Quota)>,
-}
-
-impl Access {
-    /// Creates the checks of a node. The audit log is in the directory `data`.
+impl Gate {
+    /// Creates the gate of a node. The audit log is in the directory `data`.
     #[must_use]
     pub fn new(accounts: Accounts, uses_tls: bool, data: &Path, env: mainstay_engine::Env) -> Self {
         let meters = Meters::new(accounts.callers());
         Self(Arc::new(Inner { accounts, uses_tls, audit: Audit::new(env, data), meters }))
     }
 
-    /// Returns the sender of a request. `route` names the request for the audit log, and must not contain anything that the
-    /// caller can choose freely.
+    /// Returns the sender of a request, who may be unknown. `route` names the request for the audit log, and must not contain
+    /// anything that the caller can choose freely.
     #[must_use]
-    pub fn caller(&self, login: Login, connection: Option<&Connection>, route: &'static str) -> Caller {
-        let identity = match (login, connection.and_then(|c| c.certificate.clone())) {
-            _ if !self.0.uses_tls => Identity::Trusted,
-            // The token wins, so that several programs can share a certificate.
-            (Login::Token(token), _) => Identity::Token(hash(&token)),
-            (Login::Malformed, _) => Identity::Unknown,
-            (Login::None, Some(certificate)) => Identity::Certificate(certificate),
-            (Login::None, None) => Identity::Unknown,
-        };
-        let remote = connection.map(|c| c.remote);
-        Caller { access: self.clone(), identity, remote, route, notes: Arc::default() }
-    }
-}
-
-/// Returns the hash under which a token is stored. A token is random and has 256 bits, so that nobody can try all of them,
-/// and a fast hash is enough. Passwords would need a slow one.
-pub(crate) fn hash(token: &[u8]) -> [u8; 32] {
-    *blake3::hash(token.trim_ascii()).as_bytes()
-}
-
-impl Caller {
-    /// Checks that the caller may do something with some keys now. Records a refusal in the audit log.
-    ///
-    /// # Errors
-    /// `Unauthenticated` or `PermissionDenied`, or `NotReady` if this node has no data yet.
-    pub fn check<'k>(&self, action: Action, keys: impl IntoIterator<Item = Keys<'k>>) -> Result<(), Failure> {
-        self.check_with(&self.permissions()?, action, keys)
+    pub fn authenticate(&self, login: Login, connection: Option<&Connection>, route: &'static str) -> Caller {
+        Caller::new(self, login, connection, route)
     }
 
-    /// The same as [`Self::check`], with permissions that [`Self::permissions`] has just returned.
+    /// Returns the sender of a request if its role allows the action. The handler must also authorize the keys.
     ///
     /// # Errors
-    /// `PermissionDenied`.
-    pub fn check_with<'k>(
+    /// Those of [`Caller::authorize`].
+    pub fn enter(
         &self,
-        permissions: &Permissions,
+        login: Login,
+        connection: Option<&Connection>,
+        route: &'static str,
         action: Action,
-        keys: impl IntoIterator<Item = Keys<'k>>,
-    ) -> Result<(), Failure> {
-        let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, Class::NeverRetry, text));
-        if !permissions.allow(action) {
-            let role = permissions.role.as_str();
-            return Err(refused(format!("the role {role} of this user does not allow this request")));
-        }
-        if !permissions.prefixes.is_empty() && !keys.into_iter().all(|k| permissions.allow_keys(k)) {
-            let allowed = list(&permissions.prefixes);
-            return Err(refused(format!(
-                "this user may only use keys that start with {allowed}, and the request has others"
-            )));
-        }
-        Ok(())
+    ) -> Result<Caller, Failure> {
+        let caller = self.authenticate(login, connection, route);
+        caller.authorize(action, [])?;
+        Ok(caller)
     }
-
-    /// Returns what the caller may do now. Records a refusal in the audit log.
-    ///
-    /// # Errors
-    /// `Unauthenticated`, or `NotReady` if this node has no data yet.
-    pub fn permissions(&self) -> Result<Permissions, Failure> {
-        self.find_permissions().map_err(|failure| self.refused(failure))
-    }
-
-    /// Returns what the caller may do now.
-    ///
-    /// # Errors
-    /// The same as [`Self::permissions`], which also records a refusal.
-    pub fn find_permissions(&self) -> Result<Permissions, Failure> {
-        if let Identity::Certificate(c) = &self.identity
-            && let Some(problem) = c.validity.problem()
-        {
-            // The client may have a renewed certificate for its next connection.
-            let text = format!("{problem}; connect again with a new certificate");
-            return Err(Failure::new(Code::Unauthenticated, Class::NotExecuted, text));
-        }
-        let accounts = &self.access.0.accounts;
-        let name = match &self.identity {
-            Identity::Trusted => return Ok(Permissions::ALL),
-            // A node has all data, so limiting it here would protect nothing.
-            Identity::Certificate(c) if c.kind != Kind::Client => return Ok(Permissions::ALL),
-            // A witness does not know the users, so this one may be deleted. Show only the state of this node. The JSON of
-            // the console has that of the whole cluster.
-            Identity::Certificate(_) if !accounts.are_known() => {
-                if self.route.starts_with("/v1/") {
-                    let text = "this node has no data, so it does not know the users; ask another node";
-                    return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
-                }
-                return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
-            }
-            Identity::Certificate(c) => c.name.clone(),
-            Identity::Token(hash) => match accounts.token(hash)? {
-                Some(token) => token.user,
-                None => return Err(unauthenticated("the token does not exist or was revoked")),
-            },
-            Identity::Unknown => return Err(unauthenticated("the request needs a client certificate or a token")),
-        };
-        let permissions = accounts.permissions(&name)?;
-        self.notes.user.get_or_init(|| (Who::User(name), permissions.quota));
-        Ok(permissions)
-    }
-
-    /// Starts to count a request of this caller, with the quota that the first check has read.
-    #[must_use]
-    pub fn tally(&self) -> Tally {
-        let meters = &self.access.0.meters;
-        if let Some((user, quota)) = self.notes.user.get() {
-            let tally = meters.open(user);
-            tally.set_quota(*quota);
-            return tally;
-        }
-        meters.open(&match (&self.identity, self.remote) {
-            (Identity::Certificate(c), _) => Who::Admin(c.name.clone()),
-            (_, Some(remote)) => Who::Address(remote.ip().to_canonical()),
-            (_, None) => Who::Others,
-        })
-    }
-
-    /// Checks that the caller has a valid token of this user. Records a refusal in the audit log.
-    ///
-    /// # Errors
-    /// The same as [`Self::permissions`].
-    pub fn check_token_of(&self, user: &str) -> Result<(), Failure> {
-        self.permissions()?;
-        match &self.identity {
-            Identity::Token(hash) if self.access.0.accounts.token(hash)?.is_some_and(|t| t.user == user) => Ok(()),
-            _ => Err(self.refused(unauthenticated("the token belongs to another user"))),
-        }
-    }
-
-    /// Describes an action further for the audit log. `text` must not contain keys, values or secrets.
-    pub fn note(&self, text: impl Into<String>) {
-        let _ = self.notes.detail.set(text.into());
-    }
-
-    /// Returns the name in the certificate or the ID of the token, if the caller has either.
-    #[must_use]
-    pub fn name(&self) -> Option<String> {
-        match &self.identity {
-            Identity::Certificate(c) => Some(c.name.clone()),
-            Identity::Token(hash) => self.access.0.accounts.token(hash).ok()?.map(|t| t.id),
-            Identity::Trusted | Identity::Unknown => None,
-        }
-    }
-
-    fn entry(&self, result: &str) -> Entry {
-        Entry {
-            who: self.name(),
-            from: self.remote.map_or_else(String::new, |addr| addr.ip().to_string()),
-            what: self.route.to_owned(),
-            detail: self.notes.detail.get().filter(|d| !d.is_empty()).cloned(),
-            result: result.to_owned(),
-        }
-    }
-
-    fn refused(&self, failure: Failure) -> Failure {
-        if matches!(failure.code, Code::Unauthenticated | Code::PermissionDenied) {
-            self.access.0.audit.refusal(self.entry(failure.code.as_str()));
-        }
-        failure
-    }
-
-    /// Records an action in the audit log. `result` is `ok`, or the code of the failure.
-    pub fn record(&self, result: &str) {
-        self.access.0.audit.action(&self.entry(result));
-    }
-}
-
-/// Lists prefixes for a message, which must fit in a header.
-fn list(prefixes: &[Vec<u8>]) -> String {
-    const CHARS_MAX: usize = 400;
-    let all: Vec<_> = prefixes.iter().map(|prefix| format!("\"{}\"", escaped(prefix))).collect();
-    let mut text = all.join(" or ");
-    if let Some((end, _)) = text.char_indices().nth(CHARS_MAX) {
-        text.replace_range(end.., "…");
-    }
-    text
-}
-
-/// Returns the failure of a request whose caller is unknown.
-pub(crate) fn unauthenticated(text: &str) -> Failure {
-    Failure::new(Code::Unauthenticated, Class::NeverRetry, text)
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::format::size;
 
 /// Maximum time that a request waits for its quota. If it would have to wait longer, it is refused.
-pub const WAIT_MAX: Duration = Duration::from_secs(1);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The part of a quota that refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

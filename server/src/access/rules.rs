@@ -67,6 +67,14 @@ pub enum Action {
     Administer,
 }
 
+impl Action {
+    /// Whether the audit log records it if it changes something. It records the refusals of all actions.
+    #[must_use]
+    pub const fn is_audited(self) -> bool {
+        matches!(self, Self::Backup | Self::Administer)
+    }
+}
+
 /// The keys that an operation reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keys<'a> {

@@ -15,7 +15,7 @@ use axum::serve::IncomingStream;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::access::Access;
+use crate::access::Gate;
 use crate::console;
 use crate::net::{Connection, Link, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
@@ -97,7 +97,7 @@ impl Connected<IncomingStream<'_, Listener>> for Connection {
 }
 
 /// Returns everything that the port serves, with the checks of its callers.
-pub(super) fn router(forwarder: &Arc<Forwarder>, access: Access) -> Router {
+pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let guarded = http::router(forwarder).merge(console::router(node.clone()));
@@ -106,6 +106,6 @@ pub(super) fn router(forwarder: &Arc<Forwarder>, access: Access) -> Router {
         .merge(guarded.layer(from_fn_with_state(node, same_site::check)))
         .fallback(failure::unknown_path)
         .method_not_allowed_fallback(failure::unknown_method)
-        .layer(from_fn_with_state(access, guard::check))
+        .layer(from_fn_with_state(gate, guard::check))
         .layer(header)
 }

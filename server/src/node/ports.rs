@@ -21,7 +21,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use super::http;
-use crate::access::{Access, Accounts};
+use crate::access::{Accounts, Gate};
 use crate::admin::Node;
 use crate::archive::Archive;
 use crate::config::Config;
@@ -106,7 +106,7 @@ pub(super) struct Servers {
     node: Node,
     driver: Arc<Driver>,
     accounts: Accounts,
-    access: Access,
+    gate: Gate,
 }
 
 impl Servers {
@@ -129,7 +129,7 @@ impl Servers {
                 tls,
             ),
             driver: Arc::clone(driver),
-            access: Access::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real()),
+            gate: Gate::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real()),
             accounts,
         }
     }
@@ -158,9 +158,9 @@ impl Servers {
         let service = &self.node.service;
         let limits = Limits::new(service.arrivals(), connections, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(self.node.clone()));
-        let web = http::router(&forwarder, self.access.clone());
+        let web = http::router(&forwarder, self.gate.clone());
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
-        let api = Etcd::new(self.node.clone(), self.access.clone(), forwarder, config.memory_limit, end.clone());
+        let api = Etcd::new(self.node.clone(), self.gate.clone(), forwarder, config.memory_limit, end.clone());
         let services = etcd::router(&api, &limits);
         let routers = vec![(&protocols::http::PROTOCOL, web.clone()), (&etcd::PROTOCOL, services.clone())];
         let forwarded = forward::router(self.node.clone(), routers);
@@ -232,7 +232,7 @@ impl Servers {
 
     /// Lets only permitted callers use these services, and only if they mean this cluster.
     fn checked(&self, routes: Routes) -> Routes {
-        let guard = from_fn_with_state(self.access.clone(), guard::check);
+        let guard = from_fn_with_state(self.gate.clone(), guard::check);
         let header = from_fn_with_state(ClusterHeader::new(self.node.service.clone()), cluster_header::check);
         routes.into_axum_router().layer(guard).layer(header).into()
     }

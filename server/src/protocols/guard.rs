@@ -18,7 +18,7 @@ use prost_types::FileDescriptorSet;
 use tonic::Status;
 
 use super::native::status;
-use crate::access::{Access, Action, Caller, Login, unauthenticated};
+use crate::access::{Action, Caller, Gate, Login, unauthenticated};
 use crate::format::text::unbase64;
 use crate::net::Connection;
 use crate::service::{Code, Failure};
@@ -93,23 +93,27 @@ fn action(method: &Method, path: &str) -> Option<Action> {
 }
 
 /// Executes a request only if its caller may send it. Records administrative actions and refusals in the audit log.
-pub async fn check(State(access): State<Access>, mut request: Request, next: Next) -> Response {
+pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
-    let caller = identify(&access, &request);
+    let (login, route) = (login(&request), route(request.uri().path()));
+    let connection = connection(request.extensions());
     let Some(action) = action(request.method(), request.uri().path()) else {
         // The port for clients has stricter limits for callers that it does not know.
+        let caller = gate.authenticate(login, connection, route);
         if is_grpc && caller.find_permissions().is_ok() {
             request.extensions_mut().insert(caller);
         }
         return next.run(request).await;
     };
-    if let Err(failure) = caller.check(action, []) {
-        return if is_grpc { status(failure).into_http() } else { refuse(&failure) };
-    }
+    let caller = match gate.enter(login, connection, route, action) {
+        Ok(caller) => caller,
+        Err(failure) if is_grpc => return status(failure).into_http(),
+        Err(failure) => return refuse(&failure),
+    };
     request.extensions_mut().insert(caller.clone());
     let response = next.run(request).await;
-    if changes && matches!(action, Action::Backup | Action::Administer) {
+    if changes && action.is_audited() {
         caller.record(&result(&response));
     }
     response
@@ -131,14 +135,13 @@ fn refuse(failure: &Failure) -> Response {
     (challenge, failure.clone()).into_response()
 }
 
-fn identify(access: &Access, request: &Request) -> Caller {
-    let extensions = request.extensions();
-    let http = || extensions.get::<ConnectInfo<Connection>>().map(|info| &info.0);
-    let login = match request.headers().get(AUTHORIZATION) {
-        None => Login::None,
-        Some(value) => token(value).map_or(Login::Malformed, Login::Token),
-    };
-    access.caller(login, extensions.get::<Connection>().or_else(http), route(request.uri().path()))
+fn login(request: &Request) -> Login {
+    request.headers().get(AUTHORIZATION).map_or(Login::None, |v| token(v).map_or(Login::Malformed, Login::Token))
+}
+
+/// Returns the connection of a request. The servers for gRPC and for HTTP store it in different forms.
+pub(super) fn connection(extensions: &Extensions) -> Option<&Connection> {
+    extensions.get::<Connection>().or_else(|| extensions.get::<ConnectInfo<Connection>>().map(|info| &info.0))
 }
 
 /// Returns the caller of a request.

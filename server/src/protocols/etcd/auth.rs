@@ -29,7 +29,7 @@ impl Auth for Etcd {
             return Err(Error::AuthNotEnabled.into());
         }
         let token = request.get_ref().password.trim_ascii();
-        let caller = self.access.caller(Login::Token(token.into()), request.extensions().get(), AUTHENTICATE);
+        let caller = self.gate.authenticate(Login::Token(token.into()), request.extensions().get(), AUTHENTICATE);
         match caller.check_token_of(&request.get_ref().name) {
             Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: token.to_owned() })),
             Err(failure) if failure.code == Code::Unauthenticated => Err(Error::LoginFailed.into()),

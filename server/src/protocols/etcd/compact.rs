@@ -50,7 +50,7 @@ impl Etcd {
 
     pub(super) async fn compact_to(&self, caller: &Caller, revision: i64) -> Result<CompactionResponse, Error> {
         // It affects the readers of all keys.
-        caller.check(Action::Write, [Keys::Prefix(b"")])?;
+        caller.authorize(Action::Write, [Keys::Prefix(b"")])?;
         let lsn = Lsn(u64::try_from(revision).map_err(|_| Error::Compacted)?);
         let decided = self.service().transact(Demand::control(), move |newest, batch| {
             let before = newest.get_with(Keyspace::SYSTEM, KEY, |_, envelope| decode(envelope))?;

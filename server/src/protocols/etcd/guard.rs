@@ -12,7 +12,7 @@ use super::{Etcd, forward, unsupported};
 use crate::access::{Action, Caller, Login};
 use crate::net::Connection;
 use crate::protocols::guard::route;
-use crate::service::Code;
+use crate::service::{Code, Failure};
 
 /// The only call that everybody may send.
 pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
@@ -59,19 +59,21 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
     let login = login(request.headers());
     let has_token = login != Login::None;
     let connection = request.extensions().get::<Connection>();
-    let caller = etcd.access.caller(login, connection, route(path));
-    if let Err(failure) = caller.check(action, []) {
-        let refusal = if failure.code != Code::Unauthenticated || has_token {
+    let refusal = |failure: Failure| {
+        if failure.code != Code::Unauthenticated || has_token {
             status(failure)
         } else if connection.is_some_and(|c| c.certificate.is_some()) {
             // Another login would not help, so the operator needs the reason.
             verbatim(&failure)
         } else {
             Error::NoUser.into()
-        };
-        return refusal.into_http();
-    }
-    let audited = (action == Action::Administer).then(|| caller.clone());
+        }
+    };
+    let caller = match etcd.gate.enter(login, connection, route(path), action) {
+        Ok(caller) => caller,
+        Err(failure) => return refusal(failure).into_http(),
+    };
+    let audited = action.is_audited().then(|| caller.clone());
     request.extensions_mut().insert(caller);
     // Not a layer of its own, because each layer clones all below it twice for each call.
     let response = forward::to_primary(etcd, request, next).await;

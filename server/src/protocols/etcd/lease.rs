@@ -30,7 +30,7 @@ const fn seconds(time: Duration) -> i64 {
 impl Etcd {
     async fn keep_alive(self, caller: Caller, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Each request is checked again, so that the stream ends with the permission.
-        caller.check(Action::Write, []).map_err(status)?;
+        caller.authorize(Action::Write, []).map_err(status)?;
         let renewed = self.service().renew_lease(id.cast_unsigned()).await.map_err(status)?;
         // An ended lease is not an error, because the stream serves other leases, too.
         let ttl = renewed.result.map_or(0, |lease| seconds(lease.ttl));
@@ -81,7 +81,7 @@ impl Lease for Etcd {
         let mut response =
             LeaseTimeToLiveResponse { header: self.header(found.lsn), id, ttl: -1, ..Default::default() };
         if let Some(state) = found.result {
-            caller.check(Action::Read, state.keys.iter().map(|key| Keys::Prefix(key))).map_err(status)?;
+            caller.authorize(Action::Read, state.keys.iter().map(|key| Keys::Prefix(key))).map_err(status)?;
             response.ttl = seconds(state.remaining);
             response.granted_ttl = seconds(state.ttl);
             response.keys = state.keys.into_iter().map(Into::into).collect();
@@ -91,7 +91,7 @@ impl Lease for Etcd {
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
         // With the ID, a user with prefixes could keep the lock of another user alive.
-        caller(&request)?.check(Action::Read, [Keys::Prefix(b"")]).map_err(status)?;
+        caller(&request)?.authorize(Action::Read, [Keys::Prefix(b"")]).map_err(status)?;
         let ids = self.service().lease_ids().await.map_err(status)?;
         let leases = ids.result.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(Response::new(LeaseLeasesResponse { header: self.header(ids.lsn), leases }))

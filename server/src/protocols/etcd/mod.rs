@@ -44,7 +44,7 @@ use tonic::{Response, Status};
 use super::forward::Forwarder;
 use super::metered::Metered;
 use super::native::Limits;
-use crate::access::Access;
+use crate::access::Gate;
 use crate::admin::Node;
 use crate::metrics;
 use crate::net::MESSAGE_BYTES_MAX;
@@ -63,7 +63,7 @@ pub struct Etcd(Arc<State>);
 #[derive(Debug)]
 pub struct State {
     node: Node,
-    access: Access,
+    gate: Gate,
     /// Becomes true when the node stops.
     pub end: tokio::sync::watch::Receiver<bool>,
     forwarder: Arc<Forwarder>,
@@ -83,12 +83,12 @@ impl Etcd {
     #[must_use]
     pub(crate) fn new(
         node: Node,
-        access: Access,
+        gate: Gate,
         forwarder: Arc<Forwarder>,
         memory_limit: u64,
         end: tokio::sync::watch::Receiver<bool>,
     ) -> Self {
-        Self(Arc::new(State { node, access, end, forwarder, ranges: range::Ranges::new(memory_limit) }))
+        Self(Arc::new(State { node, gate, end, forwarder, ranges: range::Ranges::new(memory_limit) }))
     }
 
     fn service(&self) -> &Service {

@@ -122,7 +122,7 @@ impl Read {
 impl Etcd {
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
         check(&request)?;
-        caller.check(Action::Read, Span::new(&request.key, &request.range_end).keys())?;
+        caller.authorize(Action::Read, Span::new(&request.key, &request.range_end).keys())?;
         let (mut view, _) = self.service().view(ReadAt { stale: request.serializable, ..ReadAt::default() }).await?;
         let newest = view.lsn();
         if request.revision > revision(newest) {

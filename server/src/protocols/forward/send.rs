@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -24,6 +24,7 @@ use super::envelope::Envelope;
 use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
 use crate::admin::Node;
 use crate::net::{Channels, Connection, ReplyBudget};
+use crate::protocols::guard::connection;
 use crate::service::{Class, Code, Failure, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
@@ -121,9 +122,7 @@ impl Forwarder {
         local: &Next,
     ) -> Result<Response, Failure> {
         let service = &self.node.service;
-        let http = || head.extensions.get::<ConnectInfo<Connection>>().map(|info| &info.0);
-        let from = head.extensions.get::<Connection>().or_else(http);
-        let from = from.ok_or_else(|| Failure::bad("the request has no connection"))?;
+        let from = connection(&head.extensions).ok_or_else(|| Failure::bad("the request has no connection"))?;
         let envelope = Envelope::new(service, protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
         let waiting = if effect == Effect::WriteAndWait { places } else { 0 };

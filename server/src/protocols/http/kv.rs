@@ -48,7 +48,7 @@ pub(super) async fn read(
 ) -> Result<Response, Failure> {
     let at = Query::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
-    caller.check(Action::Read, [Keys::Prefix(&key)])?;
+    caller.authorize(Action::Read, [Keys::Prefix(&key)])?;
     let (found, lsn, _) = node.service.counted(Request::Get, node.service.get(&[key], at)).await?;
     let Some(entry) = found.into_iter().next() else {
         let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");

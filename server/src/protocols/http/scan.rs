@@ -44,7 +44,7 @@ pub(super) async fn scan(
 ) -> Result<Response, Failure> {
     let mut query = Query::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
-    caller.check(Action::Read, [Keys::Range(&range.start, &range.end)])?;
+    caller.authorize(Action::Read, [Keys::Range(&range.start, &range.end)])?;
     let page = node.service.counted(Request::Scan, page(&node, &range, query.read_at()?)).await?;
     let answers = node.service.answers();
     if page.bytes > ReplyBudget::SMALL {

@@ -36,7 +36,7 @@ pub(super) async fn execute(
     operations: &[(Keys<'_>, Operation<'_>)],
 ) -> Result<Written, Refused> {
     let keys = operations.iter().map(|(keys, _)| *keys);
-    caller.check(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
+    caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
     let mut write = Write::new(conditions, Ack::Committed, deadline(None), id(caller, headers)?);
     let now = node.service.now();
     for (_, operation) in operations {

@@ -96,7 +96,7 @@ impl v1::links_server::Links for LinksApi {
         let (links, mut end) = (self.node.links.clone(), self.end.clone());
         tokio::spawn(async move {
             let served = tokio::select! {
-                served = links.serve_link(requests, &tx, || caller.check(Action::Follow, [])) => served,
+                served = links.serve_link(requests, &tx, || caller.authorize(Action::Follow, [])) => served,
                 _ = end.wait_for(|end| *end) => Ok(()),
             };
             if let Err(failure) = served {

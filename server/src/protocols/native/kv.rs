@@ -200,7 +200,7 @@ impl Kv for KvApi {
         let deadline = deadline(timeout(&request));
         let caller = caller(&request)?;
         let request = request.into_inner();
-        caller.check(Action::Write, written_keys(&request)).map_err(status)?;
+        caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
         let write = write(request, deadline, self.service.now()).map_err(status)?;
         let done = self.service.counted(Call::Write, self.service.write(write)).await.map_err(status)?;
         Ok(Response::new(written(done)))
@@ -239,7 +239,7 @@ impl Kv for KvApi {
     async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
         let caller = caller(&request)?;
         let r = request.into_inner();
-        caller.check(Action::Read, read_keys(&r)).map_err(status)?;
+        caller.authorize(Action::Read, read_keys(&r)).map_err(status)?;
         let at = get_at(&r).map_err(status)?;
         let age = age(&self.service, at);
         let (entries, lsn, epoch) =
@@ -252,7 +252,7 @@ impl Kv for KvApi {
         let r = request.into_inner();
         let start = r.start.clone();
         let end = r.end.clone();
-        let check = move || caller.check(Action::Read, [Keys::Range(&start, &end)]).map_err(status);
+        let check = move || caller.authorize(Action::Read, [Keys::Range(&start, &end)]).map_err(status);
         check()?;
         let at = read_at(r.consistency, r.at_lsn, r.max_lag_ms, r.settled).map_err(status)?;
         let range = Range {
@@ -274,7 +274,7 @@ impl Kv for KvApi {
     async fn history(&self, request: Request<v1::HistoryRequest>) -> Answer<v1::HistoryResponse> {
         let caller = caller(&request)?;
         let r = request.into_inner();
-        caller.check(Action::Read, [Keys::Range(&r.start, &r.end)]).map_err(status)?;
+        caller.authorize(Action::Read, [Keys::Range(&r.start, &r.end)]).map_err(status)?;
         let found = self.service.history(&r.start, &r.end, CommitTs(r.since_us), r.limit).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
@@ -292,7 +292,7 @@ impl Kv for KvApi {
         let r = request.into_inner();
         let prefix = r.prefix.clone();
         // Each change is checked again, so that a watch ends with the permission.
-        let check = move || caller.check(Action::Read, [Keys::Prefix(&prefix)]).map_err(status);
+        let check = move || caller.authorize(Action::Read, [Keys::Prefix(&prefix)]).map_err(status);
         check()?;
         let watch = async { self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), &r.prefix) };
         let changes = self.service.counted(Call::Watch, watch).await.map_err(status)?;

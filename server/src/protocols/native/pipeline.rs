@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{detail, kv};
-use crate::access::{Action, Caller, Permissions, Tally, WAIT_MAX};
+use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
 use crate::net::ReplyBudget;
 use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline};
@@ -65,6 +65,11 @@ struct Ticket {
 }
 
 impl Ticket {
+    const fn new(request: &v1::Request, arrived: Instant) -> Self {
+        let call = if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write };
+        Self { number: request.number, call, arrived }
+    }
+
     /// Counts the request as finished and returns its reply.
     fn reply(self, service: &Service, answer: Result<Answer, Failure>) -> v1::Reply {
         service.metrics().finished(self.call, self.arrived.elapsed(), answer.as_ref().err().map(|f| f.code));
@@ -93,8 +98,7 @@ struct Done {
 
 struct Pipeline {
     service: Service,
-    tally: Tally,
-    caller: Caller,
+    pass: PipelinePass,
     replies: Replies,
     /// Requests that were not replied to.
     open: usize,
@@ -111,8 +115,7 @@ impl Pipeline {
         let writes = Unacknowledged::new(service.clone(), Ack::Committed);
         Self {
             service,
-            tally: caller.tally(),
-            caller,
+            pass: caller.into_pipeline(),
             replies,
             open: 0,
             bytes: 0,
@@ -130,9 +133,9 @@ impl Pipeline {
         let mut due = None;
         while !has_ended || self.open > 0 || requests_left.len() > 0 {
             if let Some((arrived, request)) = due.take() {
-                self.start(arrived, vec![request], &self.caller.permissions());
+                self.resume(arrived, request);
             }
-            self.tally.keep(self.open - self.ready.len());
+            self.pass.set_in_flight(self.open - self.ready.len());
             let has_room = self.open < REQUESTS_MAX && self.bytes < BYTES_MAX;
             if has_room && requests_left.len() > 0 {
                 self.admit(arrived, requests_left.by_ref().take(REQUESTS_MAX).collect());
@@ -181,62 +184,50 @@ impl Pipeline {
         }
     }
 
-    /// Starts, delays or refuses requests that have arrived together, as the quota of the caller allows.
+    /// Starts, delays or refuses requests that have arrived together, as the gate decides.
     fn admit(&mut self, arrived: Instant, requests: Vec<v1::Request>) {
         self.open += requests.len();
-        let permissions = self.caller.permissions();
-        if let Ok(permissions) = &permissions {
-            self.tally.set_quota(permissions.quota);
-        }
-        if permissions.is_err() || !self.tally.is_limited() {
-            let count = requests.len();
-            let bytes = self.start(arrived, requests, &permissions);
-            return self.tally.count(count, bytes);
-        }
-        let mut admitted = Vec::new();
+        self.pass.refresh();
+        let mut admitted = Vec::with_capacity(requests.len());
         for request in requests {
             let bytes = request.encoded_len();
-            // A write that the client gives up while it waits would have an unknown outcome.
-            let timeout = (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms));
-            let patience = timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2));
-            match self.tally.admit(bytes, true, patience) {
-                Ok(Duration::ZERO) => admitted.push(request),
+            match self.pass.admit(action(&request), keys(&request), bytes, timeout(&request)) {
+                Ok(Duration::ZERO) => admitted.push((request, bytes)),
                 Ok(wait) => {
                     let due = move |()| Done { due: Some((arrived, request)), ..Done::default() };
                     self.run_group(bytes, tokio::time::sleep(wait).map(due));
                 }
-                Err(f) => self.ready.push(v1::Reply { number: request.number, reply: Some(Answer::Error(detail(f))) }),
+                // The meter of the caller has counted it.
+                Err(f) if f.code == Code::QuotaExceeded => {
+                    self.ready.push(v1::Reply { number: request.number, reply: Some(Answer::Error(detail(f))) });
+                }
+                Err(f) => self.ready.push(Ticket::new(&request, arrived).reply(&self.service, Err(f))),
             }
         }
-        self.start(arrived, admitted, &permissions);
+        self.execute(arrived, admitted);
     }
 
-    /// Starts requests that have arrived together. Returns their size.
-    fn start(
-        &mut self,
-        arrived: Instant,
-        requests: Vec<v1::Request>,
-        permissions: &Result<Permissions, Failure>,
-    ) -> usize {
-        let mut all_bytes = 0;
+    /// Starts a request that has waited for the quota, unless its caller has lost the permission meanwhile.
+    fn resume(&mut self, arrived: Instant, request: v1::Request) {
+        self.pass.refresh();
+        let bytes = request.encoded_len();
+        match self.pass.authorize(action(&request), keys(&request)) {
+            Ok(()) => self.execute(arrived, vec![(request, bytes)]),
+            Err(f) => self.ready.push(Ticket::new(&request, arrived).reply(&self.service, Err(f))),
+        }
+    }
+
+    /// Starts admitted requests, each with its size.
+    fn execute(&mut self, arrived: Instant, requests: Vec<(v1::Request, usize)>) {
         let now = self.service.now();
         let waited = arrived.elapsed();
         let mut writes = Vec::new();
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadAt, usize, Vec<Read>)> = Vec::new();
-        for request in requests {
-            let bytes = request.encoded_len();
-            all_bytes += bytes;
-            let timeout = (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms));
-            let deadline = deadline(timeout) - waited;
-            let call = if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write };
-            let ticket = Ticket { number: request.number, call, arrived };
-            let allowed = permissions.as_ref().map_err(Clone::clone).and_then(|p| match &request.request {
-                Some(Kind::Write(w)) => self.caller.check_with(p, Action::Write, kv::written_keys(w)),
-                Some(Kind::Get(g)) => self.caller.check_with(p, Action::Read, kv::read_keys(g)),
-                None => Ok(()),
-            });
-            let started = allowed.and_then(|()| match request.request {
+        for (request, bytes) in requests {
+            let deadline = deadline(timeout(&request)) - waited;
+            let ticket = Ticket::new(&request, arrived);
+            let started = match request.request {
                 Some(Kind::Write(w)) => kv::write(w, deadline, now).map(|write| {
                     writes.push((ticket, write));
                     write_bytes += bytes;
@@ -252,7 +243,7 @@ impl Pipeline {
                     }
                 }),
                 None => Err(Failure::bad("the request contains neither a write nor a read")),
-            });
+            };
             if let Err(f) = started {
                 self.ready.push(ticket.reply(&self.service, Err(f)));
             }
@@ -263,13 +254,29 @@ impl Pipeline {
         for (at, bytes, group) in reads {
             self.run_group(bytes, read(self.service.clone(), self.replies.clone(), at, group));
         }
-        all_bytes
     }
 
     fn run_group(&mut self, bytes: usize, group: impl Future<Output = Done> + Send + 'static) {
         self.bytes += bytes;
         self.running.push(group.map(move |done| Done { bytes, ..done }).boxed());
     }
+}
+
+const fn action(request: &v1::Request) -> Action {
+    if matches!(request.request, Some(Kind::Write(_))) { Action::Write } else { Action::Read }
+}
+
+fn keys(request: &v1::Request) -> impl Iterator<Item = Keys<'_>> {
+    let (write, get) = match &request.request {
+        Some(Kind::Write(write)) => (Some(write), None),
+        Some(Kind::Get(get)) => (None, Some(get)),
+        None => (None, None),
+    };
+    write.into_iter().flat_map(kv::written_keys).chain(get.into_iter().flat_map(kv::read_keys))
+}
+
+fn timeout(request: &v1::Request) -> Option<Duration> {
+    (request.timeout_ms != 0).then(|| Duration::from_millis(request.timeout_ms))
 }
 
 /// Appends writes to the log.

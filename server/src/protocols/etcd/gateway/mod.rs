@@ -135,7 +135,7 @@ impl Call {
         }
         let bytes_max = if self.path == AUTHENTICATE {
             LOGIN_BYTES_MAX
-        } else if self.etcd.access.caller(login(headers), Some(from), self.path).find_permissions().is_ok() {
+        } else if self.etcd.gate.authenticate(login(headers), Some(from), self.path).find_permissions().is_ok() {
             MESSAGE_BYTES_MAX
         } else {
             // The services refuse this caller, so do not spend memory on its body.

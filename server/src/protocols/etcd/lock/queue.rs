@@ -84,7 +84,7 @@ impl Etcd {
         value: Bytes,
     ) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
         let prefix = first(&name).key;
-        caller.check(Action::Write, [Keys::Prefix(&prefix)]).map_err(status)?;
+        caller.authorize(Action::Write, [Keys::Prefix(&prefix)]).map_err(status)?;
         if lease == 0 {
             lease = self.service().ensure_lease(0, DEFAULT_TTL).await.map_err(status)?.id.cast_signed();
         }

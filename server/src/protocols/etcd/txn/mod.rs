@@ -57,11 +57,15 @@ impl Etcd {
     pub(super) async fn execute(&self, caller: &Caller, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let uses = check::check(&txn)?;
         let permissions = caller.permissions()?;
-        caller.check_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
+        caller.authorize_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
         if uses.writes.is_empty() {
             return self.read_only(txn).await;
         }
-        caller.check_with(&permissions, Action::Write, uses.writes.iter().filter_map(|write| write.span().keys()))?;
+        caller.authorize_with(
+            &permissions,
+            Action::Write,
+            uses.writes.iter().filter_map(|write| write.span().keys()),
+        )?;
         let answers = self.service().answers();
         let demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));
         let mut may_be_behind = true;

@@ -85,7 +85,7 @@ impl Watch {
     }
 
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        caller.check(Action::Read, Span::new(&self.key, &self.range_end).keys())
+        caller.authorize(Action::Read, Span::new(&self.key, &self.range_end).keys())
     }
 }
 
@@ -268,7 +268,7 @@ impl WatchStream {
         for id in self.watches.keys().copied().collect::<Vec<_>>() {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let keys = Span::new(&watch.key, &watch.range_end).keys();
-            if let Err(failure) = self.caller.check_with(&permissions, Action::Read, keys) {
+            if let Err(failure) = self.caller.authorize_with(&permissions, Action::Read, keys) {
                 self.cancel(id, Some(failure.into())).await?;
             } else if std::mem::replace(&mut watch.is_quiet, true) && watch.reports_progress {
                 let reached = self.watcher.reached(id).min(upto);

@@ -1,0 +1,154 @@
+//! Applies the quota of a caller to its calls, and counts them.
+//!
+//! A call is refused before its handler starts, so it is provably not executed \[I1\].
+
+use std::time::Duration;
+
+use super::meter::Tally;
+use super::quota::WAIT_MAX;
+use super::{Action, Caller, Keys, Permissions};
+use crate::service::Failure;
+
+/// How a call counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallKind {
+    /// One request that is in flight until its answer is sent.
+    Single,
+    /// The same, and its answers are sent at the rate of the quota.
+    Scan,
+    /// Like a scan, but it stays open for a long time, so it is not in flight.
+    Watch,
+    /// One request that can wait for a long time, so it is not in flight.
+    Lock,
+    /// A stream whose requests go through a [`PipelinePass`]. Only its answers count here.
+    Pipeline,
+    /// It counts, but never waits. A user must not lose its locks because of its other requests.
+    KeepAlive,
+}
+
+/// The permission to execute one call. The call is in flight until this is dropped or finished.
+#[derive(Debug)]
+pub struct Pass {
+    /// How long the call has to wait before it starts.
+    pub wait: Duration,
+    tally: Tally,
+    /// The caller, if the answers are sent at the rate of its quota.
+    paced: Option<Caller>,
+    /// The part of a pause that is left after its current step.
+    pause: Duration,
+}
+
+/// Admits the requests of a stream one by one.
+#[derive(Debug)]
+pub struct PipelinePass {
+    caller: Caller,
+    tally: Tally,
+    permissions: Result<Permissions, Failure>,
+}
+
+impl Caller {
+    /// Applies the quota to a call, and counts it.
+    ///
+    /// # Errors
+    /// `QuotaExceeded`.
+    pub fn admit(&self, kind: CallKind) -> Result<Pass, Failure> {
+        let mut tally = self.tally();
+        let wait = match kind {
+            CallKind::Single | CallKind::Scan => tally.admit(0, true, WAIT_MAX)?,
+            CallKind::Watch | CallKind::Lock => tally.admit(0, false, WAIT_MAX)?,
+            CallKind::Pipeline => Duration::ZERO,
+            CallKind::KeepAlive => {
+                tally.count(0);
+                Duration::ZERO
+            }
+        };
+        let paced = matches!(kind, CallKind::Scan | CallKind::Watch).then(|| self.clone());
+        Ok(Pass { wait, tally, paced, pause: Duration::ZERO })
+    }
+
+    /// Returns the pass for a stream of this caller's requests.
+    #[must_use]
+    pub fn into_pipeline(self) -> PipelinePass {
+        PipelinePass { permissions: self.find_permissions(), tally: self.tally(), caller: self }
+    }
+}
+
+impl Pass {
+    /// Returns a pass that only counts bytes, for the request of this call.
+    #[must_use]
+    pub fn for_request(&self) -> Self {
+        Self { wait: Duration::ZERO, tally: self.tally.clone(), paced: None, pause: Duration::ZERO }
+    }
+
+    /// Counts bytes of the call. Returns how long it has to pause before it calls [`Self::resume`], if at all.
+    pub fn transferred(&mut self, bytes: usize) -> Option<Duration> {
+        self.pause = self.tally.charge(bytes);
+        self.next_step()
+    }
+
+    /// Returns the next step of a pause, or `None` at its end. A pause has steps, so that a higher quota ends a long one.
+    pub fn resume(&mut self) -> Option<Duration> {
+        // If the caller is no longer valid, the handler ends the stream.
+        self.tally.set_quota(self.paced.as_ref()?.find_permissions().ok()?.quota);
+        // Later requests of the user must not extend the pause, or the stream could starve.
+        self.pause = self.pause.min(self.tally.charge(0));
+        self.next_step()
+    }
+
+    fn next_step(&mut self) -> Option<Duration> {
+        let step = self.pause.min(WAIT_MAX);
+        self.pause -= step;
+        (self.paced.is_some() && !step.is_zero()).then_some(step)
+    }
+
+    /// Notes that the call is no longer in flight.
+    pub fn finish(&mut self) {
+        self.tally.keep(0);
+    }
+}
+
+impl PipelinePass {
+    /// Reads the permissions and the quota of the caller again. Call this for each group of requests that arrive together.
+    pub fn refresh(&mut self) {
+        self.permissions = self.caller.permissions();
+        if let Ok(permissions) = &self.permissions {
+            self.tally.set_quota(permissions.quota);
+        }
+    }
+
+    /// Counts a request of this size, applies the quota, and authorizes it. Returns how long it has to wait. After a wait, call
+    /// [`Self::refresh`] and [`Self::authorize`].
+    ///
+    /// # Errors
+    /// `QuotaExceeded`, and those of [`Caller::authorize`].
+    pub fn admit<'k>(
+        &mut self,
+        action: Action,
+        keys: impl IntoIterator<Item = Keys<'k>>,
+        bytes: usize,
+        timeout: Option<Duration>,
+    ) -> Result<Duration, Failure> {
+        if let Err(failure) = &self.permissions {
+            self.tally.count(bytes);
+            return Err(failure.clone());
+        }
+        // A write that the client gives up while it waits would have an unknown outcome.
+        let patience = timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2));
+        let wait = self.tally.admit(bytes, true, patience)?;
+        self.authorize(action, keys)?;
+        Ok(wait)
+    }
+
+    /// Checks that the caller may do something with some keys.
+    ///
+    /// # Errors
+    /// Those of [`Caller::authorize`].
+    pub fn authorize<'k>(&self, action: Action, keys: impl IntoIterator<Item = Keys<'k>>) -> Result<(), Failure> {
+        self.caller.authorize_with(self.permissions.as_ref().map_err(Clone::clone)?, action, keys)
+    }
+
+    /// Notes how many of the admitted requests have no reply yet.
+    pub fn set_in_flight(&mut self, requests: usize) {
+        self.tally.keep(requests);
+    }
+}
