@@ -22,13 +22,16 @@ const ANSWER_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of nodes to remember. A cluster has fewer members.
 const NODES_MAX: usize = 64;
 
-/// The URLs of a node, as far as they exist and are known.
+/// The URLs of a node by the names of its ports, as far as they exist and are known.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct Addresses {
-    /// The HTTP port.
-    pub http: Option<String>,
-    /// The port for clients of etcd.
-    pub etcd: Option<String>,
+pub struct Addresses(pub BTreeMap<String, Option<String>>);
+
+impl Addresses {
+    /// Returns the URL of the port with this name.
+    #[must_use]
+    pub fn url(&self, port: &str) -> Option<String> {
+        self.0.get(port)?.clone()
+    }
 }
 
 /// Finds the [`Addresses`] of nodes.

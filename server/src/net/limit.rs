@@ -13,27 +13,16 @@ use futures::task::AtomicWaker;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::Port;
-
 /// Memory that an idle connection may need, in bytes: buffers of TLS and of HTTP/2.
 const CONNECTION_BYTES: u64 = 64 << 10;
-/// Maximum number of connections from other nodes. Each node opens a few.
-const PEER_CONNECTIONS_MAX: usize = 64;
-/// Maximum number of connections for HTTP. A browser opens up to six.
-const HTTP_CONNECTIONS_MAX: usize = 64;
 
-/// Returns the maximum number of open connections of a port. The store keeps at least half of the files that the
-/// process may open, and connections use at most as much memory as the store.
+/// Returns the maximum number of open connections of clients, if `others` are reserved for other callers. The store keeps at
+/// least half of the files that the process may open, and connections use at most as much memory as the store.
 #[must_use]
-pub fn connections_max(port: Port, memory_limit: u64) -> usize {
+pub fn connections_max(others: usize, memory_limit: u64) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let others = (PEER_CONNECTIONS_MAX + HTTP_CONNECTIONS_MAX) as u64;
-    let max = (files / 2).saturating_sub(others).min(memory_limit / CONNECTION_BYTES).max(1);
-    match port {
-        Port::Clients | Port::Etcd => usize::try_from(max).unwrap_or(usize::MAX),
-        Port::Peers => PEER_CONNECTIONS_MAX,
-        Port::Http => HTTP_CONNECTIONS_MAX,
-    }
+    let max = (files / 2).saturating_sub(others as u64).min(memory_limit / CONNECTION_BYTES).max(1);
+    usize::try_from(max).unwrap_or(usize::MAX)
 }
 
 /// The open connections of a port.

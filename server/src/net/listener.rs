@@ -22,7 +22,7 @@ use tokio_util::either::Either;
 
 use super::limit::Places;
 use super::link::{Link, Socket};
-use super::{Certificate, Connection, Port, Tls};
+use super::{Certificate, Connection, H2, Port, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ impl PortState {
                 // The caller gave up while it was waiting.
                 Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
                 Err(e) => {
-                    tracing::warn!(callers = self.port.callers(), error = %e, "cannot accept a connection");
+                    tracing::warn!(callers = self.port.callers, error = %e, "cannot accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -154,7 +154,7 @@ impl PortState {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let certificate = chain.split_first().and_then(|(own, others)| Certificate::parse(own, others));
                 if let Some(certificate) = &certificate {
-                    if self.port == Port::Peers {
+                    if self.port.is_for_nodes {
                         tls.add_peer(remote.ip(), certificate);
                     }
                     let connection =
@@ -178,7 +178,7 @@ impl PortState {
         };
         let connection = Connection { remote, certificate, activity };
         let mut read_again: &[u8] = &[];
-        if matches!(self.port, Port::Clients | Port::Peers) {
+        if self.port.alpn == [H2] {
             let mut first = [0; PREFACE.len()];
             bytes.read_exact(&mut first).await?;
             if first != PREFACE {
@@ -204,7 +204,7 @@ impl PortState {
         tokio::select! {
             () = tls.ca_removed(&chain, at) => validity.remove_ca(),
             // The certificates of all nodes often expire in the same minute, and that must not stop the cluster.
-            () = validity.expired(), if self.port != Port::Peers => {}
+            () = validity.expired(), if !self.port.is_for_nodes => {}
         }
         connection.activity.close();
         self.log_rejection(connection.remote.ip(), validity.problem().unwrap_or_default().to_owned());
@@ -217,7 +217,7 @@ impl PortState {
             *rejections = Rejections::default();
         }
         if rejections.logged.len() < REJECTIONS_MAX && rejections.logged.insert((caller, why.clone())) {
-            tracing::warn!(callers = self.port.callers(), %caller, %why, "rejected a connection");
+            tracing::warn!(callers = self.port.callers, %caller, %why, "rejected a connection");
         }
     }
 }

@@ -44,27 +44,18 @@ pub struct Connection {
     activity: Arc<limit::Activity>,
 }
 
-/// A port of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// gRPC for clients and operators.
-    Clients,
-    /// gRPC for the other nodes. With TLS, it accepts only certificates of nodes.
-    Peers,
-    /// HTTP for monitoring, browsers and load balancers.
-    Http,
-    /// gRPC and JSON for the clients of etcd.
-    Etcd,
+/// How a port treats new connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Port {
+    /// Name of the callers, for log lines.
+    pub callers: &'static str,
+    /// The protocols that TLS offers. If that is only [`H2`], a connection must start with the preface of HTTP/2.
+    pub alpn: &'static [&'static str],
+    /// With TLS, the port accepts only the certificates of nodes.
+    pub is_for_nodes: bool,
 }
 
-impl Port {
-    /// Name of the callers, for log lines.
-    const fn callers(self) -> &'static str {
-        match self {
-            Port::Clients => "clients",
-            Port::Peers => "peers",
-            Port::Http => "HTTP",
-            Port::Etcd => "etcd clients",
-        }
-    }
-}
+/// The name of HTTP/2 in TLS.
+pub const H2: &str = "h2";
+/// The name of HTTP/1.1 in TLS.
+pub const HTTP1: &str = "http/1.1";

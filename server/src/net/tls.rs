@@ -112,10 +112,9 @@ struct Loaded {
     pem: Pem,
     /// Checks that one of the CAs has signed the certificate of a caller.
     callers: Arc<dyn ClientCertVerifier>,
-    clients: Arc<ServerConfig>,
-    peers: Arc<ServerConfig>,
-    http: Arc<ServerConfig>,
-    etcd: Arc<ServerConfig>,
+    /// For the ports that everybody may use, and for those that only nodes may use.
+    for_all: ServerConfig,
+    for_nodes: ServerConfig,
     /// For connections to other nodes.
     outgoing: Arc<ClientTlsConfig>,
     expires: Timestamp,
@@ -202,13 +201,9 @@ impl Tls {
 
     pub(super) fn acceptor(&self, port: Port) -> TlsAcceptor {
         let loaded = self.loaded.borrow();
-        let config = match port {
-            Port::Clients => &loaded.clients,
-            Port::Peers => &loaded.peers,
-            Port::Http => &loaded.http,
-            Port::Etcd => &loaded.etcd,
-        };
-        TlsAcceptor::from(Arc::clone(config))
+        let mut config = if port.is_for_nodes { loaded.for_nodes.clone() } else { loaded.for_all.clone() };
+        config.alpn_protocols = port.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
+        TlsAcceptor::from(Arc::new(config))
     }
 
     /// Loads changed files, and warns before the certificate expires. Never ends.
@@ -277,7 +272,7 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
     let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
     callers.verify_client_cert(own, intermediates, UnixTime::now()).map_err(explain)?;
     let expires = expiry(own, intermediates).context("the certificate has no end date")?;
-    let config = |port| server_config(port, &chain, &pem.key, &roots, &provider);
+    let config = |is_for_nodes| server_config(is_for_nodes, &chain, &pem.key, &roots, &provider);
     let outgoing = ClientTlsConfig::new()
         .ca_certificate(PemCertificate::from_pem(&pem.ca))
         .identity(Identity::from_pem(&pem.cert, &pem.key))
@@ -286,10 +281,8 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
         version,
         pem: pem.clone(),
         callers,
-        clients: config(Port::Clients)?,
-        peers: config(Port::Peers)?,
-        http: config(Port::Http)?,
-        etcd: config(Port::Etcd)?,
+        for_all: config(false)?,
+        for_nodes: config(true)?,
         outgoing: Arc::new(outgoing),
         expires,
     })
@@ -327,41 +320,33 @@ fn explain(e: rustls::Error) -> anyhow::Error {
 }
 
 fn server_config(
-    port: Port,
+    is_for_nodes: bool,
     chain: &[CertificateDer<'static>],
     key: &[u8],
     roots: &Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,
-) -> anyhow::Result<Arc<ServerConfig>> {
+) -> anyhow::Result<ServerConfig> {
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
-    let verifier = match port {
-        // Clients without a certificate use a token.
-        Port::Clients | Port::Http | Port::Etcd => verifier.allow_unauthenticated(),
-        Port::Peers => verifier,
-    };
-    let verifier = Arc::new(SubjectVerifier { chain: verifier.build()?, port });
+    // Clients without a certificate use a token.
+    let verifier = if is_for_nodes { verifier } else { verifier.allow_unauthenticated() };
+    let verifier = Arc::new(SubjectVerifier { chain: verifier.build()?, is_for_nodes });
     let key = PrivateKeyDer::from_pem_slice(key).context("the key file is malformed")?;
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain.to_vec(), key)
         .context("the key does not belong to the certificate")?;
-    config.alpn_protocols = match port {
-        Port::Clients | Port::Peers => vec![b"h2".to_vec()],
-        Port::Http => vec![b"http/1.1".to_vec()],
-        Port::Etcd => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
-    };
     // Every connection must prove again that its certificate is valid.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// Verifies a certificate and also its subject: only nodes may use the port for peers.
 #[derive(Debug)]
 struct SubjectVerifier {
     chain: Arc<dyn ClientCertVerifier>,
-    port: Port,
+    is_for_nodes: bool,
 }
 
 impl ClientCertVerifier for SubjectVerifier {
@@ -385,7 +370,7 @@ impl ClientCertVerifier for SubjectVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
         match Certificate::parse(end_entity, intermediates) {
-            Some(c) if self.port != Port::Peers || c.kind == Kind::Node => Ok(verified),
+            Some(c) if !self.is_for_nodes || c.kind == Kind::Node => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }

@@ -3,16 +3,13 @@
 //! It serves people, monitoring systems and load balancers. They have their own port, so that clients cannot keep them
 //! out.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::middleware::from_fn_with_state;
 use axum::serve::IncomingStream;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::access::Gate;
@@ -22,31 +19,6 @@ use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::forward::Forwarder;
 use crate::protocols::guard;
 use crate::protocols::http::{self, failure, same_site};
-
-/// The default address.
-const DEFAULT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7402);
-
-/// Binds the configured address. Without one, uses port 7402, or any free port if another node on this machine has it.
-///
-/// # Errors
-/// The address is in use, or does not belong to this machine.
-pub(super) async fn bind(configured: Option<SocketAddr>) -> anyhow::Result<TcpListener> {
-    if let Some(addr) = configured {
-        return TcpListener::bind(addr)
-            .await
-            .with_context(|| format!("cannot listen on {addr}; choose another address with --http-listen"));
-    }
-    match TcpListener::bind(DEFAULT).await {
-        Ok(listener) => Ok(listener),
-        Err(_) => {
-            let listener =
-                TcpListener::bind((DEFAULT.ip(), 0)).await.context("cannot listen on the loopback address")?;
-            let addr = listener.local_addr()?;
-            tracing::info!(%addr, "port 7402 is in use, so the HTTP port of this node is another one");
-            Ok(listener)
-        }
-    }
-}
 
 /// Serves requests until `end` is true. Open connections then have two seconds to finish.
 pub(super) async fn serve(router: Router, listener: Listener, mut end: watch::Receiver<bool>) {

@@ -12,6 +12,7 @@ mod lost_writes;
 mod new_cluster;
 mod observer;
 mod ports;
+mod servers;
 mod signs;
 mod systemd;
 mod takeover;
@@ -38,10 +39,13 @@ use crate::directory;
 use crate::events;
 use crate::net::Tls;
 use crate::peers::GrpcTransport;
+use crate::protocols::links::follow_links;
 use crate::service::Service;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
-use ports::{Listeners, Servers, bind_and_claim};
+use ports::{Listeners, bind_and_claim};
+pub use ports::{PORTS, PortEntry};
+use servers::Servers;
 
 /// Maximum time for an orderly stop. After that, the process ends anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -150,16 +154,12 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 
     let (end_tx, end) = watch::channel(false);
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
-    let servers = Servers::new(config, &listeners, &driver, &service, &archive, tls.clone());
-    let ready_line = ReadyLine {
-        config,
-        client: listeners.client_addr,
-        peer: listeners.peer_addr,
-        http: listeners.http_addr,
-        etcd: listeners.etcd_addr,
-    };
-    let ports = servers.serve(config, listeners, &peers_runtime.handle, &end)?;
-    let tasks = start_tasks(config, &driver, servers.node(), &end);
+    let node =
+        Node::new(config, Arc::clone(&driver), service, archive.clone(), listeners.addresses(config), tls.clone());
+    let ready_line = ReadyLine { config, ports: listeners.describe() };
+    let servers = Servers::new(config, node.clone(), Arc::clone(&driver), end.clone());
+    let ports = servers.serve(listeners, &peers_runtime.handle)?;
+    let tasks = start_tasks(config, &driver, &node, &end);
 
     let outcome = tokio::select! {
         outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
@@ -203,6 +203,7 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &watch::
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
         tokio::spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
+        tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),
         tokio::spawn(events::store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),
         tokio::spawn(archive.clone().compare_timelines(Arc::clone(driver), end.clone())),
@@ -292,25 +293,15 @@ async fn report_set_aside(text: String) -> Ended {
 /// The line on standard output that tells scripts and tests that the node is ready.
 struct ReadyLine<'a> {
     config: &'a Config,
-    client: SocketAddr,
-    peer: SocketAddr,
-    http: SocketAddr,
-    etcd: Option<SocketAddr>,
+    /// The ports before the role, and those after it.
+    ports: (String, String),
 }
 
 impl ReadyLine<'_> {
     fn print(&self, driver: &Driver) {
         let role = driver.role().borrow().clone();
-        let line = format!(
-            "ready node={} client={} peer={} http={} role={} epoch={}{}",
-            self.config.node_id,
-            self.client,
-            self.peer,
-            self.http,
-            role.role.as_str(),
-            role.epoch,
-            self.etcd.map_or_else(String::new, |addr| format!(" etcd={addr}"))
-        );
+        let (id, (before, after)) = (self.config.node_id, &self.ports);
+        let line = format!("ready node={id}{before} role={} epoch={}{after}", role.role.as_str(), role.epoch);
         let mut out = std::io::stdout().lock();
         // Ignore errors: standard output may be closed.
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());

@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::directory;
 use crate::format::size;
 use crate::net::{Tls, TlsFiles};
+use crate::node::PORTS;
 
 /// Number of syncs to measure, and the maximum time for all of them.
 const SYNCS: usize = 200;
@@ -111,12 +112,10 @@ pub(in crate::cli) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Re
     if is_running {
         findings.push(Finding::ok("ports", "a node runs here already"));
     } else {
-        let http = config.http_listen.map(|addr| ("listen.http", addr));
-        let etcd = config.etcd_listen.map(|addr| ("listen.etcd", addr));
-        for (key, addr) in
-            [("listen.client", config.listen), ("listen.peer", config.peer_listen)].into_iter().chain(http).chain(etcd)
-        {
-            findings.push(port(key, addr).await);
+        for entry in PORTS {
+            if let Some(addr) = (entry.address)(&config) {
+                findings.push(port(entry.setting, addr).await);
+            }
         }
     }
     findings.extend(other_nodes(&config).await);

@@ -19,7 +19,7 @@ impl Cluster for Etcd {
         let book = &self.node.addresses;
         let me = status.node_id;
         let urls = status.members.iter().map(|m| async move {
-            if m.node_id == me { book.own().etcd.clone() } else { book.of(&m.peer_addr).await.etcd }
+            if m.node_id == me { book.own().url("etcd") } else { book.of(&m.peer_addr).await.url("etcd") }
         });
         let urls = futures::future::join_all(urls).await;
         let member = |(m, url): (&v1::Member, Option<String>)| Member {

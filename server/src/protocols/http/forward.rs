@@ -46,5 +46,5 @@ pub(super) async fn to_primary(
 
 async fn http_url(node: &Node, client_addr: &str) -> Option<String> {
     let members = node.service.cluster().configuration.as_ref()?.rule.members.clone();
-    node.addresses.of(&members.iter().find(|m| m.client_addr == client_addr)?.addr).await.http
+    node.addresses.of(&members.iter().find(|m| m.client_addr == client_addr)?.addr).await.url("http")
 }
