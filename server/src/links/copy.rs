@@ -20,11 +20,11 @@ use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use super::compare::{self, Asked};
-use super::merge::{Times, merge};
+use super::decide::{Action, Decision, LocalFacts, Side, decide};
 use super::stored::{self, STATE};
 use super::{Link, Links, VERSION, conflicts, message};
 use crate::service::stamps::encoding::{self, Here, Item, Items, MARKERS, RESENT};
-use crate::service::stamps::item::{Origin, Stamp};
+use crate::service::stamps::item::Origin;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline, detach_from_lease, put_next_version};
 
@@ -302,7 +302,7 @@ impl Copier {
     /// to store the position.
     fn write(&mut self, work: Work<'_>, must_store: bool, counts: &mut Counts) -> Result<(), Failure> {
         let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-            let Some((batch, counts, has_changed)) = self.decide(newest, work)? else { return Ok((None, None)) };
+            let Some((batch, counts, has_changed)) = self.build_record(newest, work)? else { return Ok((None, None)) };
             Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(counts)))
         });
         let done = match done {
@@ -338,7 +338,7 @@ impl Copier {
     }
 
     /// Returns a record, and whether it has more than the position. Returns `None` if the link was removed.
-    fn decide(&self, newest: &Newest, work: Work<'_>) -> Result<Option<(Batch, Counts, bool)>, Error> {
+    fn build_record(&self, newest: &Newest, work: Work<'_>) -> Result<Option<(Batch, Counts, bool)>, Error> {
         let (view, now) = (newest.view().with_expired(), newest.time());
         let link = stored::get::<StoredLink>(&view, &self.link.key(SystemKey::Link))?.filter(|l| l.id == self.link.id);
         let Some((link, mut state)) = link.zip(stored::get::<LinkState>(&view, &STATE)?) else { return Ok(None) };
@@ -350,27 +350,28 @@ impl Copier {
         let (mut batch, mut counts, mut unchanged) = (Batch::new(), Counts::default(), true);
         for (key, theirs) in work.changes {
             let here = self.items.get(&view, key)?;
-            // A leased value outlasts a marker. Two clusters with such values would send each other the marker forever.
-            let is_known_marker = |item: &Item| item.is_marker() && my_seen.of(key).covers(item.stamp);
-            if here.as_ref().is_some_and(|here| here.is_leased) && theirs.as_ref().is_some_and(is_known_marker) {
-                continue;
-            }
-            let mine = here.as_ref().map(|here| &here.item);
-            state.ahead_us = state.ahead_us.max(theirs.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
-            let (merged, losers) = match state.joining && seen.of(key).0.is_empty() {
-                // What a joining cluster has only saves transfers.
-                true => (theirs.clone(), Vec::new()),
-                false => resolve(now, mine, &my_seen.of(key), theirs.as_ref(), &their_seen.of(key)),
+            let facts = LocalFacts {
+                is_leased: here.as_ref().is_some_and(|here| here.is_leased),
+                is_from_before_join: state.joining && seen.of(key).0.is_empty(),
             };
+            let (my_times, their_times) = (my_seen.of(key), their_seen.of(key));
+            let mine = Side { item: here.as_ref().map(|here| &here.item), seen: &my_times };
+            let decision = decide(now.0, &mine, &Side { item: theirs.as_ref(), seen: &their_times }, facts);
+            let Some(Decision { merged, losers, action }) = decision else { continue };
+            state.ahead_us = state.ahead_us.max(theirs.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
             for loser in &losers {
                 let name = |origin| self.name_of(origin, &state, work.at);
                 counts.conflicts += conflicts::add(newest, &mut batch, key, loser, merged.as_ref(), name)?;
             }
-            if !work.only_losers
-                && store_item(&mut batch, key, here.as_ref(), merged.as_ref(), !losers.is_empty(), now)?
-            {
-                counts.copied += 1;
-                unchanged &= merged == *theirs;
+            match (action, &merged) {
+                _ if work.only_losers => {}
+                (Action::Store, _) => {
+                    store_item(&mut batch, key, here.as_ref(), merged.as_ref(), now)?;
+                    counts.copied += 1;
+                    unchanged &= merged == *theirs;
+                }
+                (Action::Resend, Some(item)) => resend_item(&mut batch, key, item)?,
+                (Action::Resend | Action::Keep, _) => {}
             }
             unchanged &= losers.is_empty();
         }
@@ -413,67 +414,28 @@ fn too_large(e: &impl std::fmt::Display) -> Failure {
     Failure::new(Code::Limit, Class::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
 }
 
-/// Merges two states of a key, and handles what depends on the content of values. Returns the new item and the losers.
-fn resolve(
-    now: CommitTs,
-    mine: Option<&Item>,
-    seen: &Times,
-    theirs: Option<&Item>,
-    their_seen: &Times,
-) -> (Option<Item>, Vec<Item>) {
-    let (mut merged, loser) = merge(now.0, mine, seen, theirs, their_seen);
-    let mut losers = Vec::from_iter(loser);
-    // A put or delete that knew the beginning of a part removes all of it. Later increments must not vanish without a trace.
-    for (item, other_seen) in [(mine, their_seen), (theirs, seen)] {
-        for (origin, part) in item.iter().flat_map(|item| &item.parts) {
-            let is_kept =
-                merged.iter().chain(&losers).any(|i| i.parts.get(origin).is_some_and(|p| p.first == part.first));
-            if !is_kept && !other_seen.covers(Stamp(part.last, *origin)) {
-                losers.push(Item { parts: BTreeMap::from([(*origin, *part)]), ..Item::default() });
-            }
-        }
+/// Puts an item into the log without changing its key.
+fn resend_item(batch: &mut Batch, key: &[u8], item: &Item) -> Result<(), Error> {
+    if item.is_marker() {
+        return encoding::put_marker(batch, key, item.stamp);
     }
-    // Increments may meet a value that expires or is no number. The result must not depend on the time or on the cluster.
-    if let Some(item) = merged.as_mut().filter(|item| !item.parts.is_empty()) {
-        let is_number = item.value.as_ref().is_none_or(|value| encoding::number(&value.data).is_some());
-        if item.expiry.is_some_and(|expiry| item.parts.values().any(|part| part.first >= expiry)) {
-            // A new number has begun after the value expired.
-            (item.value, item.expiry) = (None, None);
-        } else if item.expiry.is_some() || !is_number {
-            losers.push(Item { parts: std::mem::take(&mut item.parts), ..Item::default() });
-        }
-    }
-    (merged, losers)
+    Ok(encoding::encode(item, |value| batch.put_with(RESENT, key, &value)?.delete_in(RESENT, key).map(drop))?)
 }
 
-/// Adds the result of a merge to a batch. Returns whether it changes the key.
+/// Replaces the state of a key.
 fn store_item(
     batch: &mut Batch,
     key: &[u8],
     here: Option<&Here>,
     merged: Option<&Item>,
-    is_conflict: bool,
     now: CommitTs,
-) -> Result<bool, Error> {
-    // A lock must not end because another cluster has deleted a key of the same name.
-    let keeps_lease = here.is_some_and(|here| here.is_leased) && merged.is_none_or(Item::is_marker);
-    if keeps_lease || merged == here.map(|here| &here.item) {
-        // All clusters need the result of a conflict. Clients must not see a change.
-        match merged.filter(|_| is_conflict) {
-            Some(item) if item.is_marker() => encoding::put_marker(batch, key, item.stamp)?,
-            Some(item) => {
-                encoding::encode(item, |value| batch.put_with(RESENT, key, &value)?.delete_in(RESENT, key).map(drop))?
-            }
-            None => {}
-        }
-        return Ok(false);
-    }
+) -> Result<(), Error> {
     let stored = here.and_then(|here| here.etcd);
     match merged {
         Some(item) if !item.is_marker() => {
             let previous = stored.filter(|_| here.is_some_and(|here| here.item.expiry.is_none_or(|e| e > now.0)));
             encoding::encode(item, |value| put_next_version(batch, key, value, previous, 0))?;
-            return Ok(true);
+            return Ok(());
         }
         _ if stored.is_some() => {
             batch.delete_in(Keyspace::USER, key)?;
@@ -486,5 +448,5 @@ fn store_item(
         // An older marker must not take the place of the value.
         None => _ = batch.delete_in(MARKERS, key)?,
     }
-    Ok(true)
+    Ok(())
 }

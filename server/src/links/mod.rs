@@ -1,7 +1,7 @@
 //! Links between clusters that all accept writes.
 //!
 //! A link only reads: the primary follows the log of the other cluster (`serve`), and writes what it finds into its own log
-//! (`copy`). Every value has a stamp (`service::stamps`), and `merge` decides between two states of a key. If the log does not reach
+//! (`copy`). Every value has a stamp (`service::stamps`), and `decide` chooses between two states of a key. If the log does not reach
 //! back far enough, the clusters compare their keys (`compare`). The copies, what was seen, and the position in the other log
 //! must always be in the same record.
 
@@ -9,6 +9,7 @@ mod admin;
 mod compare;
 mod conflicts;
 mod copy;
+mod decide;
 mod merge;
 mod message;
 mod serve;

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::admin::new_origin;
+use super::decide::is_marker_needed;
 use super::merge::{Seen, Until};
 use super::stored::{self, STATE};
 use super::{Known, Link, Links, Live};
@@ -229,10 +230,10 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Seen)], start: &[u8
             break;
         }
         let stamp = encoding::marker(&entry.envelope)?.stamp;
-        let is_seen =
-            links.iter().all(|(reached, seen)| reached.contains(&entry.key) && seen.of(&entry.key).covers(stamp));
         // A value has replaced the marker. If the marker is from before the join, no other cluster will ever see it.
-        match is_seen || view.get_with(Keyspace::USER, &entry.key, |_, _| ())?.is_some() {
+        match !is_marker_needed(links, &entry.key, stamp)
+            || view.get_with(Keyspace::USER, &entry.key, |_, _| ())?.is_some()
+        {
             true => unneeded.push(entry),
             false => step.kept += 1,
         }

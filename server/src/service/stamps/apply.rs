@@ -12,7 +12,7 @@ use mainstay_engine::{Error, Lsn, Result};
 
 use super::Clock;
 use super::encoding::{self, Item, Items, LEASED_FIELD, put_marker, stamp_field, stamp_of};
-use super::item::{Part, Stamp};
+use super::item::Stamp;
 use crate::service::expiry::{INDEX_PREFIX, put_value};
 use crate::service::system_keys::SystemKey;
 
@@ -112,21 +112,12 @@ pub(in crate::service) fn add_part(
         // A put or delete of the same write has the same time, and a part must begin later.
         Some(_) => return Ok(false),
     };
-    let mut item = match here {
+    let item = match here {
         Some(here) if here.is_leased || here.etcd.is_some_and(|field| field.lease != 0) => return Ok(false),
         Some(here) => here.item,
         None => Item::default(),
     };
-    match item.expiry.take() {
-        // Parts would outlive the number.
-        Some(expiry) if expiry > newest.time().0 => return Ok(false),
-        Some(_) => item.value = None,
-        None => {}
-    }
-    let Stamp(time, origin) = clock.stamp(newest.time());
-    let part = item.parts.entry(origin).or_insert(Part { sum: 0, first: time, last: time });
-    let Some(sum) = part.sum.checked_add(by) else { return Ok(false) };
-    (part.sum, part.last) = (sum, time);
+    let Some(item) = item.incremented(newest.time().0, clock.stamp(newest.time()), by) else { return Ok(false) };
     encoding::encode(&item, |value| put_value(batch, key, &value)).map_err(Error::from)?;
     Ok(true)
 }

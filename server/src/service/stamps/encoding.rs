@@ -14,7 +14,7 @@ use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Lsn, Result};
 
-use super::item::{self, Origin, Part, Stamp, Time};
+use super::item::{self, Origin, Part, Payload, Stamp, Time};
 use crate::service::expiry::indexed_key;
 use crate::service::metadata::{EtcdField, Portable, next_field};
 use crate::service::system_keys::SystemKey;
@@ -39,6 +39,12 @@ pub(crate) struct Content {
     pub data: Bytes,
     /// The fields of the metadata that travel with the value.
     pub fields: Bytes,
+}
+
+impl Payload for Content {
+    fn is_number(&self) -> bool {
+        number(&self.data).is_some()
+    }
 }
 
 pub(crate) type Item = item::Item<Content>;

@@ -22,7 +22,13 @@ pub struct Part {
     pub last: Time,
 }
 
-/// The state of a key. Without a value and parts, it is the marker of a delete. The rules only pass the value on.
+/// What a put has written, as far as the rules look at it.
+pub trait Payload: Clone + PartialEq {
+    /// Whether increments can be added to it.
+    fn is_number(&self) -> bool;
+}
+
+/// The state of a key. Without a value and parts, it is the marker of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item<V> {
     /// The stamp of the put or delete.
@@ -52,6 +58,21 @@ impl<V: Clone> Item<V> {
     #[must_use]
     pub fn has_ended(&self, now: u64) -> bool {
         self.is_marker() || self.expiry.is_some_and(|expiry| expiry <= now)
+    }
+
+    /// Adds an increment with this stamp to the part of its origin. `now` is a commit timestamp. Returns `None` if the new
+    /// number must be written as a put instead, so that the last writer wins.
+    #[must_use]
+    pub fn incremented(mut self, now: u64, Stamp(time, origin): Stamp, by: i64) -> Option<Self> {
+        match self.expiry.take() {
+            // Parts would outlive the number.
+            Some(expiry) if expiry > now => return None,
+            Some(_) => self.value = None,
+            None => {}
+        }
+        let part = self.parts.entry(origin).or_insert(Part { sum: 0, first: time, last: time });
+        (part.sum, part.last) = (part.sum.checked_add(by)?, time);
+        Some(self)
     }
 
     /// The highest time in the item.
