@@ -4,21 +4,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use crate::links::merge::{Seen, Until};
-use crate::service::stamps::item::{self, Origin, Stamp, Time};
+use crate::service::stamps::item::{self, Origin, Payload, Stamp, Time};
 
 pub(super) type Key = u8;
 pub(super) type Lsn = u64;
 /// Number of a write in the ledger.
 pub(super) type Id = usize;
 pub(super) type Item = item::Item<Value>;
-/// A version that lost. The ID is that of its value.
-pub(super) type Conflict = (Key, Stamp, Option<Id>);
+/// A version that lost, by its key and stamp.
+pub(super) type Conflict = (Key, Stamp, Lost);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lost {
+    Delete,
+    Value(Id),
+    /// The increments of an origin from the stamp up to this time.
+    Increments(Time),
+}
+
+/// Returns the entries for the list of conflicts.
+pub(super) fn conflicts_of(key: Key, loser: &Item) -> impl Iterator<Item = Conflict> {
+    let lost = loser.value.map_or(Lost::Delete, |value| Lost::Value(value.id));
+    let write = (loser.stamp != Stamp::default()).then_some((key, loser.stamp, lost));
+    let parts = loser.parts.iter().map(move |(origin, p)| (key, Stamp(p.first, *origin), Lost::Increments(p.last)));
+    write.into_iter().chain(parts)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Value {
     pub(super) number: i64,
+    /// The value is not a number.
+    pub(super) is_text: bool,
     /// The write that set it. Only the checks use this.
     pub(super) id: Id,
+}
+
+impl Payload for Value {
+    fn is_number(&self) -> bool {
+        !self.is_text
+    }
 }
 
 /// Returns what a client reads.
@@ -36,9 +60,13 @@ impl Ids {
         self.0[id / 64] |= 1 << (id % 64);
     }
 
+    pub(super) const fn contains(&self, id: Id) -> bool {
+        self.0[id / 64] >> (id % 64) & 1 == 1
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = Id> {
-        let bits = self.0;
-        (0..bits.len() * 64).filter(move |id| bits[id / 64] >> (id % 64) & 1 == 1)
+        let ids = *self;
+        (0..ids.0.len() * 64).filter(move |id| ids.contains(*id))
     }
 }
 
@@ -85,6 +113,8 @@ pub(super) struct Cluster {
     /// Time of our newest stamp.
     pub(super) own: Time,
     pub(super) items: BTreeMap<Key, Item>,
+    /// The keys whose value has a lease. Their items are markers.
+    pub(super) leased: BTreeSet<Key>,
     pub(super) seen: Seen,
     pub(super) links: Vec<Option<Link>>,
     /// The part of `seen`, `links` and `ahead` that is in the log, and so survives a crash.
@@ -113,10 +143,10 @@ impl Cluster {
         self.ahead = self.ahead.max(item.newest().saturating_sub(self.commit));
     }
 
-    /// Appends a record with the state of some keys. `log` says whether it also stores `seen` and the positions.
+    /// Appends a record with the state of some keys, after the changes that it has. `log` says whether it also stores `seen` and the positions.
     pub(super) fn append(&mut self, keys: &BTreeSet<Key>, log: bool, mut record: Record) {
         self.lsn += 1;
-        record.changes = keys.iter().map(|k| (*k, self.items.get(k).cloned(), self.last.get(k).copied())).collect();
+        record.changes.extend(keys.iter().map(|k| (*k, self.items.get(k).cloned(), self.last.get(k).copied())));
         if log {
             self.links.iter_mut().flatten().for_each(|l| l.must_report = false);
             self.logged = (self.seen.clone(), self.links.clone());

@@ -1,7 +1,7 @@
-//! A random simulation of two to four linked clusters, which decide with the server's `merge` and `Seen`.
+//! A random simulation of two to four linked clusters, which decide with the server's `decide`, `merge` and `Seen`.
 //!
-//! The clusters around these two are a model: the server's code for following, comparing and storing is tested with real
-//! processes. Leases, digests and the limits of a record are not simulated.
+//! The clusters around these are a model: the server's code for following, comparing and storing is tested with real
+//! processes. Digests and the limits of a record are not simulated.
 
 mod cluster;
 mod copy;
@@ -17,26 +17,31 @@ use rules::{Rule, Rules};
 use world::World;
 
 /// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds.
-const NEEDED: [(Rule, u64); 19] = [
+const NEEDED: [(Rule, u64); 24] = [
     (Rule::GoneWins, 1),
-    (Rule::OriginBreaksTies, 2237),
-    (Rule::WinnerIsSent, 2037),
+    (Rule::OriginBreaksTies, 230),
+    (Rule::WinnerIsSent, 2247),
     (Rule::LoserIsKept, 0),
-    (Rule::ConflictsAreCopied, 297),
-    (Rule::StampsGrow, 29),
+    (Rule::ConflictsAreCopied, 327),
+    (Rule::StampsGrow, 51),
     (Rule::CopyKeepsStamp, 0),
     (Rule::DeleteLeavesMarker, 10),
-    (Rule::MarkerWaits, 10),
-    (Rule::MarkerWaitsForComparison, 13329),
+    (Rule::MarkerWaits, 9),
+    (Rule::MarkerWaitsForComparison, 30795),
     (Rule::OneRecord, 0),
-    (Rule::ComparedKeysCount, 34),
-    (Rule::OtherKeysAreSkipped, 5),
+    (Rule::ComparedKeysCount, 5),
+    (Rule::OtherKeysAreSkipped, 107),
     (Rule::OtherKeysDoNotCount, 0),
-    (Rule::PagesInOrder, 2),
-    (Rule::NewOrigin, 6),
-    (Rule::PositionNamesTimeline, 33),
+    (Rule::PagesInOrder, 1),
+    (Rule::NewOrigin, 0),
+    (Rule::PositionNamesTimeline, 19),
     (Rule::NumbersHaveParts, 0),
-    (Rule::JoinWithoutData, 26),
+    (Rule::JoinWithoutData, 16),
+    (Rule::LeaseOutlastsDelete, 0),
+    (Rule::KnownMarkerIsIgnored, 2),
+    (Rule::LostIncrementsAreListed, 0),
+    (Rule::PartsNeedLastingNumber, 2),
+    (Rule::NumberBeginsAfterExpiry, 49),
 ];
 
 fn variable(name: &str) -> Option<u64> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::{Id, Lsn, shown};
-use super::world::{DAY, KEYS, NUMBERS, Op, PLAIN, World, Write};
+use super::cluster::{Id, Lost, Lsn, shown};
+use super::world::{DAY, KEYS, LOCK, MIXED, NUMBERS, Op, PLAIN, World, Write};
 
 impl World {
     /// Repairs everything, and lets the clusters exchange what they have. Returns false if that does not end.
@@ -26,17 +26,48 @@ impl World {
         false
     }
 
+    /// Each increment that meets puts and deletes still counts, was known to one of them, or is a listed conflict.
+    fn check_increments(&self, survived: &BTreeSet<Id>) -> Result<(), String> {
+        let writes = || self.ledger.iter().enumerate().filter(|(_, write)| write.key == MIXED);
+        let parts = self.clusters[0].items.get(&MIXED).into_iter().flat_map(|item| &item.parts);
+        let mut explained: Vec<_> = parts.map(|(origin, part)| (*origin, part.first..=part.last)).collect();
+        for (key, first, lost) in self.clusters.iter().flat_map(|c| &c.conflicts) {
+            if let (MIXED, Lost::Increments(last)) = (*key, lost) {
+                explained.push((first.1, first.0..=*last));
+            }
+        }
+        for (id, write) in writes().filter(|(id, write)| matches!(write.op, Op::Add(_)) && survived.contains(id)) {
+            let is_explained =
+                explained.iter().any(|(origin, times)| *origin == write.stamp.1 && times.contains(&write.stamp.0));
+            let is_replaced = || writes().any(|(_, other)| !matches!(other.op, Op::Add(_)) && other.knew.contains(id));
+            if !is_explained && !is_replaced() && !self.two_restored {
+                return Err(format!("increment {id} was lost silently"));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns what is wrong at the end.
     pub(super) fn verdict(&mut self) -> Result<(), String> {
-        if !self.settle() {
-            return Err("the clusters never stop sending".into());
+        for _ in ["with the leases", "after their end"] {
+            if !self.settle() {
+                return Err("the clusters never stop sending".into());
+            }
+            for c in 0..self.clusters.len() {
+                if self.clusters[c].leased.contains(&LOCK) {
+                    self.write(c, &[(LOCK, Op::Delete)]);
+                }
+            }
         }
+        self.violation.take().map_or(Ok(()), Err)?;
         if self.clusters.iter().any(|c| c.items.values().any(|item| item.has_ended(c.commit))) {
             return Err("a marker or an expired value is never removed".into());
         }
         let survived: BTreeSet<Id> = self.clusters.iter().flat_map(|c| c.knows.iter()).collect();
+        self.check_increments(&survived)?;
+        let conflicts = self.clusters.iter().flat_map(|c| &c.conflicts);
         let conflicts: BTreeSet<Id> =
-            self.clusters.iter().flat_map(|c| &c.conflicts).filter_map(|(.., id)| *id).collect();
+            conflicts.filter_map(|(.., lost)| if let Lost::Value(id) = lost { Some(*id) } else { None }).collect();
         for key in 0..KEYS {
             let all: Vec<_> = self.clusters.iter().map(|c| c.items.get(&key).and_then(shown)).collect();
             let found = all[0];

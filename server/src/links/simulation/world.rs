@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::cluster::{Cluster, Id, Item, Key, Link, Lsn, Record, Value, shown};
+use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Lsn, Record, Value, shown};
 use super::rules::{Rule, Rules};
 use crate::links::merge::Seen;
-use crate::service::stamps::item::{Origin, Part, Stamp, Time};
+use crate::service::stamps::item::{Origin, Stamp, Time};
 
 pub(super) const PLAIN: Range<Key> = 0..5;
 /// Keys that are only incremented.
 pub(super) const NUMBERS: Range<Key> = 5..7;
-/// Puts, deletes and increments of the same key.
+/// Puts of numbers and texts, with and without expiry, deletes and increments of the same key.
 pub(super) const MIXED: Key = 7;
-pub(super) const KEYS: Key = 8;
+/// Puts with and without a lease, and deletes.
+pub(super) const LOCK: Key = 8;
+pub(super) const KEYS: Key = 9;
 pub(super) const DAY: Time = 100_000;
 /// The stamp of values in a cluster that has never had a link.
 pub(super) const OLD: Stamp = Stamp(1, 0);
@@ -29,6 +31,8 @@ pub(super) const GROUPS: [(&str, &[(usize, usize)]); 3] = [
 pub(super) enum Op {
     /// With a time to live.
     Put(Option<Time>),
+    PutText,
+    PutLeased,
     Delete,
     Add(i64),
 }
@@ -40,6 +44,8 @@ pub(super) struct Write {
     pub(super) stamp: Stamp,
     pub(super) data: i64,
     pub(super) over: Option<Id>,
+    /// The writes that its cluster had taken into account.
+    pub(super) knew: Ids,
 }
 
 pub(super) struct Rng(u64);
@@ -65,8 +71,12 @@ impl Rng {
         let by = 1 + self.below(9) as i64;
         match self.below(10) {
             _ if NUMBERS.contains(&key) => Op::Add(by),
+            0..=4 if key == MIXED => Op::Add(by),
+            5 if key == MIXED => Op::PutText,
+            6 if key == MIXED => Op::Put(Some(1 + self.below(200) as Time)),
+            7 if key == MIXED => Op::Delete,
+            3..=7 if key == LOCK => Op::PutLeased,
             0..=2 => Op::Delete,
-            3..=5 if key == MIXED => Op::Add(by),
             3..=5 => Op::Put(Some(1 + self.below(200) as Time)),
             _ => Op::Put(None),
         }
@@ -94,6 +104,8 @@ pub(super) struct World {
     pub(super) two_restored: bool,
     pub(super) harsh: bool,
     pub(super) trace: bool,
+    /// What a check has found before the end.
+    pub(super) violation: Option<String>,
 }
 
 impl World {
@@ -137,6 +149,7 @@ impl World {
             two_restored,
             harsh,
             trace,
+            violation: None,
         };
         for _ in 0..20 {
             let (c, key) = (world.rng.below(count), world.rng.below(PLAIN.end.into()) as Key);
@@ -161,7 +174,7 @@ impl World {
     }
 
     /// A client writes to one cluster.
-    fn write(&mut self, c: usize, ops: &[(Key, Op)]) {
+    pub(super) fn write(&mut self, c: usize, ops: &[(Key, Op)]) {
         let (time, rules) = (self.tick(c), self.rules);
         let mut keys = BTreeSet::new();
         for (key, op) in ops {
@@ -171,26 +184,37 @@ impl World {
             }
             let (id, cluster) = (self.ledger.len(), &mut self.clusters[c]);
             let stamp = Stamp(time, cluster.origin);
-            let live = |item: &&Item| item.is_marker() || !item.has_ended(cluster.commit);
-            let old = cluster.items.get(key).filter(live).cloned().unwrap_or_default();
+            let now = cluster.commit;
+            let old = cluster.items.get(key).cloned().unwrap_or_default();
             let data = if *key == MIXED { (id % 10) as i64 } else { id as i64 };
+            let value = |number| Some(Value { number, is_text: *op == Op::PutText, id });
             let (mut item, mut last) = (Item { stamp, ..Item::default() }, id);
             match *op {
-                Op::Put(ttl) => {
-                    (item.value, item.expiry) = (Some(Value { number: data, id }), ttl.map(|t| cluster.commit + t))
-                }
-                Op::Delete => {}
-                Op::Add(by) if rules.has(Rule::NumbersHaveParts) && old.expiry.is_none() => {
-                    (item, last) = (old, cluster.last.get(key).copied().unwrap_or(id));
-                    let part = item.parts.entry(cluster.origin).or_insert(Part { sum: 0, first: time, last: time });
-                    (part.sum, part.last) = (part.sum + by, time);
-                }
+                Op::Put(ttl) => (item.value, item.expiry) = (value(data), ttl.map(|t| now + t)),
+                Op::PutText => item.value = value(data),
+                Op::PutLeased | Op::Delete => {}
+                // The client gets an error.
+                Op::Add(_) if old.value.is_some_and(|value| value.is_text) => continue,
                 Op::Add(by) => {
-                    (item.value, item.expiry) = (Some(Value { number: shown(&old).unwrap_or(0) + by, id }), old.expiry)
+                    match old.clone().incremented(now, stamp, by).filter(|_| rules.has(Rule::NumbersHaveParts)) {
+                        Some(added) => (item, last) = (added, cluster.last.get(key).copied().unwrap_or(id)),
+                        None => (item.value, item.expiry) = (value(shown(&old).unwrap_or(0) + by), old.expiry),
+                    }
                 }
             }
+            if *op == Op::PutLeased {
+                cluster.leased.insert(*key);
+            } else {
+                cluster.leased.remove(key);
+            }
+            // An increment that has become a put is checked like one.
+            let op = &if matches!(op, Op::Add(_)) && *key == MIXED && item.stamp == stamp {
+                Op::Put(item.expiry)
+            } else {
+                *op
+            };
             let over = cluster.last.get(key).copied();
-            self.ledger.push(Write { key: *key, op: *op, stamp, data, over });
+            self.ledger.push(Write { key: *key, op: *op, stamp, data, over, knew: cluster.knows });
             cluster.items.insert(*key, item);
             cluster.last.insert(*key, last);
             cluster.knows.insert(id);
@@ -211,8 +235,11 @@ impl World {
         }
         let (id, cluster) = (self.ledger.len(), &mut self.clusters[c]);
         let (op, over) = (if op == Op::Delete { op } else { Op::Put(None) }, cluster.last.get(&key).copied());
-        self.ledger.push(Write { key, op, stamp: OLD, data: id as i64, over });
-        cluster.items.insert(key, Item { stamp: OLD, value: Some(Value { number: id as i64, id }), ..Item::default() });
+        self.ledger.push(Write { key, op, stamp: OLD, data: id as i64, over, knew: cluster.knows });
+        cluster.items.insert(
+            key,
+            Item { stamp: OLD, value: Some(Value { number: id as i64, is_text: false, id }), ..Item::default() },
+        );
         cluster.last.insert(key, id);
         cluster.knows.insert(id);
         if op == Op::Delete {
