@@ -12,7 +12,7 @@ use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkCont
 
 use super::merge::{Seen, Until};
 use super::stored::{self, STATE};
-use super::{Known, Link, Links};
+use super::{Link, Links, StoredLinks};
 use crate::service::stamps::encoding::OLD;
 use crate::service::stamps::item::Origin;
 use crate::service::stamps::{just_restored, still_joining};
@@ -76,7 +76,11 @@ fn check_addresses(addresses: &[String]) -> Result<(), Failure> {
 }
 
 /// Checks that a cluster named `own` can have a link to another one. Returns the other cluster.
-fn check_other(known: &Known, own: &LinkedCluster, other: Option<&LinkContact>) -> Result<LinkedCluster, Failure> {
+fn check_other(
+    known: &StoredLinks,
+    own: &LinkedCluster,
+    other: Option<&LinkContact>,
+) -> Result<LinkedCluster, Failure> {
     let incomplete = || Failure::bad("the other cluster has not said who it is");
     let (contact, other) = other.and_then(|c| Some((c, c.cluster.clone()?))).ok_or_else(incomplete)?;
     check_name(&other.name)?;
@@ -106,7 +110,7 @@ fn check_other(known: &Known, own: &LinkedCluster, other: Option<&LinkContact>) 
 }
 
 /// Returns this cluster with the name that an operator has asked for.
-fn named(store: &Store, known: &Known, name: &str) -> Result<LinkedCluster, Failure> {
+fn named(store: &Store, known: &StoredLinks, name: &str) -> Result<LinkedCluster, Failure> {
     let cluster_id = store.identity().cluster.to_string();
     let first =
         || LinkedCluster { name: cluster_id.chars().take(8).collect(), cluster_id: cluster_id.clone(), number: 0 };
@@ -178,17 +182,17 @@ fn check_empty(view: &View, now: CommitTs, counted: usize) -> Result<(), Failure
     if keys == 0 { Ok(()) } else { Err(Failure::bad(text)) }
 }
 
-fn find<'a>(known: &'a Known, name: &str) -> Result<&'a Link, Failure> {
+fn find<'a>(known: &'a StoredLinks, name: &str) -> Result<&'a Link, Failure> {
     let found = known.links.iter().find(|link| link.cluster().name == name);
     found.ok_or_else(|| Failure::bad(format!("there is no link {:?}", name.chars().take(64).collect::<String>())))
 }
 
 impl Links {
     /// Returns the committed data and links of a primary, also while the cluster is joining.
-    pub(super) async fn current_links(&self) -> Result<(View, Epoch, Known), Failure> {
+    pub(super) async fn current_links(&self) -> Result<(View, Epoch, StoredLinks), Failure> {
         let (view, epoch) = self.service.system_view(ReadAt::default()).await?;
         let read = view.clone();
-        let known = blocking(move || Ok(Known::read(&read)?)).await?;
+        let known = blocking(move || Ok(StoredLinks::read(&read)?)).await?;
         let identity = self.driver.require_store()?.identity();
         if known.state.as_ref().is_some_and(|state| stored::is_restored(state, identity)) {
             return Err(just_restored());
@@ -199,10 +203,10 @@ impl Links {
     /// Runs a transaction that stores the state which `change` returns.
     pub(super) async fn change_links(
         &self,
-        mut change: impl FnMut(&Newest, &mut Batch, Known) -> Result<LinkState, Abort>,
+        mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
     ) -> Result<(), Failure> {
         let decide = |newest: &Newest, batch: &mut Batch| {
-            let state = change(newest, batch, Known::read(newest.view())?)?;
+            let state = change(newest, batch, StoredLinks::read(newest.view())?)?;
             self.service.stamps().forget_mode(newest);
             Ok(stored::put(batch, &STATE, &state)?)
         };
@@ -276,7 +280,7 @@ impl Links {
     /// # Errors
     /// The invitation or the request is invalid, or the errors of a write.
     pub async fn accept_link(&self, request: &AcceptRequest) -> Result<AcceptResponse, Failure> {
-        let check = |view: &View, known: &Known| {
+        let check = |view: &View, known: &StoredLinks| {
             check_invitation(view, self.service.now(), &request.secret)?;
             let state = known.state.clone().filter(|state| !state.joining).ok_or_else(still_joining)?;
             check_other(known, &state.cluster.clone().unwrap_or_default(), request.contact.as_ref())?;

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::message::to_message;
 use super::stored::until;
-use crate::service::stamps::encoding::{Item, Items};
+use crate::service::stamps::encoding::{Item, ItemReader};
 
 /// Maximum number of keys in a group, and of groups in a request.
 const GROUP_KEYS: u32 = 64;
@@ -26,7 +26,7 @@ const ANSWER_ITEMS: usize = 4096;
 
 /// A request whose answer has not arrived yet.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingPage {
     pub digests: KeyDigests,
     /// The state that the digests describe.
     view: View,
@@ -65,13 +65,13 @@ fn bytes(key: &[u8], item: &Item) -> usize {
 }
 
 /// Returns the request for the page that begins with `start`.
-pub(super) fn ask(items: &Items, view: View, start: Bytes) -> Result<Asked> {
+pub(super) fn request_page(items: &ItemReader, view: View, start: Bytes) -> Result<PendingPage> {
     let mut groups = Vec::new();
     let mut digest = Digest::default();
     let mut end = Bytes::new();
     let mut total = 0;
     for next in items.scan(&view, &start, b"") {
-        let (key, here) = next?;
+        let (key, local) = next?;
         let is_full = digest.keys == GROUP_KEYS;
         if total >= REQUEST_BYTES || is_full && groups.len() + 1 == GROUPS {
             end = key;
@@ -80,49 +80,49 @@ pub(super) fn ask(items: &Items, view: View, start: Bytes) -> Result<Asked> {
         if is_full {
             groups.push(std::mem::take(&mut digest).finish(key.clone()));
         }
-        digest.add(&key, &here.item);
-        total += bytes(&key, &here.item);
+        digest.add(&key, &local.item);
+        total += bytes(&key, &local.item);
     }
     groups.push(digest.finish(end));
-    Ok(Asked { digests: KeyDigests { start, groups }, view })
+    Ok(PendingPage { digests: KeyDigests { start, groups }, view })
 }
 
 /// Answers a request.
-pub(super) fn answer(items: &Items, view: &View, asked: &KeyDigests) -> Result<(LinkPage, Vec<LinkItem>)> {
-    let mut page = LinkPage { end: asked.start.clone(), differing: Vec::new() };
+pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> Result<(LinkPage, Vec<LinkItem>)> {
+    let mut page = LinkPage { end: request.start.clone(), differing: Vec::new() };
     let mut found = Vec::new();
     let mut total = 0;
-    for (number, group) in (0..).zip(&asked.groups) {
+    for (number, group) in (0..).zip(&request.groups) {
         let start = std::mem::replace(&mut page.end, group.end.clone());
         let mut digest = Digest::default();
         // The range may have far more keys here than there.
         for next in items.scan(view, &start, &group.end).take(group.keys.min(GROUP_KEYS) as usize + 1) {
-            let (key, here) = next?;
-            digest.add(&key, &here.item);
+            let (key, local) = next?;
+            digest.add(&key, &local.item);
         }
         if digest.finish(group.end.clone()) == *group {
             continue;
         }
         page.differing.push(number);
         for next in items.scan(view, &start, &group.end) {
-            let (key, here) = next?;
+            let (key, local) = next?;
             if total >= ANSWER_BYTES || found.len() >= ANSWER_ITEMS {
                 page.end = key;
                 return Ok((page, found));
             }
-            total += bytes(&key, &here.item);
-            found.push(to_message(key, Some(here.item)));
+            total += bytes(&key, &local.item);
+            found.push(to_message(key, Some(local.item)));
         }
     }
     Ok((page, found))
 }
 
-impl Asked {
+impl PendingPage {
     /// Adds the keys that only `now` has to the items of an answer, each with its state in the other cluster. Returns the
     /// number of keys that the page covers.
     pub(super) fn complete(
         &self,
-        items: &Items,
+        items: &ItemReader,
         now: &View,
         page: &LinkPage,
         theirs: &mut BTreeMap<Bytes, Option<Item>>,
@@ -131,14 +131,14 @@ impl Asked {
         let mut groups = (0..).zip(&self.digests.groups).map(|(number, group)| (number, until(&group.end))).peekable();
         let mut equal = 0;
         for next in items.scan(now, &self.digests.start, &page.end) {
-            let (key, here) = next?;
+            let (key, local) = next?;
             while groups.next_if(|(_, end)| !end.contains(&key)).is_some() {}
             let Some((number, _)) = groups.peek() else { break };
             if page.differing.contains(number) {
                 theirs.entry(key).or_default();
-            } else if here.lsn > then.lsn() {
+            } else if local.lsn > then.lsn() {
                 // The other cluster has what this one had when it asked. It may have seen the newer version, too.
-                let item = items.get(&then, &key)?.map(|here| here.item);
+                let item = items.get(&then, &key)?.map(|local| local.item);
                 theirs.insert(key, item);
             } else {
                 equal += 1;

@@ -18,7 +18,7 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Links;
-use crate::service::stamps::encoding::{self, Item, Items};
+use crate::service::stamps::encoding::{self, Item, ItemReader};
 use crate::service::stamps::item::{Origin, Stamp, Time};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Ack, Class, Code, Failure, Operation, Write, blocking, deadline};
@@ -205,19 +205,20 @@ impl Links {
             return Err(Failure::bad(format!("the ID of a conflict has {ID_DIGITS_MIN} to 16 hexadecimal digits")));
         }
         let (view, _, known) = self.current_links().await?;
-        let items = Items::without_old_leases(known.state.map_or(0, |state| state.old_origin));
+        let items = ItemReader::without_old_leases(known.state.map_or(0, |state| state.old_origin));
         let (id, now) = (id.to_ascii_lowercase(), self.service.now());
         let (key, write) = blocking(move || {
             let entry = find(&view, &id)?;
             let (key, conflict, lost) = decode(&entry.key, &entry.envelope)?;
-            let is_visible = |here: &encoding::Here| here.etcd.is_some() && here.item.expiry.is_none_or(|e| e > now.0);
-            let here = items.get(&view.with_expired(), &key)?.filter(is_visible);
-            let is_same = here.as_ref().map_or(conflict.winner.is_none(), |h| h.item.newest() == conflict.winner_time);
+            let is_visible =
+                |local: &encoding::LocalItem| local.etcd.is_some() && local.item.expiry.is_none_or(|e| e > now.0);
+            let local = items.get(&view.with_expired(), &key)?.filter(is_visible);
+            let is_same = local.as_ref().map_or(conflict.winner.is_none(), |h| h.item.newest() == conflict.winner_time);
             if !is_same && !force {
                 let text = "the key has changed since the conflict, so the value was not written";
                 return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
             }
-            let expect = here.map_or(Expect::Absent, |here| Expect::Version(here.lsn));
+            let expect = local.map_or(Expect::Absent, |local| Expect::Version(local.lsn));
             let unchanged = (!force).then(|| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
             let mut write = Write::new(Vec::from_iter(unchanged), Ack::Committed, deadline(None), WriteId::default());
             let ttl = conflict.expiry_us.map(|expiry| Duration::from_micros(expiry.saturating_sub(now.0)));

@@ -19,11 +19,11 @@ use prost::Message;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
 
-use super::compare::{self, Asked};
+use super::compare::{self, PendingPage};
 use super::decide::{Action, Decision, LocalFacts, Side, decide};
 use super::stored::{self, STATE};
 use super::{Link, Links, VERSION, conflicts, message};
-use crate::service::stamps::encoding::{self, Here, Item, Items, MARKERS, RESENT};
+use crate::service::stamps::encoding::{self, Item, ItemReader, LocalItem, MARKERS, RESENT};
 use crate::service::stamps::item::Origin;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline, detach_from_lease, put_next_version};
@@ -50,8 +50,8 @@ pub struct Copier {
     own: LinkState,
     /// Its position is that of the last message.
     link: Link,
-    items: Items,
-    asked: Option<Asked>,
+    items: ItemReader,
+    pending_page: Option<PendingPage>,
     /// The position in the last record, and when that was written.
     stored: (u64, Instant),
     /// Whether the other cluster waits to learn what this one has seen.
@@ -92,9 +92,9 @@ impl Links {
             links: Arc::clone(self),
             store: Arc::clone(self.driver.require_store()?),
             epoch,
-            items: block_in_place(|| Items::new(&view, own.old_origin))?,
+            items: block_in_place(|| ItemReader::new(&view, own.old_origin))?,
             own,
-            asked: None,
+            pending_page: None,
             stored: (link.position.lsn, Instant::now()),
             link,
             must_acknowledge: true,
@@ -143,8 +143,8 @@ impl Copier {
     }
 
     /// Returns the first message of a call.
-    pub fn start(&mut self) -> FollowStart {
-        self.asked = None;
+    pub fn begin_call(&mut self) -> FollowStart {
+        self.pending_page = None;
         // Reports about the last call may be about another timeline.
         self.uncommitted.iter_mut().for_each(|(_, _, report)| *report = FollowReport::default());
         let position = &self.link.position;
@@ -163,12 +163,12 @@ impl Copier {
     ///
     /// # Errors
     /// Reading failed.
-    pub fn ask(&mut self) -> Result<Option<KeyDigests>, Failure> {
-        let Some(start) = self.link.position.compare_from.clone().filter(|_| self.asked.is_none()) else {
+    pub fn next_digests(&mut self) -> Result<Option<KeyDigests>, Failure> {
+        let Some(start) = self.link.position.compare_from.clone().filter(|_| self.pending_page.is_none()) else {
             return Ok(None);
         };
-        let asked = block_in_place(|| compare::ask(&self.items, self.store.view(), start));
-        Ok(Some(self.asked.insert(asked.map_err(|e| self.links.service.read_failed(e))?).digests.clone()))
+        let pending = block_in_place(|| compare::request_page(&self.items, self.store.view(), start));
+        Ok(Some(self.pending_page.insert(pending.map_err(|e| self.links.service.read_failed(e))?).digests.clone()))
     }
 
     /// Whether the copier can take another message.
@@ -197,7 +197,7 @@ impl Copier {
     ///
     /// # Errors
     /// The message is invalid, or writing failed. The copier can go on with a new call.
-    pub async fn take(&mut self, mut message: FollowResponse) -> Result<(), Failure> {
+    pub async fn merge_message(&mut self, mut message: FollowResponse) -> Result<(), Failure> {
         let bytes = message.encoded_len();
         let arrived = self.store.env().clock.wall();
         let mut at = self.position_of(&mut message)?;
@@ -290,10 +290,12 @@ impl Copier {
             changes.retain(|(key, _)| reached.contains(key));
             return Ok((changes, 0));
         };
-        let asked =
-            self.asked.take().ok_or_else(|| Failure::bad("the other cluster has sent a page without a request"))?;
+        let pending = self
+            .pending_page
+            .take()
+            .ok_or_else(|| Failure::bad("the other cluster has sent a page without a request"))?;
         let mut theirs: BTreeMap<_, _> = changes.into_iter().collect();
-        let compared = block_in_place(|| asked.complete(&self.items, &self.store.view(), page, &mut theirs));
+        let compared = block_in_place(|| pending.complete(&self.items, &self.store.view(), page, &mut theirs));
         at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
         Ok((theirs.into_iter().collect(), compared.map_err(|e| self.links.service.read_failed(e))?))
     }
@@ -308,10 +310,13 @@ impl Copier {
         let done = match done {
             Err(Error::Limit(e)) => {
                 let first = Work { is_last: false, ..work };
-                let (a, b) = work.changes.split_at(work.changes.len() / 2);
-                let (c, d) = work.conflicts.split_at(work.conflicts.len().div_ceil(2));
+                let changes = work.changes.split_at(work.changes.len() / 2);
+                let conflicts = work.conflicts.split_at(work.conflicts.len().div_ceil(2));
                 let parts = match work.changes.len() + work.conflicts.len() {
-                    2.. => [Work { changes: a, conflicts: c, ..first }, Work { changes: b, conflicts: d, ..work }],
+                    2.. => [
+                        Work { changes: changes.0, conflicts: conflicts.0, ..first },
+                        Work { changes: changes.1, conflicts: conflicts.1, ..work },
+                    ],
                     _ if !work.only_losers => {
                         let before = self.appended;
                         self.write(Work { only_losers: true, ..first }, false, counts)?;
@@ -349,13 +354,13 @@ impl Copier {
         let (my_seen, their_seen) = (stored::with_own(seen.clone(), &state, now), stored::seen_at(work.at));
         let (mut batch, mut counts, mut unchanged) = (Batch::new(), Counts::default(), true);
         for (key, theirs) in work.changes {
-            let here = self.items.get(&view, key)?;
+            let local = self.items.get(&view, key)?;
             let facts = LocalFacts {
-                is_leased: here.as_ref().is_some_and(|here| here.is_leased),
+                is_leased: local.as_ref().is_some_and(|local| local.is_leased),
                 is_from_before_join: state.joining && seen.of(key).0.is_empty(),
             };
             let (my_times, their_times) = (my_seen.of(key), their_seen.of(key));
-            let mine = Side { item: here.as_ref().map(|here| &here.item), seen: &my_times };
+            let mine = Side { item: local.as_ref().map(|local| &local.item), seen: &my_times };
             let decision = decide(now.0, &mine, &Side { item: theirs.as_ref(), seen: &their_times }, facts);
             let Some(Decision { merged, losers, action }) = decision else { continue };
             state.ahead_us = state.ahead_us.max(theirs.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
@@ -366,7 +371,7 @@ impl Copier {
             match (action, &merged) {
                 _ if work.only_losers => {}
                 (Action::Store, _) => {
-                    store_item(&mut batch, key, here.as_ref(), merged.as_ref(), now)?;
+                    store_item(&mut batch, key, local.as_ref(), merged.as_ref(), now)?;
                     counts.copied += 1;
                     unchanged &= merged == *theirs;
                 }
@@ -403,7 +408,7 @@ impl Copier {
             state.cluster.as_ref().filter(|_| has_it).map(|cluster| cluster.name.clone())
         };
         let of_others = || {
-            let find = |live: &super::Live| name(live.position.as_ref()?.state.as_ref()?);
+            let find = |live: &super::Progress| name(live.position.as_ref()?.state.as_ref()?);
             self.links.all_live(|all| all.values().find_map(find))
         };
         name(own).or_else(|| name(at.state.as_ref()?)).or_else(of_others).unwrap_or_default()
@@ -426,14 +431,14 @@ fn resend_item(batch: &mut Batch, key: &[u8], item: &Item) -> Result<(), Error> 
 fn store_item(
     batch: &mut Batch,
     key: &[u8],
-    here: Option<&Here>,
+    local: Option<&LocalItem>,
     merged: Option<&Item>,
     now: CommitTs,
 ) -> Result<(), Error> {
-    let stored = here.and_then(|here| here.etcd);
+    let stored = local.and_then(|local| local.etcd);
     match merged {
         Some(item) if !item.is_marker() => {
-            let previous = stored.filter(|_| here.is_some_and(|here| here.item.expiry.is_none_or(|e| e > now.0)));
+            let previous = stored.filter(|_| local.is_some_and(|local| local.item.expiry.is_none_or(|e| e > now.0)));
             encoding::encode(item, |value| put_next_version(batch, key, value, previous, 0))?;
             return Ok(());
         }

@@ -101,12 +101,13 @@ pub fn merge<V: Clone>(
     theirs: Option<&Item<V>>,
     their_seen: &Times,
 ) -> (Option<Item<V>>, Option<Item<V>>) {
-    let (a, b) = (mine.cloned().unwrap_or_default(), theirs.cloned().unwrap_or_default());
+    let has_key = mine.is_some();
+    let (mine, theirs) = (mine.cloned().unwrap_or_default(), theirs.cloned().unwrap_or_default());
     // Gone wins. But each cluster removes its own markers and expired values, because other clusters may still need them.
-    let keep = (a.has_ended(now), b.has_ended(now) && mine.is_some());
-    let left = (without_gone(&a, &b, their_seen), without_gone(&b, &a, seen));
-    let (a, b) = (if keep.0 { a } else { left.0 }, if keep.1 { b } else { left.1 });
-    let (mut winner, mut loser) = if b.stamp > a.stamp { (b, a) } else { (a, b) };
+    let (my_rest, their_rest) = (without_gone(&mine, &theirs, their_seen), without_gone(&theirs, &mine, seen));
+    let mine = if mine.has_ended(now) { mine } else { my_rest };
+    let theirs = if theirs.has_ended(now) && has_key { theirs } else { their_rest };
+    let (mut winner, mut loser) = if theirs.stamp > mine.stamp { (theirs, mine) } else { (mine, theirs) };
     let mut parts = std::mem::take(&mut winner.parts);
     for (origin, part) in std::mem::take(&mut loser.parts) {
         let newest = parts.entry(origin).or_insert(part);

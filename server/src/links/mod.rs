@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use crate::service::Service;
 pub use admin::Joining;
 pub use copy::Copier;
-pub use stored::{Known, Link};
+pub use stored::{Link, StoredLinks};
 
 /// Version of the protocol between clusters.
 const VERSION: u32 = 1;
@@ -42,17 +42,17 @@ pub struct Links {
     service: Service,
     driver: Arc<Driver>,
     /// What is stored, as of a moment ago.
-    known: watch::Sender<Arc<Known>>,
+    known: watch::Sender<Arc<StoredLinks>>,
     /// Asks for `known` to be read again now.
     changed: Notify,
     markers: AtomicU64,
     /// By the ID of the link.
-    live: Mutex<BTreeMap<u64, Live>>,
+    live: Mutex<BTreeMap<u64, Progress>>,
 }
 
 /// The state of a link on the primary.
 #[derive(Clone, Debug, Default)]
-struct Live {
+struct Progress {
     /// How far this cluster has read. It can be ahead of the stored position, if nothing had to be written since.
     position: Option<LinkPosition>,
     /// Since when this cluster does not read, and why.
@@ -84,11 +84,11 @@ impl Links {
         }
     }
 
-    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Live>) -> T) -> T {
+    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
         with(&mut self.live.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn live<T>(&self, link: u64, with: impl FnOnce(&mut Live) -> T) -> T {
+    fn live<T>(&self, link: u64, with: impl FnOnce(&mut Progress) -> T) -> T {
         self.all_live(|all| with(all.entry(link).or_default()))
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::stored::{self, STATE};
 use super::{Links, VERSION, compare, conflicts, message};
-use crate::service::stamps::encoding::{self, Item, Items, MARKERS, RESENT};
+use crate::service::stamps::encoding::{self, Item, ItemReader, MARKERS, RESENT};
 use crate::service::stamps::item::Origin;
 use crate::service::stamps::still_joining;
 use crate::service::system_keys::SystemKey;
@@ -85,7 +85,7 @@ struct Call<'a> {
     number: u64,
     /// The origin of this cluster.
     origin: Origin,
-    items: Items,
+    items: ItemReader,
     reader: Option<Reader>,
     sent: Lsn,
     out: &'a mpsc::Sender<Result<FollowResponse, Failure>>,
@@ -125,7 +125,7 @@ impl Links {
         if state.joining {
             return Err(still_joining());
         }
-        let items = block_in_place(|| Items::new(&view, state.old_origin))?;
+        let items = block_in_place(|| ItemReader::new(&view, state.old_origin))?;
         let number = self.live(start.link_id, |live| {
             (live.call, live.is_read) = (live.call + 1, true);
             live.call
@@ -135,7 +135,7 @@ impl Links {
         let mut call = Call { links: self, store, start, number, origin, items, reader: None, sent, out };
         let serve = async {
             call.begin(view, state).await?;
-            call.run(requests, is_allowed).await
+            call.stream_changes(requests, is_allowed).await
         };
         tokio::select! {
             served = serve => served,
@@ -173,7 +173,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    async fn run(
+    async fn stream_changes(
         &mut self,
         mut requests: impl Stream<Item = Request> + Unpin,
         is_allowed: impl Fn() -> Result<(), Failure>,

@@ -11,7 +11,7 @@ use mainstay_proto::v1::{FindPrimaryResponse, LinkStatus, LinkedCluster, ListLin
 use tokio::time::Instant;
 
 use super::serve::{Meaning, meaning};
-use super::{Link, Links, Live};
+use super::{Link, Links, Progress};
 use crate::service::{Failure, RoleChecks, blocking};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
@@ -48,7 +48,7 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
     Ok((first.or(read_ts.filter(|_| unread > 0)), records + unread))
 }
 
-fn status(store: &Store, link: &Link, live: Live, confirmed: Lsn) -> LinkStatus {
+fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkStatus {
     let missing = (confirmed > Lsn::ZERO).then(|| missing(store, link, confirmed).ok()).flatten();
     let is_comparing = link.position.compare_from.is_some() || live.wants_comparison;
     let state = match &live.down {
@@ -120,7 +120,7 @@ impl Links {
         let Some(cluster) = cluster.filter(|_| !known.links.is_empty() && self.driver.require_primary().is_ok()) else {
             return FindPrimaryResponse::default();
         };
-        let has_all = |live: &mut Live| live.caught_up.is_some_and(|at| at.elapsed() <= CAUGHT_UP);
+        let has_all = |live: &mut Progress| live.caught_up.is_some_and(|at| at.elapsed() <= CAUGHT_UP);
         FindPrimaryResponse {
             cluster_id: cluster.cluster_id.clone(),
             cluster_number: cluster.number,

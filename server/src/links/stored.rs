@@ -25,7 +25,7 @@ pub struct Link {
 
 /// The state of a cluster and its links.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Known {
+pub struct StoredLinks {
     /// `None` if the cluster has never had a link.
     pub(super) state: Option<LinkState>,
     /// The links.
@@ -56,7 +56,7 @@ impl Link {
     }
 }
 
-impl Known {
+impl StoredLinks {
     pub(super) fn read(view: &View) -> Result<Self> {
         let Some(state) = get(view, &STATE)? else { return Ok(Self::default()) };
         let mut links = Vec::new();

@@ -20,8 +20,8 @@ use super::admin::new_origin;
 use super::decide::is_marker_needed;
 use super::merge::{Seen, Until};
 use super::stored::{self, STATE};
-use super::{Known, Link, Links, Live};
-use crate::service::stamps::encoding::{self, Items, MARKERS};
+use super::{Link, Links, Progress, StoredLinks};
+use crate::service::stamps::encoding::{self, ItemReader, MARKERS};
 use crate::service::stamps::item::Time;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Abort, Failure, ReadAt, RoleChecks, blocking};
@@ -38,7 +38,7 @@ const STEP_MARKERS: usize = 8192;
 impl Links {
     /// The links of the cluster, as they change.
     #[must_use]
-    pub fn known_links(&self) -> watch::Receiver<Arc<Known>> {
+    pub fn stored_links(&self) -> watch::Receiver<Arc<StoredLinks>> {
         self.known.subscribe()
     }
 
@@ -56,9 +56,13 @@ impl Links {
                     () = work() => self.driver.until_role_ends(epoch).await,
                 }
                 // The next epoch may not have the records that led to these positions.
-                let restart = |live: &mut Live| {
-                    *live =
-                        Live { copied: live.copied, conflicts: live.conflicts, call: live.call + 1, ..Live::default() };
+                let restart = |live: &mut Progress| {
+                    *live = Progress {
+                        copied: live.copied,
+                        conflicts: live.conflicts,
+                        call: live.call + 1,
+                        ..Progress::default()
+                    };
                 };
                 self.all_live(|all| all.values_mut().for_each(restart));
             } else if role.changed().await.is_err() {
@@ -75,7 +79,7 @@ impl Links {
             if let Ok(store) = self.driver.require_store() {
                 let view = store.view();
                 let lsn = view.lsn();
-                if let Ok(mut known) = blocking(move || Ok(Known::read(&view)?)).await {
+                if let Ok(mut known) = blocking(move || Ok(StoredLinks::read(&view)?)).await {
                     // A copy of another cluster must not read in its name.
                     if known.state.as_ref().is_some_and(|state| !stored::is_of(state, store.identity())) {
                         known.links.clear();
@@ -98,7 +102,7 @@ impl Links {
         self.live(link.id, |live| live.report).or(stored).unwrap_or_default()
     }
 
-    fn retain_log_for(&self, store: &Store, known: &Known, slots: &mut BTreeMap<u64, Slot>) {
+    fn retain_log_for(&self, store: &Store, known: &StoredLinks, slots: &mut BTreeMap<u64, Slot>) {
         slots.retain(|id, slot| !slot.lost() && known.links.iter().any(|link| link.id == *id));
         for link in &known.links {
             let at = Lsn(self.report_of(store, link).stored_lsn);
@@ -175,7 +179,7 @@ impl Links {
         let (view, _) = self.service.system_view(ReadAt::default()).await?;
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
-        for link in blocking(move || Ok(Known::read(&view)?.links)).await? {
+        for link in blocking(move || Ok(StoredLinks::read(&view)?.links)).await? {
             let position = self.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
             links.push((stored::reached(&position), stored::seen_at(&position)));
         }
@@ -200,7 +204,7 @@ fn last_own_time(store: &Store, state: &LinkState) -> Result<Time, Error> {
         return Ok(view.ts().0.saturating_add(state.ahead_us));
     }
     // The time of the last restored record is no longer stored.
-    let (items, view) = (Items::without_old_leases(state.old_origin), store.view());
+    let (items, view) = (ItemReader::without_old_leases(state.old_origin), store.view());
     let mut last = 0;
     for next in items.scan(&view, b"", b"") {
         let item = next?.1.item;

@@ -38,7 +38,7 @@ pub async fn follow_links(links: Arc<Links>, mut end: watch::Receiver<bool>) {
 }
 
 async fn follow_all(links: &Arc<Links>) {
-    let mut known = links.known_links();
+    let mut known = links.stored_links();
     let mut tasks = BTreeMap::new();
     loop {
         let ids: Vec<u64> = known.borrow_and_update().links.iter().map(|link| link.id).collect();
@@ -71,7 +71,7 @@ async fn follow(links: Arc<Links>, id: u64) {
                 Ok(call) => {
                     tracing::info!(link = name, address, "reading from a linked cluster");
                     first = number;
-                    call.run(&mut copier).await
+                    call.copy(&mut copier).await
                 }
                 Err(failure) => {
                     worst = Some(more_telling(worst, failure));
@@ -103,7 +103,7 @@ struct Call<'a> {
 impl<'a> Call<'a> {
     async fn open(copier: &mut Copier, address: &'a str) -> Result<Self, Failure> {
         let (requests, rx) = mpsc::channel(8);
-        let _ = requests.try_send(FollowRequest { request: Some(Request::Start(copier.start())) });
+        let _ = requests.try_send(FollowRequest { request: Some(Request::Start(copier.begin_call())) });
         let mut request = tonic::Request::new(ReceiverStream::new(rx));
         let link = copier.link();
         let token = format!("Bearer {}", link.token).parse().map_err(|_| Failure::bad("the token is malformed"))?;
@@ -126,7 +126,7 @@ impl<'a> Call<'a> {
     }
 
     /// Copies until the call fails, or an operator asks for a comparison.
-    async fn run(mut self, copier: &mut Copier) -> Result<(), Failure> {
+    async fn copy(mut self, copier: &mut Copier) -> Result<(), Failure> {
         let name = copier.link().cluster().name;
         let mut reported = FollowReport::default();
         loop {
@@ -149,14 +149,14 @@ impl<'a> Call<'a> {
             if message.restart {
                 tracing::info!(link = name, "comparing all keys with a linked cluster");
             }
-            copier.take(message).await?;
+            copier.merge_message(message).await?;
             if was_comparing && !copier.is_comparing() {
                 tracing::info!(link = name, "compared all keys with a linked cluster");
             }
             if copier.wants_comparison() {
                 return Ok(());
             }
-            if let Some(digests) = copier.ask()? {
+            if let Some(digests) = copier.next_digests()? {
                 let request = FollowRequest { request: Some(Request::Digests(digests)) };
                 self.requests.try_send(request).map_err(|_| no_answer(self.address))?;
             }

@@ -11,7 +11,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Error, Lsn, Result};
 
 use super::Clock;
-use super::encoding::{self, Item, Items, LEASED_FIELD, put_marker, stamp_field, stamp_of};
+use super::encoding::{self, Item, ItemReader, LEASED_FIELD, put_marker, stamp_field, stamp_of};
 use super::item::Stamp;
 use crate::service::expiry::{INDEX_PREFIX, put_value};
 use crate::service::system_keys::SystemKey;
@@ -103,8 +103,8 @@ pub(in crate::service) fn add_part(
     by: i64,
     batch: &mut Batch,
 ) -> Result<bool> {
-    let items = Items::without_old_leases(clock.old_origin);
-    let here = match batch.iter().filter_map(|op| op.change_of(Keyspace::USER, key)).last() {
+    let items = ItemReader::without_old_leases(clock.old_origin);
+    let local = match batch.iter().filter_map(|op| op.change_of(Keyspace::USER, key)).last() {
         None => items.get(&newest.view().with_expired(), key)?,
         Some(Some(envelope)) if stamp_of(Value::decode(envelope)?.metadata).is_some() => {
             Some(items.value(key, Lsn::ZERO, &Bytes::copy_from_slice(envelope))?)
@@ -112,9 +112,9 @@ pub(in crate::service) fn add_part(
         // A put or delete of the same write has the same time, and a part must begin later.
         Some(_) => return Ok(false),
     };
-    let item = match here {
-        Some(here) if here.is_leased || here.etcd.is_some_and(|field| field.lease != 0) => return Ok(false),
-        Some(here) => here.item,
+    let item = match local {
+        Some(local) if local.is_leased || local.etcd.is_some_and(|field| field.lease != 0) => return Ok(false),
+        Some(local) => local.item,
         None => Item::default(),
     };
     let Some(item) = item.incremented(newest.time().0, clock.stamp(newest.time()), by) else { return Ok(false) };

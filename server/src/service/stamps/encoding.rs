@@ -51,7 +51,7 @@ pub(crate) type Item = item::Item<Content>;
 
 /// An item of this cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Here {
+pub(crate) struct LocalItem {
     pub item: Item,
     pub lsn: Lsn,
     pub is_leased: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Here {
 
 /// Reads items.
 #[derive(Debug, Default)]
-pub(crate) struct Items {
+pub(crate) struct ItemReader {
     /// The origin of values without a stamp.
     old_origin: Origin,
     /// The keys whose value has a lease and no stamp. Nothing in such a value says that it has a lease.
@@ -136,7 +136,7 @@ fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<Origin, Part>)>
     Ok((has_base.then_some(base), parts))
 }
 
-impl Items {
+impl ItemReader {
     /// Creates a reader that takes values from before the first link for values without a lease.
     pub(crate) fn without_old_leases(old_origin: Origin) -> Self {
         Self { old_origin, old_leased: HashSet::new() }
@@ -159,7 +159,7 @@ impl Items {
     }
 
     /// Decodes a value.
-    pub(crate) fn value(&self, key: &[u8], lsn: Lsn, envelope: &Bytes) -> Result<Here> {
+    pub(crate) fn value(&self, key: &[u8], lsn: Lsn, envelope: &Bytes) -> Result<LocalItem> {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         let stamp = stamp_of(metadata);
         let mut is_leased = stamp.is_none() && self.old_leased.contains(key);
@@ -178,19 +178,24 @@ impl Items {
         if is_leased {
             item = Item { stamp, ..Item::default() };
         }
-        Ok(Here { item, lsn, is_leased, etcd: Some(EtcdField::read(metadata, lsn)?) })
+        Ok(LocalItem { item, lsn, is_leased, etcd: Some(EtcdField::read(metadata, lsn)?) })
     }
 
     /// Reads the item of a key. `view` must show expired values.
-    pub(crate) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Here>> {
+    pub(crate) fn get(&self, view: &View, key: &[u8]) -> Result<Option<LocalItem>> {
         if let Some(found) = view.get(Keyspace::USER, key)? {
             return self.value(key, found.lsn, &found.envelope.into()).map(Some);
         }
-        view.get_with(MARKERS, key, marker_here)?.transpose()
+        view.get_with(MARKERS, key, local_marker)?.transpose()
     }
 
     /// Iterates over the items in `start..end`. An empty `end` means the end of the keyspace.
-    pub(crate) fn scan(&self, view: &View, start: &[u8], end: &[u8]) -> impl Iterator<Item = Result<(Bytes, Here)>> {
+    pub(crate) fn scan(
+        &self,
+        view: &View,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = Result<(Bytes, LocalItem)>> {
         let mut values = view.with_expired().scan(Keyspace::USER, start, end, false).peekable();
         let mut markers = view.scan(MARKERS, start, end, false).peekable();
         std::iter::from_fn(move || {
@@ -202,7 +207,7 @@ impl Items {
             let next = if is_marker { markers.next() } else { values.next() }?;
             Some(next.and_then(|Entry { key, lsn, envelope }| {
                 if is_marker {
-                    return Ok((key.into(), marker_here(lsn, &envelope)?));
+                    return Ok((key.into(), local_marker(lsn, &envelope)?));
                 }
                 markers.next_if(|marker| marker.as_ref().is_ok_and(|marker| marker.key == key));
                 self.value(&key, lsn, &envelope.into()).map(|here| (key.into(), here))
@@ -211,6 +216,6 @@ impl Items {
     }
 }
 
-fn marker_here(lsn: Lsn, envelope: &[u8]) -> Result<Here> {
-    Ok(Here { item: marker(envelope)?, lsn, is_leased: false, etcd: None })
+fn local_marker(lsn: Lsn, envelope: &[u8]) -> Result<LocalItem> {
+    Ok(LocalItem { item: marker(envelope)?, lsn, is_leased: false, etcd: None })
 }
