@@ -44,7 +44,7 @@ pub enum CircuitState {
 
 /// The result of a call, as far as the breaker is concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CallHealth {
     /// The node answered in time, even if only with an error.
     Answered,
     /// The node did not answer in time, or it cannot serve such calls.
@@ -107,12 +107,12 @@ impl Circuit {
     }
 
     /// Takes the result of a call into account.
-    pub(crate) fn record(&mut self, call: Admission, outcome: Outcome, now: Instant, settings: &Breaker) {
+    pub(crate) fn record(&mut self, call: Admission, outcome: CallHealth, now: Instant, settings: &Breaker) {
         if call.term != self.term || !call.is_probe && self.state != CircuitState::Closed {
             return;
         }
         let is_slow = now.duration_since(call.begun) >= settings.slow;
-        let failed = is_slow || outcome != Outcome::Answered;
+        let failed = is_slow || outcome != CallHealth::Answered;
         if call.is_probe {
             if failed {
                 self.open(now + settings.pause);
@@ -121,7 +121,7 @@ impl Circuit {
             }
             return;
         }
-        if outcome == Outcome::Disconnected {
+        if outcome == CallHealth::Disconnected {
             if self.disconnected_at.is_some_and(|at| call.begun < at) {
                 return; // This call was on the same connection as one that is already counted.
             }
@@ -165,7 +165,7 @@ mod tests {
         }
 
         /// Makes a call that takes `ms`. Returns whether it was let through.
-        fn call(&mut self, outcome: Outcome, ms: u32) -> bool {
+        fn call(&mut self, outcome: CallHealth, ms: u32) -> bool {
             let Some(call) = self.circuit.admit(1, self.now) else { return false };
             self.now += MS * ms;
             self.circuit.record(call, outcome, self.now, &self.settings);
@@ -174,7 +174,7 @@ mod tests {
 
         fn opened() -> Self {
             let mut w = Self::new();
-            while w.call(Outcome::Failed, 1) {}
+            while w.call(CallHealth::Failed, 1) {}
             w
         }
     }
@@ -182,15 +182,15 @@ mod tests {
     #[test]
     fn half_of_the_recent_calls_open_the_circuit_and_one_good_call_closes_it() {
         let mut w = World::new();
-        let sent = (0..100).filter(|i| w.call([Outcome::Answered, Outcome::Failed][i % 2], 1)).count();
+        let sent = (0..100).filter(|i| w.call([CallHealth::Answered, CallHealth::Failed][i % 2], 1)).count();
         assert_eq!((sent, w.circuit.state()), (20, CircuitState::Open));
         w.now += w.settings.pause;
         let probe = w.circuit.admit(1, w.now).unwrap();
         assert_eq!(w.circuit.state(), CircuitState::HalfOpen);
-        assert!(!w.call(Outcome::Answered, 1), "only one call may test the node");
-        w.circuit.record(probe, Outcome::Answered, w.now, &w.settings);
+        assert!(!w.call(CallHealth::Answered, 1), "only one call may test the node");
+        w.circuit.record(probe, CallHealth::Answered, w.now, &w.settings);
         assert_eq!((w.circuit.state(), w.circuit.opened), (CircuitState::Closed, 1));
-        assert!((0..9).all(|_| w.call(Outcome::Failed, 1)), "the old failures are forgotten");
+        assert!((0..9).all(|_| w.call(CallHealth::Failed, 1)), "the old failures are forgotten");
         assert_eq!(w.circuit.state(), CircuitState::Closed);
     }
 
@@ -198,13 +198,13 @@ mod tests {
     fn a_failed_or_abandoned_probe_does_not_close_the_circuit() {
         let mut w = World::opened();
         w.now += w.settings.pause;
-        assert!(w.call(Outcome::Failed, 1));
-        assert!(!w.call(Outcome::Answered, 1));
+        assert!(w.call(CallHealth::Failed, 1));
+        assert!(!w.call(CallHealth::Answered, 1));
         w.now += w.settings.pause;
         let probe = w.circuit.admit(1, w.now).unwrap();
         w.circuit.abandon(probe, w.now);
         assert_eq!(w.circuit.state(), CircuitState::Open);
-        assert!(w.call(Outcome::Answered, 1), "the next call tests the node");
+        assert!(w.call(CallHealth::Answered, 1), "the next call tests the node");
         assert_eq!(w.circuit.state(), CircuitState::Closed);
     }
 
@@ -212,8 +212,8 @@ mod tests {
     fn slow_answers_count_as_failures() {
         let mut w = World::new();
         let slow = w.settings.slow.as_millis() as u32;
-        assert!((0..100).all(|_| w.call(Outcome::Answered, slow - 1)));
-        assert_eq!((0..100).filter(|_| w.call(Outcome::Answered, slow)).count(), 10);
+        assert!((0..100).all(|_| w.call(CallHealth::Answered, slow - 1)));
+        assert_eq!((0..100).filter(|_| w.call(CallHealth::Answered, slow)).count(), 10);
     }
 
     #[test]
@@ -222,11 +222,11 @@ mod tests {
         let calls: Vec<Admission> = (0..500).map(|_| w.circuit.admit(1, w.now).unwrap()).collect();
         w.now += MS;
         for call in calls {
-            w.circuit.record(call, Outcome::Disconnected, w.now, &w.settings);
+            w.circuit.record(call, CallHealth::Disconnected, w.now, &w.settings);
         }
         assert_eq!((w.circuit.state(), w.circuit.recent), (CircuitState::Closed, 1));
         w.now += MS;
-        assert_eq!((0..100).filter(|_| w.call(Outcome::Disconnected, 1)).count(), 9);
+        assert_eq!((0..100).filter(|_| w.call(CallHealth::Disconnected, 1)).count(), 9);
     }
 
     #[test]
@@ -235,7 +235,7 @@ mod tests {
         assert!(w.circuit.admit(1, w.now).is_none());
         let old = Admission { term: 1, begun: w.now, is_probe: false };
         assert!(w.circuit.admit(2, w.now).is_some());
-        (0..30).for_each(|_| w.circuit.record(old, Outcome::Failed, w.now, &w.settings));
+        (0..30).for_each(|_| w.circuit.record(old, CallHealth::Failed, w.now, &w.settings));
         assert_eq!(w.circuit.state(), CircuitState::Closed, "calls of the old epoch do not count");
     }
 }

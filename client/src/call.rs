@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::attempt::{Attempt, answer};
-use crate::breaker::Outcome;
+use crate::breaker::CallHealth;
 use crate::client::Client;
 use crate::cluster::{Term, WRONG_CLUSTER};
 use crate::error::{Error, ErrorClass, Result};
@@ -200,7 +200,7 @@ impl Client {
                 biased;
                 answer = answer(end, call(attempt)) => match answer {
                     Some(Ok(done)) => {
-                        pass.trial.end(Outcome::Answered);
+                        pass.trial.end(CallHealth::Answered);
                         return Ok((done, pass.place));
                     }
                     Some(Err(status)) => {

@@ -28,18 +28,18 @@ pub(crate) fn with_epoch(term: Term, epoch: u64) -> Term {
 
 /// Returns the cluster that an answer names.
 pub(crate) fn cluster_of(answer: &MetadataMap) -> Option<String> {
-    answer.get(HEADER).and_then(Known::parse).map(|node| node.id)
+    answer.get(HEADER).and_then(ClusterIdentity::parse).map(|node| node.id)
 }
 
 #[derive(Debug)]
-struct Known {
+struct ClusterIdentity {
     header: MetadataValue<Ascii>,
     id: String,
     timeline: String,
     start: u64,
 }
 
-impl Known {
+impl ClusterIdentity {
     fn parse(header: &MetadataValue<Ascii>) -> Option<Self> {
         let mut parts = header.to_str().ok()?.split('/');
         let id = parts.next()?.to_owned();
@@ -52,13 +52,13 @@ impl Known {
 /// The cluster and the timeline that a client uses, as soon as it knows them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cluster {
-    known: Arc<Mutex<Option<Known>>>,
+    known: Arc<Mutex<Option<ClusterIdentity>>>,
     /// Start of the known timeline, or 0.
     start: Arc<AtomicU64>,
 }
 
 impl Cluster {
-    fn known(&self) -> MutexGuard<'_, Option<Known>> {
+    fn known(&self) -> MutexGuard<'_, Option<ClusterIdentity>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -84,7 +84,7 @@ impl Cluster {
     /// # Errors
     /// The node belongs to another cluster, or to an older timeline.
     pub(crate) fn check(&self, addr: &str, answer: &MetadataMap) -> Result<(), Error> {
-        let Some(node) = answer.get(HEADER).and_then(Known::parse) else { return Ok(()) };
+        let Some(node) = answer.get(HEADER).and_then(ClusterIdentity::parse) else { return Ok(()) };
         let mut known = self.known();
         let text = match &*known {
             // The start may differ while a timeline is new.
@@ -117,7 +117,7 @@ impl Cluster {
 
     /// Returns the first term of the current timeline, if that is the one which an answer names.
     pub(crate) fn term_of(&self, answer: &MetadataMap) -> Option<Term> {
-        let node = answer.get(HEADER).and_then(Known::parse)?;
+        let node = answer.get(HEADER).and_then(ClusterIdentity::parse)?;
         self.known().as_ref().filter(|ours| ours.timeline == node.timeline).map(|ours| Term::from(ours.start) << 64)
     }
 

@@ -102,7 +102,7 @@ impl Fallback {
                 let _ = tokio::time::timeout_at(end, self.switch.checked(period)).await;
             }
             if self.switch.period() == period || Instant::now() >= end {
-                return Err(self.switch.explain(error));
+                return Err(self.switch.with_obstacle(error));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::breaker::{Admission, Breaker, Circuit, Outcome};
+use crate::breaker::{Admission, Breaker, CallHealth, Circuit};
 use crate::cluster::Term;
 use crate::error::{Error, ErrorClass, Result};
 use crate::stats::{Counter, InProgress, NodeStats};
@@ -121,7 +121,7 @@ pub(crate) struct Trial(Option<(Arc<Node>, usize, Admission, Breaker)>);
 
 impl Trial {
     /// Reports the result. Only the first report counts.
-    pub(crate) fn end(&mut self, outcome: Outcome) {
+    pub(crate) fn end(&mut self, outcome: CallHealth) {
         if let Some((node, circuit, admission, breaker)) = self.0.take() {
             node.circuits()[circuit].record(admission, outcome, Instant::now(), &breaker);
         }
@@ -130,9 +130,9 @@ impl Trial {
     /// Reports the result of a failed call.
     pub(crate) fn fail(&mut self, error: &Error) {
         self.end(match error.code() {
-            "TIMEOUT" => Outcome::Failed,
-            "BROKEN" | "UNREACHABLE" => Outcome::Disconnected,
-            _ => Outcome::Answered,
+            "TIMEOUT" => CallHealth::Failed,
+            "BROKEN" | "UNREACHABLE" => CallHealth::Disconnected,
+            _ => CallHealth::Answered,
         });
     }
 
@@ -140,7 +140,7 @@ impl Trial {
     pub(crate) async fn watch(&mut self) {
         if let Some((_, _, _, breaker)) = &self.0 {
             tokio::time::sleep(breaker.slow).await;
-            self.end(Outcome::Failed);
+            self.end(CallHealth::Failed);
         }
         std::future::pending().await
     }

@@ -10,7 +10,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use crate::attempt::Attempt;
-use crate::breaker::Outcome;
+use crate::breaker::CallHealth;
 use crate::client::Client;
 use crate::cluster::WRONG_CLUSTER;
 use crate::error::{Error, Result};
@@ -26,7 +26,7 @@ struct Contender<'a> {
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
         if self.overtaken.load(Ordering::Relaxed) {
-            self.trial.end(Outcome::Failed);
+            self.trial.end(CallHealth::Failed);
         }
     }
 }
@@ -112,9 +112,9 @@ impl Client {
             answer = self.at(&addr, kind.writes(), end, &call).await;
         }
         match &answer {
-            Ok(_) => contender.trial.end(Outcome::Answered),
+            Ok(_) => contender.trial.end(CallHealth::Answered),
             // This node has no data. Other nodes are a better choice.
-            Err(e) if e.code() == "NOT_READY" => contender.trial.end(Outcome::Failed),
+            Err(e) if e.code() == "NOT_READY" => contender.trial.end(CallHealth::Failed),
             Err(e) => contender.trial.fail(e),
         }
         Ok((answer?, pass.place))

@@ -108,7 +108,7 @@ impl Switch {
     }
 
     /// Adds to the error of a call why the other cluster is not used.
-    pub(crate) fn explain(&self, error: Error) -> Error {
+    pub(crate) fn with_obstacle(&self, error: Error) -> Error {
         match &*self.obstacle() {
             Some(why) => error.with_note(&format!("the other cluster cannot be used: {why}")),
             None => error,

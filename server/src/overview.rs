@@ -3,7 +3,7 @@
 //! `mainstay status`, the console and the metrics all use these answers. Every figure comes from a node; nothing is
 //! estimated here, and no sentence promises more than the figures prove \[I13\].
 
-mod lag;
+mod bounded_loss;
 pub mod links;
 pub mod spares;
 mod zones;
@@ -15,7 +15,7 @@ use mainstay_proto::v1::{ArchiveStatus, PeerStatus, RemoteData, StandbyStatus, S
 use serde::Serialize;
 
 use crate::format::size;
-pub use lag::failover_loss_text;
+pub use bounded_loss::failover_loss_text;
 pub use zones::survives_zone_loss;
 
 /// An endpoint and its answer.
@@ -26,8 +26,8 @@ pub type Answer = (String, Result<StatusResponse, String>);
 pub struct Overview {
     pub(crate) survives_node_failures: Option<u32>,
     pub(crate) primary_loss: Option<String>,
-    pub(crate) bounded_loss: Option<lag::Bound>,
-    pub(crate) last_failover: Option<lag::LastFailover>,
+    pub(crate) bounded_loss: Option<bounded_loss::Bound>,
+    pub(crate) last_failover: Option<bounded_loss::LastFailover>,
     pub(crate) archive_lag_ms: Option<u64>,
     pub(crate) archive_lag_records: Option<u64>,
     /// Size of the log that is not yet archived, and the maximum kept for the archive.
@@ -133,8 +133,8 @@ impl Overview {
         Self {
             survives_node_failures: lead.map(|s| s.tolerated_failures),
             primary_loss: lead.map(primary_loss_text),
-            bounded_loss: lead.and_then(lag::bound),
-            last_failover: lead.and_then(lag::last_failover),
+            bounded_loss: lead.and_then(bounded_loss::bound),
+            last_failover: lead.and_then(bounded_loss::last_failover),
             archive_lag_ms: archive.map(|a| a.lag_ms),
             archive_lag_records: archive.and(lead).map(unarchived),
             archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
@@ -214,7 +214,7 @@ fn survival(lead: Option<&StatusResponse>) -> String {
     let up = s.peers.iter().filter(|p| p.connected).count() + 1;
     let degraded = if s.degraded { ", degraded" } else { "" };
     let state = format!("mode {}{degraded}, {up} of {all} nodes connected", s.mode);
-    if let Some(sentence) = lag::survival(s, &state) {
+    if let Some(sentence) = bounded_loss::survival(s, &state) {
         return sentence;
     }
     match s.tolerated_failures {
@@ -339,7 +339,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
         return out;
     };
     out.extend(clocks_differ(lead));
-    out.extend(lag::attention(lead));
+    out.extend(bounded_loss::attention(lead));
     out.extend(links::problems(lead));
     if lead.degraded {
         out.push("degraded: writes have fewer copies than intended until all nodes have caught up".to_owned());

@@ -36,12 +36,12 @@ struct Slot {
 
 #[derive(Debug, Default)]
 struct State {
-    outcome: Option<Outcome>,
+    outcome: Option<SubmitResult>,
     waker: Option<Waker>,
 }
 
 #[derive(Clone, Debug)]
-enum Outcome {
+enum SubmitResult {
     Written(Durability),
     Unknown(String),
 }
@@ -51,7 +51,7 @@ impl Slot {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self, outcome: Outcome) {
+    fn end(&self, outcome: SubmitResult) {
         let mut state = self.state();
         if state.outcome.is_none() {
             state.outcome = Some(outcome);
@@ -93,10 +93,10 @@ impl Completion {
         }
     }
 
-    fn result(&self, outcome: Outcome) -> Result<Written> {
+    fn result(&self, outcome: SubmitResult) -> Result<Written> {
         match outcome {
-            Outcome::Written(durability) => Ok(Written { position: self.position, durability }),
-            Outcome::Unknown(why) => Err(Error::Indeterminate { lsn: self.position.lsn, why }),
+            SubmitResult::Written(durability) => Ok(Written { position: self.position, durability }),
+            SubmitResult::Unknown(why) => Err(Error::Indeterminate { lsn: self.position.lsn, why }),
         }
     }
 }
@@ -166,7 +166,7 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    fn end(mut self, outcome: Outcome) {
+    fn end(mut self, outcome: SubmitResult) {
         self.permit = None;
         self.slot.end(outcome);
     }
@@ -175,7 +175,7 @@ impl Pending {
 impl Drop for Pending {
     fn drop(&mut self) {
         self.permit = None;
-        self.slot.end(Outcome::Unknown("the background thread for submitted writes has ended".to_owned()));
+        self.slot.end(SubmitResult::Unknown("the background thread for submitted writes has ended".to_owned()));
     }
 }
 
@@ -324,7 +324,7 @@ impl Store {
 /// Ends the completions in order. `failed` returns why the outcome of a write is unknown.
 fn complete_all(group: Vec<Pending>, failed: impl Fn(&Pending) -> Option<String>) {
     for pending in group {
-        let outcome = failed(&pending).map_or(Outcome::Written(pending.durability), Outcome::Unknown);
+        let outcome = failed(&pending).map_or(SubmitResult::Written(pending.durability), SubmitResult::Unknown);
         pending.end(outcome);
     }
 }

@@ -131,7 +131,7 @@ impl Node {
     /// Returns the statistics of this node's storage, or `None` if it has no data or the disk does not answer.
     pub async fn storage_facts(&self) -> Option<StorageFacts> {
         let store = Arc::clone(self.driver.store()?);
-        self.disk_query.run(move || Some(StorageFacts::read(&store))).await
+        self.disk_query.query(move || Some(StorageFacts::read(&store))).await
     }
 
     /// Returns the checks that decide whether this node can do its part in the cluster.

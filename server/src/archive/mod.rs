@@ -330,7 +330,7 @@ impl Archive {
     /// Archives whenever this node is the primary, until `stop` is true. A standby follows the archive instead.
     pub async fn supervise(self, driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
         if let Some(standby) = self.standby() {
-            return standby.run(&driver, stop).await;
+            return standby.follow_archive(&driver, stop).await;
         }
         let Some(repository) = self.inner.repository.clone() else { return };
         let mut role = driver.role();

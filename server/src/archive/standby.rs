@@ -122,7 +122,7 @@ impl Standby {
     }
 
     /// Appends what the cluster archives, until `stop` is true.
-    pub(super) async fn run(&self, driver: &Driver, mut stop: watch::Receiver<bool>) {
+    pub(super) async fn follow_archive(&self, driver: &Driver, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             () = self.follow(driver) => {}
             _ = stop.wait_for(|s| *s) => {}

@@ -66,9 +66,9 @@ impl Request {
 
 /// The labels of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Outcome(&'static str, &'static str);
+struct RequestLabels(&'static str, &'static str);
 
-impl EncodeLabelSet for Outcome {
+impl EncodeLabelSet for RequestLabels {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> Result<(), std::fmt::Error> {
         [("operation", self.0), ("result", self.1)].encode(encoder)
     }
@@ -79,7 +79,7 @@ impl EncodeLabelSet for Outcome {
 pub struct Metrics {
     /// The load of each caller.
     pub callers: Callers,
-    requests: Family<Outcome, Counter>,
+    requests: Family<RequestLabels, Counter>,
     /// The counter of successful requests, and their durations, for each [`Request`].
     succeeded: [(Counter, Arc<Timer>); 4],
     /// Time from appending a record until it is durable here, committed, and visible to reads.
@@ -88,9 +88,9 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Self {
-        let requests = Family::<Outcome, Counter>::default();
+        let requests = Family::<RequestLabels, Counter>::default();
         let succeeded =
-            Request::ALL.map(|r| (requests.get_or_create_owned(&Outcome(r.as_str(), "ok")), Arc::default()));
+            Request::ALL.map(|r| (requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")), Arc::default()));
         let stages = ["durable", "committed", "applied"].map(|stage| (stage, Arc::default()));
         Self { callers: Callers::default(), requests, succeeded, stages }
     }
@@ -100,7 +100,7 @@ impl Metrics {
     /// Records a finished request. `failed` is the code of its failure.
     pub fn finished(&self, request: Request, took: Duration, failed: Option<Code>) {
         if let Some(code) = failed {
-            self.requests.get_or_create(&Outcome(request.as_str(), code.as_str())).inc();
+            self.requests.get_or_create(&RequestLabels(request.as_str(), code.as_str())).inc();
             return;
         }
         if let Some((count, duration)) = self.succeeded.get(request as usize) {

@@ -65,7 +65,7 @@ impl Arrivals {
 
     /// Starts to count a request.
     #[must_use]
-    pub fn start(&self) -> Arrival {
+    pub fn register(&self) -> Arrival {
         Arrival { all: self.clone(), last_part: None, sender: Arc::default() }
     }
 }
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn the_most_silent_sender_is_dropped_when_the_memory_is_full() {
         let arrivals = Arrivals::with(100);
-        let mut requests = [(); 3].map(|()| arrivals.start());
+        let mut requests = [(); 3].map(|()| arrivals.register());
         // The first sender is active again after the second one.
         for (n, bytes) in [(0, 30), (1, 40), (0, 40), (2, 30)] {
             requests[n].update(bytes);

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::either::Either;
 
 use super::limit::Places;
-use super::link::{Link, Socket};
+use super::stream::{AcceptedStream, Socket};
 use super::{Certificate, Connection, H2, Port, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
@@ -42,7 +42,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// Accepts the connections of a port. Dropping it closes the port.
 #[derive(Debug)]
 pub struct Listener {
-    links: mpsc::Receiver<Link>,
+    streams: mpsc::Receiver<AcceptedStream>,
 }
 
 impl Listener {
@@ -57,26 +57,26 @@ impl Listener {
         connections_max: usize,
     ) -> io::Result<Self> {
         let tcp = TcpListener::from_std(socket)?;
-        let (tx, links) = mpsc::channel(1);
+        let (tx, streams) = mpsc::channel(1);
         let state =
             Arc::new(PortState { port, tls, places: Places::new(connections_max), rejections: Mutex::default() });
         tokio::spawn(state.accept_all(tcp, tx));
-        Ok(Self { links })
+        Ok(Self { streams })
     }
 }
 
 impl Listener {
     /// Returns the next connection, or `None` if the port cannot accept any more.
-    pub async fn next(&mut self) -> Option<Link> {
-        self.links.recv().await
+    pub async fn next(&mut self) -> Option<AcceptedStream> {
+        self.streams.recv().await
     }
 }
 
 impl Stream for Listener {
-    type Item = io::Result<Link>;
+    type Item = io::Result<AcceptedStream>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.links.poll_recv(cx).map(|link| link.map(Ok))
+        self.streams.poll_recv(cx).map(|stream| stream.map(Ok))
     }
 }
 
@@ -97,18 +97,18 @@ struct Rejections {
 }
 
 impl PortState {
-    async fn accept_all(self: Arc<Self>, tcp: TcpListener, links: mpsc::Sender<Link>) {
+    async fn accept_all(self: Arc<Self>, tcp: TcpListener, streams: mpsc::Sender<AcceptedStream>) {
         loop {
             let accepted = tokio::select! {
                 accepted = tcp.accept() => accepted,
-                () = links.closed() => return,
+                () = streams.closed() => return,
             };
             match accepted {
                 Ok((tcp, remote)) => {
                     let place = self.places.take().await;
                     // Without TCP_NODELAY, a small response may wait for the delayed acknowledgement of the one before.
                     let _ = tcp.set_nodelay(true);
-                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, place }, remote, links.clone()));
+                    tokio::spawn(Arc::clone(&self).open(Socket { tcp, place }, remote, streams.clone()));
                 }
                 // The caller gave up while it was waiting.
                 Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
@@ -120,10 +120,10 @@ impl PortState {
         }
     }
 
-    async fn open(self: Arc<Self>, socket: Socket, remote: SocketAddr, links: mpsc::Sender<Link>) {
+    async fn open(self: Arc<Self>, socket: Socket, remote: SocketAddr, streams: mpsc::Sender<AcceptedStream>) {
         match tokio::time::timeout(OPEN_TIMEOUT, self.check(socket, remote)).await {
-            Ok(Ok(link)) => {
-                let _ = links.send(link).await;
+            Ok(Ok(stream)) => {
+                let _ = streams.send(stream).await;
             }
             Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => {
                 let is_denied = e.to_string().contains("ApplicationVerificationFailure");
@@ -137,7 +137,7 @@ impl PortState {
 
     /// Performs the TLS handshake and reads the first bytes of HTTP/2. Fails with `InvalidData` if the caller must
     /// change something.
-    async fn check(self: &Arc<Self>, mut socket: Socket, remote: SocketAddr) -> io::Result<Link> {
+    async fn check(self: &Arc<Self>, mut socket: Socket, remote: SocketAddr) -> io::Result<AcceptedStream> {
         let rejected = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
         let activity = socket.place.activity();
         let uses_tls = socket.first_byte().await? == TLS_HANDSHAKE;
@@ -190,7 +190,7 @@ impl PortState {
             Either::Left(socket) => socket.place.opened(),
             Either::Right(tls) => tls.get_ref().0.place.opened(),
         }
-        Ok(Link { bytes, connection, read_again, _watching: watching })
+        Ok(AcceptedStream { bytes, connection, read_again, _watching: watching })
     }
 
     /// Closes a connection when its certificate, which was valid at the time `at`, no longer is. That also ends its watches.

@@ -270,7 +270,7 @@ fn load(pem: &Pem, version: u64) -> anyhow::Result<Loaded> {
     let intermediates = chain.get(1..).unwrap_or_default();
     check(own, intermediates, &roots, &provider)?;
     let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
-    callers.verify_client_cert(own, intermediates, UnixTime::now()).map_err(explain)?;
+    callers.verify_client_cert(own, intermediates, UnixTime::now()).map_err(with_advice)?;
     let expires = expiry(own, intermediates).context("the certificate has no end date")?;
     let config = |is_for_nodes| server_config(is_for_nodes, &chain, &pem.key, &roots, &provider);
     let outgoing = ClientTlsConfig::new()
@@ -304,12 +304,12 @@ fn check(
     }
     let name = ServerName::try_from(ClientTls::NODE_NAME).context("invalid name")?;
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build()?;
-    verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now()).map_err(explain)?;
+    verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now()).map_err(with_advice)?;
     Ok(())
 }
 
 /// Adds advice to the reason why the node's own certificate is invalid.
-fn explain(e: rustls::Error) -> anyhow::Error {
+fn with_advice(e: rustls::Error) -> anyhow::Error {
     use CertificateError::{InvalidPurpose, InvalidPurposeContext};
     if matches!(e, rustls::Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. })) {
         let advice = "a node accepts and opens connections, so its certificate needs the extended key usages serverAuth \

@@ -23,7 +23,7 @@ pub(super) struct Addresses<'a> {
 
 impl Addresses<'_> {
     /// Reports wrong addresses as the trouble of this node until it is a member. Never returns.
-    pub(super) async fn explain<T>(&self, driver: &Driver) -> T {
+    pub(super) async fn warn_if_unreachable<T>(&self, driver: &Driver) -> T {
         let has_addresses = !self.config.peers.is_empty() || !self.config.join.is_empty();
         if has_addresses {
             let mut reported = None;

@@ -126,7 +126,7 @@ impl DataCheck<'_> {
     /// node must restart to join a restored cluster.
     pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<Ended> {
         loop {
-            match self.run().await? {
+            match self.ask_others().await? {
                 Others::Silent => tokio::time::sleep(ASK_TIMEOUT).await,
                 Others::Agree => break,
                 Others::Restored => return Ok(Ended::Replaced),
@@ -185,7 +185,7 @@ impl DataCheck<'_> {
     }
 
     /// Fails if the directory belongs to another cluster, or if it is a copy and the node with the original is running.
-    pub(super) async fn run(&self) -> anyhow::Result<Others> {
+    pub(super) async fn ask_others(&self) -> anyhow::Result<Others> {
         let (Some(identity), config) = (self.identity, self.config) else { return Ok(Others::Agree) };
         let cluster = identity.cluster;
         let cluster_view = self.driver.cluster();

@@ -71,7 +71,7 @@ impl<'a> Notice<'a> {
 }
 
 /// Passes the chosen events to the hook, from this call on and until `end` is true.
-pub(super) fn run(
+pub(super) fn call_for_events(
     config: &Config,
     driver: Arc<Driver>,
     end: watch::Receiver<bool>,

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::access::Gate;
 use crate::console;
-use crate::net::{Connection, Link, Listener};
+use crate::net::{AcceptedStream, Connection, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::forward::Forwarder;
 use crate::protocols::guard;
@@ -43,14 +43,14 @@ pub(super) async fn serve(router: Router, listener: Listener, mut end: watch::Re
 }
 
 impl axum::serve::Listener for Listener {
-    type Io = Link;
+    type Io = AcceptedStream;
     type Addr = Connection;
 
-    async fn accept(&mut self) -> (Link, Connection) {
+    async fn accept(&mut self) -> (AcceptedStream, Connection) {
         match self.next().await {
-            Some(link) => {
-                let connection = link.connection().clone();
-                (link, connection)
+            Some(stream) => {
+                let connection = stream.connection().clone();
+                (stream, connection)
             }
             None => std::future::pending().await,
         }

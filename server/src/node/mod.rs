@@ -133,7 +133,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let (listeners, _claim) = bind_and_claim(config, &env).await?;
     events::open(&env, &config.data, config.node_id);
     let (env, _fetching) = archive.open_remote_tables(env, &config.data)?;
-    let settings = settings(config, start(config, &listeners, &env, archive.standby().is_some()));
+    let settings = settings(config, replication_start(config, &listeners, &env, archive.standby().is_some()));
     let peers_runtime = PeersRuntime::start().context("cannot start threads")?;
     let entered = peers_runtime.handle.enter();
     let own_addr = settings.start.addr.clone();
@@ -143,7 +143,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let identity = Identity::read(&env, &config.data)?;
     let data_check =
         DataCheck { config, driver: &driver, transport: GrpcTransport::new(tls.clone()), own_addr, own_port, identity };
-    if data_check.run().await? == Others::Restored {
+    if data_check.ask_others().await? == Others::Restored {
         return set_data_aside(config, &driver).await;
     }
     check_owner(config, &driver)?;
@@ -164,7 +164,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let outcome = tokio::select! {
         outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
         ended = data_check.repeat(&archive) => ended,
-        ended = addresses.explain(&driver) => ended,
+        ended = addresses.warn_if_unreachable(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
         () = until_promoted(archive.standby()) => Ok(Ended::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
@@ -195,7 +195,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
 fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &watch::Receiver<bool>) -> Vec<JoinHandle<()>> {
     let Node { service, archive, .. } = node;
     // The hook gets only the events after its start.
-    let hook = tokio::spawn(hook::run(config, Arc::clone(driver), end.clone()));
+    let hook = tokio::spawn(hook::call_for_events(config, Arc::clone(driver), end.clone()));
     vec![
         hook,
         tokio::spawn(signs::report(driver.signs(), end.clone())),
@@ -244,7 +244,7 @@ fn settings(config: &Config, start: Start) -> Settings {
 }
 
 /// Returns this node's identity, and how it finds its cluster.
-fn start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) -> Start {
+fn replication_start(config: &Config, listeners: &Listeners, env: &Env, is_standby: bool) -> Start {
     let host = |addr: SocketAddr| match &config.advertise {
         Some(host) => format!("{host}:{}", addr.port()),
         None => addr.to_string(),

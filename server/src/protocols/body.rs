@@ -8,7 +8,7 @@ use crate::service::{Class, Code, Failure};
 
 /// Receives a body. Fails with `Limit` only if it is longer than `bytes_max`.
 pub(super) async fn receive(arrivals: &Arrivals, body: Body, bytes_max: usize) -> Result<Vec<u8>, Failure> {
-    let mut arrival = arrivals.start();
+    let mut arrival = arrivals.register();
     let mut parts = body.into_data_stream();
     let mut whole = Vec::new();
     loop {

@@ -41,7 +41,10 @@ impl Default for DiskQuery {
 
 impl DiskQuery {
     /// Returns the result of `query`, or `None` after the timeout.
-    pub(super) async fn run<T: Send + 'static>(&self, query: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce() -> Option<T> + Send + 'static,
+    ) -> Option<T> {
         let result = async {
             let permit = Arc::clone(&self.0).acquire_owned().await.ok()?;
             let running = tokio::task::spawn_blocking(move || {
@@ -227,7 +230,7 @@ async fn oldest_unarchived(
         return Some(archiver.archived_ts);
     }
     let store = Arc::clone(store);
-    disk_query.run(move || store.log().position_at(next.max(oldest)).ok().flatten().map(|p| p.ts)).await
+    disk_query.query(move || store.log().position_at(next.max(oldest)).ok().flatten().map(|p| p.ts)).await
 }
 
 /// Returns the size of the log that a primary's archiver still needs, and the maximum that is retained for it, in
@@ -291,13 +294,13 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_hangs_blocks_one_thread_but_not_status() {
         let disk_query = DiskQuery::default();
-        assert_eq!(disk_query.run(|| Some(7)).await, Some(7));
+        assert_eq!(disk_query.query(|| Some(7)).await, Some(7));
         let (release, hanging) = std::sync::mpsc::channel::<()>();
-        let first = disk_query.run(move || hanging.recv().ok().map(|()| 8));
+        let first = disk_query.query(move || hanging.recv().ok().map(|()| 8));
         assert_eq!(tokio::time::timeout(Duration::from_secs(10), first).await.expect("status hangs"), None);
         // A second query does not start while the first one hangs.
-        assert_eq!(disk_query.run(|| -> Option<u8> { panic!("the second query started") }).await, None);
+        assert_eq!(disk_query.query(|| -> Option<u8> { panic!("the second query started") }).await, None);
         release.send(()).unwrap();
-        assert_eq!(disk_query.run(|| Some(9)).await, Some(9));
+        assert_eq!(disk_query.query(|| Some(9)).await, Some(9));
     }
 }

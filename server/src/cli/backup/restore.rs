@@ -132,7 +132,7 @@ async fn plan_restore_point(repository: &Repository, name: &str) -> anyhow::Resu
 }
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct RestoreReport<'a> {
     plan: &'a RestorePlan,
     #[serde(skip_serializing_if = "Option::is_none")]
     estimated_download_seconds: Option<f64>,
@@ -179,7 +179,7 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     let exit = if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
     if args.dry_run {
         let estimate = plan.estimate(&repository).await?;
-        let outcome = Outcome { plan: &plan, estimated_download_seconds: Some(estimate.seconds), restored: None };
+        let outcome = RestoreReport { plan: &plan, estimated_download_seconds: Some(estimate.seconds), restored: None };
         output::print(global.output, &outcome, || {
             let time = size::millis((estimate.seconds * 1000.0) as u64);
             let rate = estimate.download_rate as u64;
@@ -224,7 +224,7 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     }
     output::print(
         global.output,
-        &Outcome { plan: &plan, estimated_download_seconds: None, restored: Some(restored) },
+        &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored) },
         || text,
     )?;
     Ok(exit)

@@ -45,7 +45,7 @@ fn parse_share(text: &str) -> Result<f64, String> {
 }
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct VerifyReport<'a> {
     repository: &'a str,
     #[serde(flatten)]
     verified: &'a Verified,
@@ -66,12 +66,12 @@ pub(in crate::cli) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Re
         progress.seconds()
     });
     let verified = verified?;
-    let outcome = Outcome { repository: repository.url(), verified: &verified, seconds };
+    let outcome = VerifyReport { repository: repository.url(), verified: &verified, seconds };
     output::print(global.output, &outcome, || text(&outcome))?;
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
 }
 
-fn text(o: &Outcome<'_>) -> String {
+fn text(o: &VerifyReport<'_>) -> String {
     let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps } = o.verified;
     let mut out = format!(
         "{}: {bases} base backups, {objects} log objects and tables; read {objects_read} of them, {}, in {:.1} s\n",

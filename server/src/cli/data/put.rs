@@ -96,7 +96,7 @@ impl AckLevel {
 }
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct PutReport<'a> {
     lsn: u64,
     epoch: u64,
     level: &'a str,
@@ -108,7 +108,7 @@ struct Outcome<'a> {
 /// Prints the outcome of a write. A degraded cluster results in [`Exit::Warnings`].
 pub(in crate::cli) fn show(global: &Global, w: &Written) -> anyhow::Result<Exit> {
     let commit_time = time::utc(w.commit_ts_us);
-    let outcome = Outcome {
+    let outcome = PutReport {
         lsn: w.lsn,
         epoch: w.epoch,
         level: &w.level,

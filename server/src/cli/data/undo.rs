@@ -151,7 +151,7 @@ struct Line<'a> {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Outcome {
+struct UndoReport {
     /// LSN of the moment.
     to_lsn: u64,
     put: u64,
@@ -164,7 +164,7 @@ struct Outcome {
     lsn: u64,
 }
 
-impl Outcome {
+impl UndoReport {
     fn count(&mut self, difference: &Difference) {
         *(if difference.then.is_some() { &mut self.put } else { &mut self.deleted }) += 1;
     }
@@ -204,7 +204,7 @@ pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Resu
     let then = connect::lsn(&client, args.to).await.map_err(too_old)?;
     let moments = Moments { start, end, then, now: client.lsn_at(0).await? };
 
-    let mut planned = Outcome { to_lsn: then, ..Outcome::default() };
+    let mut planned = UndoReport { to_lsn: then, ..UndoReport::default() };
     let mut out = output::stdout();
     let mut differences = moments.compare(&client).await.map_err(too_old)?;
     while let Some(difference) = differences.next().await? {
@@ -259,8 +259,8 @@ fn explain_no_change(keys: Keys<'_>, lsn: u64) {
     keys.advice().into_iter().for_each(output::eprint);
 }
 
-async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<Outcome> {
-    let mut done = Outcome { to_lsn: moments.then, ..Outcome::default() };
+async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<UndoReport> {
+    let mut done = UndoReport { to_lsn: moments.then, ..UndoReport::default() };
     let mut differences = moments.compare(client).await.map_err(too_old)?;
     let mut batch = Vec::new();
     let mut bytes = 0;
@@ -285,7 +285,7 @@ async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> a
 async fn write_batch(
     client: &Client,
     mut batch: Vec<Difference>,
-    done: &mut Outcome,
+    done: &mut UndoReport,
     notation: Notation,
 ) -> anyhow::Result<()> {
     while !batch.is_empty() {

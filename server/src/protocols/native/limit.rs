@@ -180,7 +180,7 @@ where
             uncounted_bytes: parts::uncounted_bytes(request.uri().path()),
             ..Framing::default()
         };
-        let arrival = self.limits.arrivals.start();
+        let arrival = self.limits.arrivals.register();
         let response = self.service.call(request.map(|body| Body::new(Incoming { body, framing, arrival, status })));
         let response =
             response.map_ok(|response| response.map(|body| Body::new(Outgoing { body, answers, _place: place })));

@@ -98,7 +98,7 @@ impl Service {
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
             timers.remove(id, Lsn::ZERO);
             if let Ok(Decided { result: Some(_), lsn, .. }) = granted {
-                timers.start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl) });
+                timers.get_or_start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl) });
             }
         }
         granted
@@ -152,7 +152,7 @@ impl Service {
         let mut timers = self.timers(epoch)?;
         let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
         let now = self.driver.now();
-        Ok(found.map(|(granted, ttl)| with(ttl, timers.start(id, Timer { granted, ends: Some(now + ttl) }))))
+        Ok(found.map(|(granted, ttl)| with(ttl, timers.get_or_start(id, Timer { granted, ends: Some(now + ttl) }))))
     }
 
     /// Describes a lease. The result is `None` if it has ended.
@@ -215,7 +215,7 @@ impl Service {
         let ended = lsn;
         if !is_done && let Some(mut timers) = self.leases.of(epoch) {
             // The deletion must continue if this call is dropped.
-            timers.start(id, Timer { granted: ended, ends: None });
+            timers.get_or_start(id, Timer { granted: ended, ends: None });
         }
         while !is_done {
             let next =
@@ -272,7 +272,7 @@ impl Service {
     fn start_timers(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
         for lease in stored::all(&store.view()) {
             let (id, granted, ttl) = lease?;
-            self.timers(epoch)?.start(id, Timer { granted, ends: ttl.map(|ttl| self.driver.now() + ttl) });
+            self.timers(epoch)?.get_or_start(id, Timer { granted, ends: ttl.map(|ttl| self.driver.now() + ttl) });
         }
         Ok(())
     }

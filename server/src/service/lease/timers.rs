@@ -43,13 +43,13 @@ impl Locked<'_> {
     pub(super) fn reserve(&mut self, id: u64, until: Duration) -> bool {
         let has_room = self.0.1.len() < LEASES_MAX || self.0.1.contains_key(&id);
         if has_room {
-            self.start(id, Timer { granted: Lsn::ZERO, ends: Some(until) });
+            self.get_or_start(id, Timer { granted: Lsn::ZERO, ends: Some(until) });
         }
         has_room
     }
 
     /// Starts a timer unless its lease, or a later one with this ID, has one. Returns the timer of the ID.
-    pub(super) fn start(&mut self, id: u64, timer: Timer) -> &mut Timer {
+    pub(super) fn get_or_start(&mut self, id: u64, timer: Timer) -> &mut Timer {
         let known = self.0.1.entry(id).or_insert(timer);
         if known.granted < timer.granted {
             *known = timer;
@@ -94,10 +94,10 @@ mod tests {
         let timers = Timers::default();
         let mut timers = timers.of(Epoch(1)).unwrap();
         let ended = Timer { granted: Lsn(1), ends: None };
-        timers.start(7, ended);
-        timers.start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)) });
+        timers.get_or_start(7, ended);
+        timers.get_or_start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)) });
         timers.remove(7, Lsn(2));
-        timers.start(7, ended);
+        timers.get_or_start(7, ended);
         assert_eq!(timers.due(Duration::from_secs(8)), []);
         assert_eq!(timers.due(Duration::from_secs(9)), [(7, Lsn(3))]);
     }

@@ -147,8 +147,8 @@ fn failover(events: &[Merged], old: Term, new: Term) -> Failover {
         events.iter().any(|e| is(e, Kind::RoleChanged) && e.nodes.contains(&node) && epoch(e) > Some(old.epoch));
     let (cause, explanation) = match own.map(|(cause, _)| cause) {
         _ if restarted.is_some() => (Cause::OthersDown, format!("too few nodes were running for node {node} to lead")),
-        Some(cause) => (cause, explain(cause, node)),
-        None if asked.is_some() && is_reporting => (Cause::Automatic, explain(Cause::Automatic, node)),
+        Some(cause) => (cause, describe(cause, node)),
+        None if asked.is_some() && is_reporting => (Cause::Automatic, describe(Cause::Automatic, node)),
         None if asked.is_some() => (
             Cause::Operator,
             format!(
@@ -156,11 +156,11 @@ fn failover(events: &[Merged], old: Term, new: Term) -> Failover {
                  over by itself for a preferred zone or a failing disk"
             ),
         ),
-        None if gone.is_some() => (Cause::Killed, explain(Cause::Killed, node)),
+        None if gone.is_some() => (Cause::Killed, describe(Cause::Killed, node)),
         None if promoted.is_some() => {
             (Cause::Operator, format!("an operator has promoted node {} while node {node} was silent", new.node))
         }
-        None => (Cause::Unknown, explain(Cause::Unknown, node)),
+        None => (Cause::Unknown, describe(Cause::Unknown, node)),
     };
     let evidence = [own.map(|(_, event)| event), restarted, gone, asked, promoted];
     let mut evidence: Vec<_> = evidence.into_iter().flatten().cloned().collect();
@@ -169,7 +169,7 @@ fn failover(events: &[Merged], old: Term, new: Term) -> Failover {
     Failover { time_us, old_primary: node, new_primary, epoch, cause, explanation, evidence }
 }
 
-fn explain(cause: Cause, node: u64) -> String {
+fn describe(cause: Cause, node: u64) -> String {
     match cause {
         Cause::Operator => format!("an operator has stopped node {node} or moved the primary"),
         Cause::Automatic => {

@@ -31,7 +31,7 @@ const KEY_COST: usize = 256;
 /// keys of a deleted range again.
 const SINGLE_DELETES_BYTES: usize = 2 << 20;
 
-type Outcome<T> = Result<T, Abort<Error>>;
+type StepResult<T> = Result<T, Abort<Error>>;
 
 impl From<Error> for Abort<Error> {
     fn from(error: Error) -> Self {
@@ -65,7 +65,7 @@ pub(super) fn evaluate(
     txn: &TxnRequest,
     budget: Budget,
     batch: &mut Batch,
-) -> Outcome<Evaluated> {
+) -> StepResult<Evaluated> {
     let mut evaluation = Evaluation {
         etcd,
         view,
@@ -94,7 +94,7 @@ struct Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    fn txn(&mut self, txn: &'a TxnRequest) -> Outcome<TxnResponse> {
+    fn txn(&mut self, txn: &'a TxnRequest) -> StepResult<TxnResponse> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = succeeded && self.holds(compare)?;
@@ -124,8 +124,8 @@ impl<'a> Evaluation<'a> {
         &self,
         view: &View,
         span: Span<'_>,
-        mut visit: impl FnMut(&[u8], Lsn, &[u8]) -> Outcome<bool>,
-    ) -> Outcome<()> {
+        mut visit: impl FnMut(&[u8], Lsn, &[u8]) -> StepResult<bool>,
+    ) -> StepResult<()> {
         let mut visit = |key: &[u8], lsn, envelope: &[u8]| {
             if self.budget.read.is_some_and(|max| self.read_bytes.get() > max) {
                 return Err(Error::TooManyReads.into());
@@ -153,7 +153,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Copies a key for the response.
-    fn previous(&self, key: &[u8], lsn: Lsn, envelope: &[u8]) -> Outcome<KeyValue> {
+    fn previous(&self, key: &[u8], lsn: Lsn, envelope: &[u8]) -> StepResult<KeyValue> {
         self.answer_bytes.set(self.answer_bytes.get() + size_of::<KeyValue>() + key.len() + envelope.len());
         if self.answer_bytes.get() > self.budget.answer {
             return Err(Error::ResponseTooLarge.into());
@@ -162,7 +162,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Whether a comparison holds for all keys in its range.
-    fn holds(&self, compare: &Compare) -> Outcome<bool> {
+    fn holds(&self, compare: &Compare) -> StepResult<bool> {
         // Without a key, all numbers are 0, and there is no value to compare.
         let mut holds = compare.target() != CompareTarget::Value && is_true(compare, &KeyValue::default(), &[]);
         self.read(self.view, Span::new(&compare.key, &compare.range_end), |_, lsn, envelope| {
@@ -173,7 +173,7 @@ impl<'a> Evaluation<'a> {
         Ok(holds)
     }
 
-    fn range(&self, request: &RangeRequest) -> Outcome<RangeResponse> {
+    fn range(&self, request: &RangeRequest) -> StepResult<RangeResponse> {
         let span = Span::new(&request.key, &request.range_end);
         let mut collector = Collector::new(request, self.budget.answer - self.answer_bytes.get());
         if request.revision > revision(self.view.lsn()) {
@@ -189,7 +189,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Collects the keys of a span as the operations so far have left them.
-    fn collect_changed(&self, span: Span<'_>, collector: &mut Collector<'_>) -> Outcome<()> {
+    fn collect_changed(&self, span: Span<'_>, collector: &mut Collector<'_>) -> StepResult<()> {
         let written = self.view.lsn().next();
         let puts = self.batch.iter().filter_map(|op| match op {
             Op::Put { keyspace: Keyspace::USER, key, envelope } if span.contains(key) => Some((key, envelope)),
@@ -209,7 +209,7 @@ impl<'a> Evaluation<'a> {
         Ok(())
     }
 
-    fn put(&mut self, request: &PutRequest) -> Outcome<PutResponse> {
+    fn put(&mut self, request: &PutRequest) -> StepResult<PutResponse> {
         let mut previous = None;
         let mut prev_kv = None;
         let mut kept = None;
@@ -238,7 +238,7 @@ impl<'a> Evaluation<'a> {
         Ok(PutResponse { header: self.header(), prev_kv })
     }
 
-    fn delete(&mut self, request: &'a DeleteRangeRequest) -> Outcome<DeleteRangeResponse> {
+    fn delete(&mut self, request: &'a DeleteRangeRequest) -> StepResult<DeleteRangeResponse> {
         let span = Span::new(&request.key, &request.range_end);
         let needs_all = request.prev_kv || self.budget.read.is_none();
         let mut response = DeleteRangeResponse::default();

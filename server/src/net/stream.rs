@@ -100,7 +100,7 @@ pub(super) type Bytes = Either<Socket, Box<TlsStream<Socket>>>;
 
 /// A connection that a [`Listener`](super::Listener) has accepted and checked.
 #[derive(Debug)]
-pub struct Link {
+pub struct AcceptedStream {
     pub(super) bytes: Bytes,
     pub(super) connection: Connection,
     /// What the listener has already read, and the HTTP server has to read again.
@@ -109,7 +109,7 @@ pub struct Link {
     pub(super) _watching: JoinSet<()>,
 }
 
-impl Link {
+impl AcceptedStream {
     /// Describes the caller.
     #[must_use]
     pub const fn connection(&self) -> &Connection {
@@ -117,7 +117,7 @@ impl Link {
     }
 }
 
-impl AsyncRead for Link {
+impl AsyncRead for AcceptedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.read_again.is_empty() {
@@ -130,7 +130,7 @@ impl AsyncRead for Link {
     }
 }
 
-impl AsyncWrite for Link {
+impl AsyncWrite for AcceptedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().bytes).poll_write(cx, buf)
     }
@@ -156,7 +156,7 @@ impl AsyncWrite for Link {
     }
 }
 
-impl Connected for Link {
+impl Connected for AcceptedStream {
     type ConnectInfo = Connection;
 
     fn connect_info(&self) -> Connection {
