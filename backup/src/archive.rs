@@ -481,10 +481,10 @@ impl Archiver {
         .await
     }
 
-    /// Claims the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
+    /// Prepares the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
     /// Returns `None` if the log has no committed record yet that shows how the timeline began.
     async fn find_end(&self) -> Result<Option<Running>> {
-        self.repository.claim(self.writer.cluster).await?;
+        self.repository.prepare_for(self.writer.cluster).await?;
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
         let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };

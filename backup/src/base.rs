@@ -121,7 +121,7 @@ pub async fn create_base(
     writer: &WriterId,
     progress: impl Fn(u64, u64) + Send + Sync,
 ) -> Result<BaseInfo> {
-    repository.claim(writer.cluster).await?;
+    repository.prepare_for(writer.cluster).await?;
     // A prune must not delete a table that this backup finds in the repository and relies on.
     let pin = repository.pin(&format!("node {} creates a base backup", writer.node)).await?;
     let made = upload_base(repository, source, writer, &pin, progress).await;

@@ -44,8 +44,8 @@ impl Destination {
         // A suffix must not follow a final slash.
         let dir: PathBuf = dir.components().collect();
         let (work, lock) = match fs.list(&dir) {
-            Ok(_) => (dir.clone(), claim_existing(fs, &dir)?),
-            Err(e) if e.kind() == ErrorKind::NotFound => claim_new(fs, &dir)?,
+            Ok(_) => (dir.clone(), lock_existing(fs, &dir)?),
+            Err(e) if e.kind() == ErrorKind::NotFound => lock_new(fs, &dir)?,
             Err(e) if e.kind() == ErrorKind::NotADirectory => {
                 return Err(refuse(&dir, "is not a directory; choose another one"));
             }
@@ -118,7 +118,7 @@ fn foreign(names: &[String]) -> Option<&String> {
     names.iter().find(|n| *n != MARKER_TMP && !(is_marked && UNFINISHED.contains(&n.as_str())))
 }
 
-fn claim_existing(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn LockGuard>> {
+fn lock_existing(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn LockGuard>> {
     let check = || match foreign(&data_in(fs, dir)?) {
         Some(name) => Err(refuse(dir, &format!("is not empty: it contains {name:?}; choose another directory"))),
         None => Ok(()),
@@ -132,7 +132,7 @@ fn claim_existing(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn LockGuard>> {
 }
 
 /// Creates and locks the working directory beside `dir`, which does not exist.
-fn claim_new(fs: &dyn Fs, dir: &Path) -> Result<(PathBuf, Box<dyn LockGuard>)> {
+fn lock_new(fs: &dyn Fs, dir: &Path) -> Result<(PathBuf, Box<dyn LockGuard>)> {
     let Some(name) = dir.file_name() else { return Err(refuse(dir, "does not name a directory that can be created")) };
     let parent = parent(dir);
     fs.create_dir_all(parent).map_err(Error::io("create", parent))?;

@@ -206,7 +206,7 @@ mod tests {
     async fn a_prune_waits_for_a_pin_until_it_is_released_or_expires() {
         let store = FaultStore::new(1);
         let repository = repository(&store);
-        repository.claim(CLUSTER).await.unwrap();
+        repository.prepare_for(CLUSTER).await.unwrap();
         let pin = repository.pin("a test restores").await.unwrap();
         let in_use = repository.pin_to_delete("a test prunes").await.unwrap_err();
         assert!(in_use.to_string().contains("a test restores"), "{in_use}");
@@ -223,7 +223,7 @@ mod tests {
     async fn a_backup_waits_for_the_end_of_a_prune() {
         let store = FaultStore::new(1);
         let repository = repository(&store);
-        repository.claim(CLUSTER).await.unwrap();
+        repository.prepare_for(CLUSTER).await.unwrap();
         let prune = repository.pin_to_delete("a test prunes").await.unwrap();
         let backup = repository.pin("a test takes a backup");
         tokio::pin!(backup);

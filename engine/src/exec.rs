@@ -99,7 +99,7 @@ impl Wake {
 /// Niceness of background threads. With 10, merges fell far behind when two readers were busy.
 const BACKGROUND: i32 = 5;
 /// Niceness of helper threads, which should only use idle processors.
-const SPARE: i32 = 15;
+const IDLE: i32 = 15;
 
 /// Has an effect only on Linux, where niceness is per thread.
 fn lower_priority(nice: i32) {
@@ -141,7 +141,7 @@ impl WorkerThread {
     /// # Errors
     /// As [`WorkerThread::spawn`].
     pub fn spawn_for_spare_time(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
-        Self::spawn_at(name, wake, SPARE, worker)
+        Self::spawn_at(name, wake, IDLE, worker)
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the execution seam")]

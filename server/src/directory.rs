@@ -59,7 +59,7 @@ pub(crate) fn has_node(env: &Env, dir: &Path) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// `InUse` if another process holds the lock, and errors of the file system.
-pub(crate) fn claim(env: &Env, dir: &Path) -> anyhow::Result<Box<dyn LockGuard>> {
+pub(crate) fn lock(env: &Env, dir: &Path) -> anyhow::Result<Box<dyn LockGuard>> {
     env.fs.create_dir_all(dir).with_context(|| denied("create", dir))?;
     match env.fs.lock(&dir.join(LOCK)) {
         Ok(lock) => Ok(lock),

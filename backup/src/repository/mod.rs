@@ -172,7 +172,7 @@ impl Repository {
         let access = match (self.verify_owner(None).await, &self.inner.key) {
             (Ok(repo), Some(key)) => self.unlock(&stored, key, repo.cluster).await?,
             (Ok(_), None) => stored,
-            // The caller finds out what is wrong. No writer gets here, because `claim` fails.
+            // The caller finds out what is wrong. No writer gets here, because `prepare_for` fails.
             (Err(Error::NoRepository(_) | Error::Damaged { .. } | Error::NewerFormat { .. }), None) => {
                 return Ok(stored);
             }
@@ -220,7 +220,7 @@ impl Repository {
     /// # Errors
     /// `Probe`, `ForeignCluster`, `NewerFormat`, `RepositoryGone`, `NoKey`, `WrongKey`, `NotEncrypted`, or an error of the
     /// store.
-    pub async fn claim(&self, cluster: ClusterId) -> Result<()> {
+    pub async fn prepare_for(&self, cluster: ClusterId) -> Result<()> {
         if self.exists() {
             return self.check_present(cluster).await;
         }

@@ -393,7 +393,7 @@ async fn a_repository_that_disappears_leaves_no_gap() {
         // A new archiver knows from its caller that there was a repository.
         let again = repository(&store);
         again.expect_existing();
-        assert!(matches!(again.claim(CLUSTER).await, Err(Error::RepositoryGone(_))));
+        assert!(matches!(again.prepare_for(CLUSTER).await, Err(Error::RepositoryGone(_))));
         store.set(Faults::default());
         store.mount(true);
         r.committed.raise(Lsn(30));

@@ -91,7 +91,7 @@ async fn only_the_proof_that_objects_are_overwritten_is_final() {
 #[tokio::test]
 async fn uploads_have_a_checksum_unless_the_store_rejects_it() {
     let server = S3Server::start().await;
-    server.repository("p").claim(CLUSTER).await.unwrap();
+    server.repository("p").prepare_for(CLUSTER).await.unwrap();
     let sent = |server: &S3Server| {
         let uploads = server.requests().into_iter().filter(|r| r.method == "PUT");
         uploads.map(|r| r.headers.contains_key("x-amz-checksum-sha256")).collect::<Vec<_>>()
@@ -104,7 +104,7 @@ async fn uploads_have_a_checksum_unless_the_store_rejects_it() {
         let is_rejected = request.headers.contains_key("x-amz-checksum-sha256");
         is_rejected.then(|| refusal("400 Bad Request", "InvalidArgument", what))
     });
-    server.repository("p").claim(CLUSTER).await.unwrap();
+    server.repository("p").prepare_for(CLUSTER).await.unwrap();
     assert_eq!(sent(&server).last(), Some(&false));
     assert!(server.objects().contains(&"p/repo.json".to_owned()), "{:?}", server.objects());
 }
@@ -113,7 +113,7 @@ async fn uploads_have_a_checksum_unless_the_store_rejects_it() {
 async fn an_object_that_is_too_short_is_damaged() {
     let server = S3Server::start().await;
     let repository = server.repository("p");
-    repository.claim(CLUSTER).await.unwrap();
+    repository.prepare_for(CLUSTER).await.unwrap();
     let access = repository.access().await.unwrap();
     let name = ObjectName::Epoch(TimelineId(1), Epoch(1));
     access.create(&name, "0123456789".into()).await.unwrap();
@@ -126,7 +126,7 @@ async fn an_object_that_is_too_short_is_damaged() {
 #[tokio::test]
 async fn a_number_sign_is_part_of_the_prefix() {
     let server = S3Server::start().await;
-    server.repository("a#b").claim(CLUSTER).await.unwrap();
+    server.repository("a#b").prepare_for(CLUSTER).await.unwrap();
     assert_eq!(server.objects(), ["a#b/repo.json"]);
 }
 
@@ -138,7 +138,7 @@ async fn missing_credentials_are_explained_and_a_role_is_used_once_it_exists() {
     let repository = server.repository_with("p", AmazonS3Builder::new());
     for status in ["403 Forbidden", "404 Not Found"] {
         server.answer(move |request| request.target.starts_with("/latest/").then_some((status, Vec::new())));
-        let error = repository.claim(CLUSTER).await.unwrap_err();
+        let error = repository.prepare_for(CLUSTER).await.unwrap_err();
         let text = error.to_string();
         assert!(matches!(error, Error::Store { kind: StoreKind::Transient, .. }), "{text}");
         assert!(text.contains("AWS_ACCESS_KEY_ID") && text.contains(status), "{text}");
@@ -147,6 +147,6 @@ async fn missing_credentials_are_explained_and_a_role_is_used_once_it_exists() {
         let body = if request.target.ends_with("/name") { ROLE } else { "name" };
         request.target.starts_with("/latest/").then(|| ("200 OK", body.as_bytes().to_vec()))
     });
-    repository.claim(CLUSTER).await.unwrap();
+    repository.prepare_for(CLUSTER).await.unwrap();
     assert!(server.requests().last().unwrap().headers["authorization"].contains("Credential=role/"));
 }

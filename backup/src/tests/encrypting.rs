@@ -55,7 +55,7 @@ async fn errors(store: &Arc<FaultStore>, history: &History) -> Vec<Option<Error>
     let source = opaque_checkpoint(root.path(), history.end(), &[(1, b"table".to_vec())]);
     let mut archiver = archiver(store, &MemoryLog::new(history), primary(3), history.end().lsn, options(400)).archiver;
     vec![
-        open().claim(CLUSTER).await.err(),
+        open().prepare_for(CLUSTER).await.err(),
         open().access().await.err(),
         open().test().await.err(),
         open().pin("a test uses the repository").await.err(),

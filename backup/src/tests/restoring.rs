@@ -160,7 +160,7 @@ async fn an_s3_bucket_can_be_used_as_a_repository() {
     archive_back_up_and_restore(&Repository::open(&url).unwrap()).await;
     let (bucket, rest) = url.trim_start_matches("s3://").split_once('/').unwrap();
     let missing = format!("s3://{bucket}-missing/{rest}");
-    let error = Repository::open(&missing).unwrap().claim(CLUSTER).await.unwrap_err().to_string();
+    let error = Repository::open(&missing).unwrap().prepare_for(CLUSTER).await.unwrap_err().to_string();
     assert!(error.contains(&format!("{bucket}-missing")) && error.contains("NoSuchBucket"), "{error}");
 }
 

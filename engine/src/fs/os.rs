@@ -33,18 +33,18 @@ struct Dirs {
     /// The most recently synced directory is the last one.
     open: Vec<Arc<OpenDir>>,
     /// An open file to close when a directory must be opened and the process has too many open files.
-    spare: Option<fs::File>,
+    reserve: Option<fs::File>,
 }
 
 impl Dirs {
-    /// Opens a directory. If there are too many open files, closes the spare file first.
+    /// Opens a directory. If there are too many open files, closes the reserve file first.
     fn open(&mut self, path: &Path) -> io::Result<OpenDir> {
         let opened = match OpenDir::open(path) {
-            Err(e) if too_many_files(&e) && self.spare.take().is_some() => OpenDir::open(path),
+            Err(e) if too_many_files(&e) && self.reserve.take().is_some() => OpenDir::open(path),
             other => other,
         };
-        if self.spare.is_none() && opened.is_ok() {
-            self.spare = fs::File::open("/dev/null").ok();
+        if self.reserve.is_none() && opened.is_ok() {
+            self.reserve = fs::File::open("/dev/null").ok();
         }
         opened
     }
@@ -96,7 +96,7 @@ impl OsFs {
     /// Creates the real file system.
     #[must_use]
     pub const fn new() -> Self {
-        Self { dirs: Mutex::new(Dirs { open: Vec::new(), spare: None }) }
+        Self { dirs: Mutex::new(Dirs { open: Vec::new(), reserve: None }) }
     }
 
     /// Returns a handle on the directory at `path`, and reuses the open one if it is still the same directory.

@@ -53,7 +53,7 @@ pub(super) fn read_first(file: &dyn File, path: &Path, len: u64) -> Result<Vec<u
 pub(super) fn torn_len(rest: &[u8], salt: u32) -> usize {
     let at_end = rest.get(..frame::HEADER_BYTES).unwrap_or(rest);
     let no_end = if at_end.iter().any(|b| *b != 0) { at_end.len() } else { 0 };
-    let reach = |at: usize| at + rest.get(at..).map_or(0, frame::claimed_len);
+    let reach = |at: usize| at + rest.get(at..).map_or(0, frame::declared_len);
     frame::places(rest, salt).map(reach).max().unwrap_or(0).max(no_end).min(rest.len())
 }
 

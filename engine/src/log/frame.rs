@@ -114,7 +114,7 @@ pub(super) fn places(bytes: &[u8], salt: u32) -> impl Iterator<Item = usize> {
 }
 
 /// Length that the frame at the start of `bytes` claims to have, whether it is valid or not.
-pub(super) fn claimed_len(bytes: &[u8]) -> usize {
+pub(super) fn declared_len(bytes: &[u8]) -> usize {
     let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
     frame_len(if len > RECORD_BYTES_MAX { 0 } else { len })
 }

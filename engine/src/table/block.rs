@@ -22,7 +22,7 @@ use crate::codec::{Cursor, Malformed};
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::lsn::Lsn;
 
-use super::spare;
+use super::last_buffer;
 
 pub(super) const KIND_PUT: u8 = 1;
 pub(super) const KIND_DELETE: u8 = 2;
@@ -91,7 +91,7 @@ impl BlockEntry<'_> {
 
 impl Drop for Block {
     fn drop(&mut self) {
-        spare::put_back(std::mem::take(&mut self.raw));
+        last_buffer::put_back(std::mem::take(&mut self.raw));
     }
 }
 

@@ -18,7 +18,7 @@ use crate::lsn::{CommitTs, Lsn};
 
 use super::RangeDelete;
 use super::block::INTERNAL_KEY_MAX;
-use super::spare;
+use super::last_buffer;
 
 /// The format version that this program reads and writes.
 pub(crate) const VERSION: u32 = 4;
@@ -97,7 +97,7 @@ pub(super) fn take_block(c: &mut Cursor<'_>, id: u128, offset: u64, kind: BlockK
     }
     match codec {
         CODEC_RAW if stored_len == raw_len => {
-            let mut raw = spare::take(raw_len);
+            let mut raw = last_buffer::take(raw_len);
             raw.copy_from_slice(stored);
             Ok(raw)
         }
@@ -109,7 +109,7 @@ pub(super) fn take_block(c: &mut Cursor<'_>, id: u128, offset: u64, kind: BlockK
             let Some(wanted) = i32::try_from(raw_len).ok().filter(|_| possible) else {
                 return Err(Malformed("invalid uncompressed length"));
             };
-            let mut raw = spare::take(raw_len);
+            let mut raw = last_buffer::take(raw_len);
             match lz4::block::decompress_to_buffer(stored, Some(wanted), &mut raw) {
                 Ok(n) if n == raw_len => Ok(raw),
                 _ => Err(Malformed("the block cannot be decompressed")),

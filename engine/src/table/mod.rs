@@ -36,11 +36,11 @@ pub(crate) mod format;
 pub(crate) mod held;
 mod index;
 pub(crate) mod inspect;
+mod last_buffer;
 mod meta_cache;
 pub(crate) mod read_ahead;
 pub(crate) mod reader;
 mod sample;
-mod spare;
 pub(crate) mod superseded;
 mod tally;
 #[cfg(test)]

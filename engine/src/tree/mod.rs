@@ -69,7 +69,7 @@ use compaction::Compacting;
 use damage::Damage;
 use manifest::{EpochStart, Event, HISTORY, Placed, State};
 use manifest_file::Manifest;
-use memtable::{Change, Memtable, Spare};
+use memtable::{Change, ChunkPool, Memtable};
 use pressure::Pressure;
 use published::Published;
 use stats::Counters;
@@ -102,7 +102,7 @@ pub struct Tree {
     space: OnceLock<Arc<Space>>,
     flush_file: FileWait,
     merge_file: FileWait,
-    spare: Spare,
+    pool: ChunkPool,
     removal: Arc<FileRemoval>,
 }
 
@@ -217,8 +217,8 @@ impl Tree {
         let tables_dir = tables_dir(dir);
         let cache = Arc::new(BlockCache::of(options));
         let state = manifest.state();
-        let spare = Memtable::spare(options.memtable_bytes);
-        let active = Memtable::new(options.memtable_bytes, &spare);
+        let pool = Memtable::pool(options.memtable_bytes);
+        let active = Memtable::new(options.memtable_bytes, &pool);
         let removal = Arc::default();
         let version =
             open_tables(&env, &tables_dir, &cache, &removal, state, active).map_err(|e| manifest.explain(e))?;
@@ -243,7 +243,7 @@ impl Tree {
             space: OnceLock::new(),
             flush_file: FileWait::default(),
             merge_file: FileWait::default(),
-            spare,
+            pool,
             removal,
         };
         tree.after_version_change();
@@ -360,7 +360,7 @@ impl Tree {
         if self.version().active.end().is_none() {
             return;
         }
-        let next = Arc::new(Memtable::new(self.options.memtable_bytes, &self.spare));
+        let next = Arc::new(Memtable::new(self.options.memtable_bytes, &self.pool));
         self.change_version(|version| {
             let frozen = std::mem::replace(&mut version.active, next);
             version.frozen.insert(0, frozen);

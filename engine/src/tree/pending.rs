@@ -7,7 +7,7 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::record::Record;
 
 use super::Tree;
-use super::memtable::{Change, Memtable, Spare};
+use super::memtable::{Change, ChunkPool, Memtable};
 use super::view::View;
 
 /// Size in bytes at which a new memtable is started. Only whole memtables are removed.
@@ -18,14 +18,14 @@ const MEMTABLE_BYTES: usize = 1 << 20;
 pub(crate) struct Pending {
     /// Newest first.
     memtables: Vec<Arc<Memtable>>,
-    spare: Spare,
+    pool: ChunkPool,
     last: Lsn,
 }
 
 impl Pending {
     /// Creates an index for the records after `applied`.
     pub(crate) fn after(applied: Lsn) -> Self {
-        Self { memtables: Vec::new(), spare: Memtable::spare(MEMTABLE_BYTES), last: applied }
+        Self { memtables: Vec::new(), pool: Memtable::pool(MEMTABLE_BYTES), last: applied }
     }
 
     /// The last record of the index, or of the tree when it was created.
@@ -42,7 +42,7 @@ impl Pending {
         let memtable = match self.memtables.first().filter(|m| m.bytes() < MEMTABLE_BYTES) {
             Some(memtable) => memtable,
             None => {
-                self.memtables.insert(0, Arc::new(Memtable::new(MEMTABLE_BYTES, &self.spare)));
+                self.memtables.insert(0, Arc::new(Memtable::new(MEMTABLE_BYTES, &self.pool)));
                 &self.memtables[0]
             }
         };

@@ -53,7 +53,7 @@ pub(super) async fn after(
         );
     }
     // The store may still be open if the damage was found after the start.
-    let (Ok(_node), Ok(_store)) = (directory::claim(&env, dir), env.fs.lock(&dir.join("LOCK"))) else {
+    let (Ok(_node), Ok(_store)) = (directory::lock(&env, dir), env.fs.lock(&dir.join("LOCK"))) else {
         return Err(error);
     };
     tracing::warn!("{error:#}. Waiting for a primary to copy the data from");

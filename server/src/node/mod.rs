@@ -43,7 +43,7 @@ use crate::protocols::links::follow_links;
 use crate::service::Service;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
-use ports::{Listeners, bind_and_claim};
+use ports::{Listeners, bind_and_lock};
 pub use ports::{PORTS, PortEntry};
 use servers::Servers;
 
@@ -130,7 +130,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
     let archive = Archive::new(config, tls.clone())?;
     archive.open_standby(config, &env).await?;
-    let (listeners, _claim) = bind_and_claim(config, &env).await?;
+    let (listeners, _lock) = bind_and_lock(config, &env).await?;
     events::open(&env, &config.data, config.node_id);
     let (env, _fetching) = archive.open_remote_tables(env, &config.data)?;
     let settings = settings(config, replication_start(config, &listeners, &env, archive.standby().is_some()));

@@ -142,17 +142,17 @@ async fn bind(config: &Config) -> anyhow::Result<Listeners> {
 }
 
 /// Binds the ports and locks the data directory.
-pub(super) async fn bind_and_claim(config: &Config, env: &Env) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
+pub(super) async fn bind_and_lock(config: &Config, env: &Env) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
     // Check the directory lock before binding the ports, so that starting a node twice reports "directory in use" and not
     // "address in use". Create the directory only after the ports are bound.
-    let mut claim = None;
+    let mut lock = None;
     if directory::has_node(env, &config.data)? {
-        claim = Some(directory::claim(env, &config.data)?);
+        lock = Some(directory::lock(env, &config.data)?);
     }
     let listeners = bind(config).await?;
-    let claim = match claim {
-        Some(claim) => claim,
-        None => directory::claim(env, &config.data)?,
+    let lock = match lock {
+        Some(lock) => lock,
+        None => directory::lock(env, &config.data)?,
     };
-    Ok((listeners, claim))
+    Ok((listeners, lock))
 }

@@ -36,8 +36,8 @@ pub(super) struct Disk {
     locks: BTreeSet<Ino>,
     /// Directories that are open for their next sync. The most recently synced one is the last.
     kept: Vec<Ino>,
-    /// Whether there is a spare file handle, which is closed when a directory must be opened at the limit.
-    spare: bool,
+    /// Whether there is a reserve file handle, which is closed when a directory must be opened at the limit.
+    reserve: bool,
     /// Increases when a process ends. Handles of an older generation are invalid.
     generation: u64,
     crashes: u64,
@@ -64,7 +64,7 @@ impl Disk {
             files: BTreeMap::new(),
             locks: BTreeSet::new(),
             kept: Vec::new(),
-            spare: false,
+            reserve: false,
             generation: 0,
             crashes: 0,
             capacity: UNSIZED,
@@ -129,7 +129,7 @@ impl Disk {
 
     /// Returns the number of open files, including locks and directories.
     pub(super) fn open_files(&self) -> u64 {
-        self.files.values().map(|f| f.handles).sum::<u64>() + self.kept.len() as u64 + u64::from(self.spare)
+        self.files.values().map(|f| f.handles).sum::<u64>() + self.kept.len() as u64 + u64::from(self.reserve)
     }
 
     pub(super) fn set_open_files_max(&mut self, max: u64) {
@@ -247,14 +247,14 @@ impl Disk {
                     self.kept.remove(0);
                 }
                 if let Err(e) = self.check_open_files()
-                    && !std::mem::take(&mut self.spare)
+                    && !std::mem::take(&mut self.reserve)
                 {
                     return Err(e);
                 }
             }
         }
         self.kept.push(dir);
-        self.spare |= self.check_open_files().is_ok();
+        self.reserve |= self.check_open_files().is_ok();
         Ok(dir)
     }
 
@@ -380,7 +380,7 @@ impl Disk {
         self.generation += 1;
         self.power_is_off = false;
         self.locks.clear();
-        (self.kept, self.spare) = (Vec::new(), false);
+        (self.kept, self.reserve) = (Vec::new(), false);
         for inode in self.files.values_mut() {
             inode.handles = 0;
         }

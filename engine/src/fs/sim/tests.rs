@@ -402,7 +402,7 @@ fn the_number_of_open_files_is_limited() {
     let f = create(&fs, "f", b"one");
     let lock = fs.lock(&p("lock")).unwrap();
     fs.keep_dir(Path::new("/d")).unwrap();
-    assert_eq!(fs.open_files(), 4, "a file, a lock, a directory and the spare handle");
+    assert_eq!(fs.open_files(), 4, "a file, a lock, a directory and the reserve handle");
     fs.set_open_files_max(4);
     let refused = |e: io::Error| assert_eq!(e.raw_os_error(), Some(24));
     refused(fs.open(&p("f"), OpenMode::Read).unwrap_err());
@@ -423,14 +423,14 @@ fn the_number_of_open_files_is_limited() {
     assert_eq!(fs.open_files(), 2);
 }
 
-/// As in the real file system, recently synced directories stay open and there is one spare handle.
+/// As in the real file system, recently synced directories stay open and there is one reserve handle.
 #[test]
 fn a_sync_of_a_directory_needs_a_handle_unless_it_was_kept() {
     let fs = SimFs::new(0);
     let dirs: Vec<_> = (0..20).map(|n| PathBuf::from(format!("/d{n}"))).collect();
     dirs.iter().for_each(|d| fs.create_dir_all(d).unwrap());
     fs.keep_dir(&dirs[0]).unwrap();
-    assert_eq!(fs.open_files(), 2, "the directory and the spare handle");
+    assert_eq!(fs.open_files(), 2, "the directory and the reserve handle");
     fs.set_open_files_max(2);
     fs.sync_dir(&dirs[0]).unwrap();
     fs.sync_dir(&dirs[1]).unwrap();
@@ -439,7 +439,7 @@ fn a_sync_of_a_directory_needs_a_handle_unless_it_was_kept() {
     assert_eq!(fs.keep_dir(&dirs[2]).unwrap_err().raw_os_error(), Some(24));
     fs.set_open_files_max(u64::MAX);
     dirs.iter().for_each(|d| fs.sync_dir(d).unwrap());
-    assert_eq!(fs.open_files(), 17, "16 directories and the spare handle");
+    assert_eq!(fs.open_files(), 17, "16 directories and the reserve handle");
     fs.fail_nth(OpClass::Open, 1, FaultKind::Refused);
     assert!(fs.keep_dir(&dirs[0]).is_err() && fs.keep_dir(&dirs[0]).is_ok() && fs.keep_dir(&dirs[0]).is_ok());
     fs.kill();

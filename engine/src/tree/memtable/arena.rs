@@ -9,7 +9,7 @@
 
 use crate::lsn::Lsn;
 
-use super::spare::Spare;
+use super::chunk_pool::ChunkPool;
 
 /// Size of a normal chunk in bytes. An offset in units of [`UNIT`] fits into 16 bits.
 const CHUNK: usize = UNIT << 16;
@@ -52,18 +52,18 @@ pub(super) struct Arena {
     open: Option<usize>,
     /// Capacity of all chunks in bytes.
     bytes: usize,
-    spare: Spare,
+    pool: ChunkPool,
 }
 
 impl Arena {
-    /// Creates an empty arena that takes chunks from `spare`, and returns them there when it is dropped.
-    pub(super) fn new(spare: Spare) -> Self {
-        Self { chunks: Vec::new(), open: None, bytes: 0, spare }
+    /// Creates an empty arena that takes chunks from `pool`, and returns them there when it is dropped.
+    pub(super) fn new(pool: ChunkPool) -> Self {
+        Self { chunks: Vec::new(), open: None, bytes: 0, pool }
     }
 
     /// Creates reusable chunks for an arena of `bytes`.
-    pub(super) fn spare(bytes: usize) -> Spare {
-        Spare::of(bytes, CHUNK)
+    pub(super) fn pool(bytes: usize) -> ChunkPool {
+        ChunkPool::of(bytes, CHUNK)
     }
 
     /// Returns whether entries with this total size fit, including [`OVERHEAD`] for each.
@@ -121,8 +121,8 @@ impl Arena {
     }
 
     fn add_chunk(&mut self, size: usize) -> usize {
-        let spare = if size == CHUNK { self.spare.take() } else { None };
-        let chunk = spare.unwrap_or_else(|| Vec::with_capacity(size));
+        let reused = if size == CHUNK { self.pool.take() } else { None };
+        let chunk = reused.unwrap_or_else(|| Vec::with_capacity(size));
         self.bytes += chunk.capacity();
         self.chunks.push(chunk);
         self.chunks.len() - 1
@@ -143,7 +143,7 @@ impl Arena {
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        self.spare.keep(std::mem::take(&mut self.chunks), |c| c.capacity() == CHUNK);
+        self.pool.keep(std::mem::take(&mut self.chunks), |c| c.capacity() == CHUNK);
     }
 }
 
@@ -200,23 +200,23 @@ mod tests {
 
     #[test]
     fn a_limited_number_of_chunks_is_reused() {
-        let spare = Arena::spare(2 * CHUNK);
+        let pool = Arena::pool(2 * CHUNK);
         let fill = || {
-            let mut arena = Arena::new(spare.clone());
+            let mut arena = Arena::new(pool.clone());
             (0..40_000).for_each(|n| _ = arena.push(Lsn(n), (None, b"key"), Some(&[7; 100])));
             arena
         };
         let arena = fill();
         assert!(arena.chunks.len() > 5);
         drop(arena);
-        let first = spare.take().unwrap();
-        let second = spare.take().unwrap();
-        assert!(spare.take().is_none(), "more than the limit");
+        let first = pool.take().unwrap();
+        let second = pool.take().unwrap();
+        assert!(pool.take().is_none(), "more than the limit");
         let kept = [first.as_ptr(), second.as_ptr()];
-        spare.keep(vec![first, second], |_| true);
+        pool.keep(vec![first, second], |_| true);
         let mut arena = fill();
         assert_eq!(arena.chunks.iter().filter(|c| kept.contains(&c.as_ptr())).count(), 2);
-        assert!(spare.take().is_none(), "not reused");
+        assert!(pool.take().is_none(), "not reused");
         let addr = arena.push(Lsn(9), (None, b"key"), None);
         check(&arena, addr, 9, b"key", None);
     }

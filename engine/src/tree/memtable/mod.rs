@@ -18,18 +18,18 @@ use super::range_index::RangeIndex;
 
 mod arena;
 mod change;
+mod chunk_pool;
 mod filter;
 mod iter;
 mod pages;
 mod slots;
-mod spare;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub(crate) use change::Change;
+pub(crate) use chunk_pool::ChunkPool;
 pub(crate) use iter::MemtableCursor;
-pub(crate) use spare::Spare;
 
 use arena::Arena;
 use change::Work;
@@ -85,14 +85,14 @@ impl Inner {
 
 impl Memtable {
     /// Creates the memory that the memtables of a tree reuse, enough for one memtable of `memtable_bytes`.
-    pub(crate) fn spare(memtable_bytes: usize) -> Spare {
-        Arena::spare(memtable_bytes)
+    pub(crate) fn pool(memtable_bytes: usize) -> ChunkPool {
+        Arena::pool(memtable_bytes)
     }
 
     /// Creates an empty memtable that will be frozen at `memtable_bytes`.
-    pub(crate) fn new(memtable_bytes: usize, spare: &Spare) -> Self {
+    pub(crate) fn new(memtable_bytes: usize, pool: &ChunkPool) -> Self {
         Self {
-            inner: RwLock::new(Inner { arena: Arena::new(spare.clone()), ..Inner::default() }),
+            inner: RwLock::new(Inner { arena: Arena::new(pool.clone()), ..Inner::default() }),
             filter: Filter::new(memtable_bytes),
             has_ranges: AtomicBool::new(false),
             crowded: AtomicBool::new(false),

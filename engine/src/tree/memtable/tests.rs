@@ -159,7 +159,7 @@ struct Run {
 
 impl Run {
     fn new(shape: Shape, seed: u64) -> Self {
-        let memtable = Arc::new(Memtable::new([1 << 10, 64 << 10, 32 << 20][seed as usize % 3], &Spare::default()));
+        let memtable = Arc::new(Memtable::new([1 << 10, 64 << 10, 32 << 20][seed as usize % 3], &ChunkPool::default()));
         Self { shape, rng: SeededRng::new(seed), head: Head::default(), memtable, model: Model::default(), n: 0 }
     }
 
@@ -328,7 +328,7 @@ fn a_large_record_is_added_completely_or_not_at_all() {
 fn the_reported_memory_is_correct_and_leaves_are_full() {
     for (shape, least) in [(Shape::Ascending, 99), (Shape::Streams, 90), (Shape::Random, 60), (Shape::Descending, 90)] {
         let mut run = Run::new(shape, 9);
-        run.memtable = Arc::new(Memtable::new(3 << 20, &Spare::default()));
+        run.memtable = Arc::new(Memtable::new(3 << 20, &ChunkPool::default()));
         assert!(run.memtable.bytes() == 0);
         let mut user = 0;
         for n in 0..20_000 {
@@ -402,7 +402,7 @@ fn timings() {
         let decoded: Vec<Record<'_>> = records.iter().map(|r| Record::decode(r).unwrap()).collect();
         let mut rows: [Vec<u128>; 8] = Default::default();
         for _ in 0..5 {
-            let m = Arc::new(Memtable::new(32 << 20, &Spare::default()));
+            let m = Arc::new(Memtable::new(32 << 20, &ChunkPool::default()));
             rows[0].push(ns_each(&clock, TIMED, || {
                 for r in &decoded {
                     m.apply(r.position(), Change::of(r).unwrap()).unwrap();

@@ -163,7 +163,7 @@ fn data_directory(env: &Env, data: &Path) -> DataDirectory {
     let mut is_running = false;
     match directory::has_node(env, data) {
         Ok(false) => {}
-        Ok(true) => match directory::claim(env, data) {
+        Ok(true) => match directory::lock(env, data) {
             Ok(lock) => drop(lock),
             Err(e) if e.downcast_ref::<Error>().is_some_and(|e| matches!(e, Error::InUse(_))) => is_running = true,
             Err(e) => return bad(format!("{e:#}")),

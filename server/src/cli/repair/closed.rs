@@ -19,7 +19,7 @@ use mainstay_replication::driver::SCRATCH_DIR;
 use super::{Keys, Node, Report, Table, key};
 use crate::cli::failure::Hint;
 use crate::codes::Exit;
-use crate::directory::claim;
+use crate::directory;
 use crate::format::text::hex;
 use crate::service::without_advice;
 
@@ -139,7 +139,7 @@ struct Locks {
 
 impl Locks {
     fn take(env: &Env, dir: &Path) -> anyhow::Result<Self> {
-        let node = claim(env, dir).map_err(in_use)?;
+        let node = directory::lock(env, dir).map_err(in_use)?;
         let store = ClosedStore::lock(env, dir).map_err(|e| in_use(e.into()))?;
         Ok(Self { store: Arc::new(store), _node: node })
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Chunks to reuse. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Spare {
+pub(crate) struct ChunkPool {
     chunks: Arc<Mutex<Vec<Vec<u8>>>>,
     most: usize,
 }
 
-impl Spare {
+impl ChunkPool {
     /// Keeps at most `bytes`, in chunks of `chunk` bytes.
     pub(super) fn of(bytes: usize, chunk: usize) -> Self {
         Self { chunks: Arc::default(), most: bytes / chunk }

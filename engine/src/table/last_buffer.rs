@@ -9,17 +9,17 @@ use std::cell::Cell;
 const KEPT_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static LAST: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// Returns `len` bytes with arbitrary content. Reused memory is at most an eighth larger than needed.
 pub(super) fn take(len: usize) -> Vec<u8> {
     // A thread that is ending has no kept memory.
-    let spare = SPARE.try_with(Cell::take).unwrap_or_default();
-    if spare.capacity() < len || spare.capacity() > len + len / 8 {
+    let last = LAST.try_with(Cell::take).unwrap_or_default();
+    if last.capacity() < len || last.capacity() > len + len / 8 {
         return vec![0; len];
     }
-    let mut memory = spare;
+    let mut memory = last;
     memory.resize(len, 0);
     memory
 }
@@ -27,7 +27,7 @@ pub(super) fn take(len: usize) -> Vec<u8> {
 /// Keeps memory for the next call of [`take`].
 pub(super) fn put_back(memory: Vec<u8>) {
     if memory.capacity() <= KEPT_BYTES_MAX {
-        let _ = SPARE.try_with(|spare| spare.set(memory));
+        let _ = LAST.try_with(|last| last.set(memory));
     }
 }
 
