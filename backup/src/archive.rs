@@ -16,7 +16,6 @@ use mainstay_engine::log::Chunk;
 use mainstay_engine::record::{Kind, Record, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
-use tokio::sync::watch;
 
 use crate::blocking::blocking;
 use crate::catalog::TimelineArchive;
@@ -30,6 +29,7 @@ use crate::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline};
 use crate::wal_object::{WalHeader, WalObjectBuilder, WriterId};
 use end::archive_end;
 pub use end::archived_lsn;
+use tokio_util::sync::CancellationToken;
 
 /// Time between two checks of the repository while there is nothing to archive.
 const IDLE_CHECK: Duration = Duration::from_secs(10);
@@ -220,7 +220,7 @@ impl Archiver {
         self.handle.clone()
     }
 
-    /// Archives until `shutdown` becomes true, its sender is dropped, or an error makes it impossible to continue.
+    /// Archives until `shutdown` is canceled, its sender is dropped, or an error makes it impossible to continue.
     ///
     /// Errors of the store are retried forever, and so are damaged objects and a repository that has disappeared. Meanwhile
     /// the log keeps the records, up to its size limit.
@@ -228,7 +228,7 @@ impl Archiver {
     /// # Errors
     /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogGap`, `AboveCommit`, `Probe` if objects in
     /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
-    pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) -> Result<()> {
+    pub async fn run(mut self, shutdown: CancellationToken) -> Result<()> {
         let mut pause = self.options.interval.max(PAUSE_MIN);
         let mut reported = String::new();
         let result = loop {
@@ -236,11 +236,11 @@ impl Archiver {
             // `drain` may be canceled at any point: the next attempt continues with the same object.
             let round = tokio::select! {
                 biased;
-                () = stopped(&mut shutdown) => None,
+                () = shutdown.cancelled() => None,
                 reached = tokio::time::timeout(IDLE_CHECK, self.committed.reached(next)) => match reached {
                     Ok(Err(_)) => None,
                     Ok(Ok(_)) | Err(_) => tokio::select! {
-                        () = stopped(&mut shutdown) => None,
+                        () = shutdown.cancelled() => None,
                         result = self.drain() => Some(result),
                     },
                 },
@@ -268,7 +268,7 @@ impl Archiver {
             };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = stopped(&mut shutdown) => {}
+                () = shutdown.cancelled() => {}
             }
         };
         let mut status = self.handle.lock();
@@ -549,11 +549,6 @@ impl Archiver {
 /// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects.
 const fn can_pass(e: &Error) -> bool {
     matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. })
-}
-
-/// Returns when `shutdown` is true or its sender is dropped.
-async fn stopped(shutdown: &mut watch::Receiver<bool>) {
-    let _ = shutdown.wait_for(|stop| *stop).await;
 }
 
 /// Adds records to `object` until it is full or the next record belongs in another object.

@@ -342,8 +342,8 @@ async fn the_archiver_follows_the_commit_lsn_and_archives_the_rest_when_it_stops
     let log = MemoryLog::new(&history.cut(10));
     let r = archiver(&store, &log, WRITER, Lsn(10), options(1 << 20));
     let handle = r.archiver.handle();
-    let (stop, shutdown) = tokio::sync::watch::channel(false);
-    let task = tokio::spawn(r.archiver.run(shutdown));
+    let stop = tokio_util::sync::CancellationToken::new();
+    let task = tokio::spawn(r.archiver.run(stop.clone()));
     assert_eq!(r.archived.reached(Lsn(10)).await, Ok(Lsn(10)));
     // While the store fails, the status shows its error.
     store.set(Faults { unavailable: 100, ..Faults::default() });
@@ -367,7 +367,7 @@ async fn the_archiver_follows_the_commit_lsn_and_archives_the_rest_when_it_stops
     store.set(Faults::default());
     assert_eq!(r.archived.reached(Lsn(25)).await, Ok(Lsn(25)));
     r.committed.raise(Lsn(30));
-    stop.send(true).unwrap();
+    stop.cancel();
     task.await.unwrap().unwrap();
     assert_eq!(r.archived.get(), Lsn(30));
     assert_eq!(handle.status().state, ArchiverState::Stopped);

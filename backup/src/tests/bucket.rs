@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::aws::AmazonS3Builder;
-use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::options;
 use super::s3_server::{Answer, S3Server, refusal};
@@ -19,7 +19,7 @@ use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
 struct Running {
     handle: ArchiverHandle,
     archived: Watermark,
-    _stop: watch::Sender<bool>,
+    _stop: DropGuard,
 }
 
 /// Archives 20 records into the bucket.
@@ -29,9 +29,9 @@ fn start(server: &S3Server) -> Running {
     let committed = Watermark::new(Lsn(20));
     let archiver = Archiver::new(server.repository("p"), WRITER, log, committed, archived.clone(), options(1 << 20));
     let handle = archiver.handle();
-    let (stop, shutdown) = watch::channel(false);
-    tokio::spawn(archiver.run(shutdown));
-    Running { handle, archived, _stop: stop }
+    let stop = CancellationToken::new();
+    tokio::spawn(archiver.run(stop.clone()));
+    Running { handle, archived, _stop: stop.drop_guard() }
 }
 
 /// Waits until an error is reported, and returns it.

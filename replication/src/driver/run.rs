@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_engine::space::Room;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Error, Lsn, Result};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::staged_copy::StagedCopy;
 use super::status::RoleName;
@@ -30,14 +30,14 @@ pub enum Ended {
 }
 
 impl Driver {
-    /// Takes part in replication until `stop` becomes true.
+    /// Takes part in replication until `stop` is canceled.
     ///
     /// # Errors
     /// A local error after which the node must not continue.
-    pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) -> Result<Ended> {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<Ended> {
         let ended = tokio::select! {
             ended = self.take_part() => ended,
-            _ = stop.wait_for(|s| *s) => Ok(Ended::Stopped),
+            () = stop.cancelled() => Ok(Ended::Stopped),
         };
         self.is_open.store(false, Ordering::Release);
         if let Some(store) = self.store() {

@@ -9,7 +9,8 @@ use mainstay_engine::clock::OsClock;
 use mainstay_engine::env::SimFatal;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
 use crate::core::{Envelope, Message, Peer};
@@ -58,7 +59,7 @@ struct Node {
     fatal: SimFatal,
     sent: mpsc::Receiver<Envelope>,
     /// The node stops when this is dropped.
-    _stop: watch::Sender<bool>,
+    _stop: DropGuard,
 }
 
 /// A node that runs on a simulated disk, in real time.
@@ -85,9 +86,9 @@ fn node(peers: &[u64]) -> Node {
         Settings { start, dir: DIR.into(), directory: 7, moved: false, read_leases: true, options: Options::tiny() };
     let (tx, sent) = mpsc::channel(1 << 16);
     let driver = Driver::new(env, settings, Arc::new(Sent(tx))).unwrap();
-    let (stop, stopped) = watch::channel(false);
-    tokio::spawn(Arc::clone(&driver).run(stopped));
-    Node { driver, fs, fatal, sent, _stop: stop }
+    let stop = CancellationToken::new();
+    tokio::spawn(Arc::clone(&driver).run(stop.clone()));
+    Node { driver, fs, fatal, sent, _stop: stop.drop_guard() }
 }
 
 async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {

@@ -30,6 +30,7 @@ use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName, RoleView, SCRATCH_DIR};
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
@@ -327,8 +328,8 @@ impl Archive {
         }
     }
 
-    /// Archives whenever this node is the primary, until `stop` is true. A standby follows the archive instead.
-    pub async fn supervise(self, driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+    /// Archives whenever this node is the primary, until `stop` is canceled. A standby follows the archive instead.
+    pub async fn supervise(self, driver: Arc<Driver>, stop: CancellationToken) {
         if let Some(standby) = self.standby() {
             return standby.follow_archive(&driver, stop).await;
         }
@@ -340,7 +341,7 @@ impl Archive {
                     Ok(r) => r.clone(),
                     Err(_) => return,
                 },
-                _ = stop.wait_for(|s| *s) => return,
+                () = stop.cancelled() => return,
             };
             let Some(store) = driver.store().cloned() else { return };
             // The new primary must have applied what the old one remembered.
@@ -351,7 +352,7 @@ impl Archive {
             tokio::select! {
                 () = prepared => {}
                 _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != view.epoch) => continue,
-                _ = stop.wait_for(|s| *s) => return,
+                () = stop.cancelled() => return,
             }
             recall(&store, &repository).await;
             let backups = self.clone().back_up(Arc::clone(&driver), Arc::clone(&store), repository.clone(), view.epoch);
@@ -359,11 +360,11 @@ impl Archive {
             let testing = tokio::spawn(self.clone().test_restores(Arc::clone(&store), repository.clone(), view.epoch));
             let writer = self.writer(&driver, &store, view.epoch);
             let merging = tokio::spawn(merging::merge_log(repository.clone(), writer));
-            self.archive_epoch(&repository, &driver, &store, &view, &mut stop).await;
+            self.archive_epoch(&repository, &driver, &store, &view, &stop).await;
             backups.abort();
             testing.abort();
             merging.abort();
-            if *stop.borrow() {
+            if stop.is_cancelled() {
                 return;
             }
             self.forget_progress();
@@ -378,7 +379,7 @@ impl Archive {
         self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
 
-    /// Archives until this node is no longer the primary of this epoch, or until `stop` is true. Starts a new archiver
+    /// Archives until this node is no longer the primary of this epoch, or until `stop` is canceled. Starts a new archiver
     /// after each gap that the operator accepts.
     async fn archive_epoch(
         &self,
@@ -386,27 +387,28 @@ impl Archive {
         driver: &Driver,
         store: &Arc<Store>,
         view: &RoleView,
-        stop: &mut watch::Receiver<bool>,
+        stop: &CancellationToken,
     ) {
         let mut role = driver.role();
         let mut accepted = self.inner.accepted.subscribe();
         let mut gap_end: Option<Position> = None;
         loop {
-            let (end_tx, end_rx) = watch::channel(false);
+            let end = CancellationToken::new();
             let archiver = self.archiver(repository, driver, store, view, gap_end).await;
             // In this order, `status` never shows the old error together with the state of the new archiver.
             *lock(&self.inner.ended) = None;
             *lock(&self.inner.handle) = Some(archiver.handle());
-            let running = tokio::spawn(archiver.run(end_rx));
+            let running = tokio::spawn(archiver.run(end.clone()));
+            let ending = end.drop_guard();
             let at = gap_end.map_or(Lsn::ZERO, |end| end.lsn);
             let next = tokio::select! {
                 _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != view.epoch) => None,
-                _ = stop.wait_for(|s| *s) => None,
+                () = stop.cancelled() => None,
                 a = accepted.wait_for(|a| a.is_some_and(|a| a.epoch == view.epoch && a.after.lsn > at)) => {
                     a.ok().and_then(|a| *a)
                 }
             };
-            let _ = end_tx.send(true);
+            drop(ending);
             let why = match running.await {
                 Ok(Ok(())) => None,
                 Ok(Err(e)) => Some(e.to_string()),

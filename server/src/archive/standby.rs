@@ -24,6 +24,7 @@ use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::directory;
@@ -121,11 +122,11 @@ impl Standby {
         let _ = self.inner.promoted.subscribe().wait_for(|p| *p).await;
     }
 
-    /// Appends what the cluster archives, until `stop` is true.
-    pub(super) async fn follow_archive(&self, driver: &Driver, mut stop: watch::Receiver<bool>) {
+    /// Appends what the cluster archives, until `stop` is canceled.
+    pub(super) async fn follow_archive(&self, driver: &Driver, stop: CancellationToken) {
         tokio::select! {
             () = self.follow(driver) => {}
-            _ = stop.wait_for(|s| *s) => {}
+            () = stop.cancelled() => {}
         }
     }
 

@@ -14,7 +14,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_replication::core::Claim;
 use mainstay_replication::driver::{Driver, RoleName};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::known_repository::touch;
 use super::{Archive, lock};
@@ -158,12 +158,12 @@ async fn relate_to_parent(repository: &Repository, store: &Arc<Store>, is_applie
 }
 
 impl Archive {
-    /// Compares timelines until `stop` is true, on every node with data. A standby follows another cluster anyway.
-    pub async fn compare_timelines(self, driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+    /// Compares timelines until `stop` is canceled, on every node with data. A standby follows another cluster anyway.
+    pub async fn compare_timelines(self, driver: Arc<Driver>, stop: CancellationToken) {
         let Some(repository) = self.inner.repository.clone().filter(|_| self.standby().is_none()) else { return };
         tokio::select! {
             () = self.compare_all(&driver, &repository) => {}
-            _ = stop.wait_for(|s| *s) => {}
+            () = stop.cancelled() => {}
         }
     }
 

@@ -14,7 +14,8 @@ use std::time::Duration;
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, broadcast, watch};
+use tokio::sync::{Notify, broadcast};
+use tokio_util::sync::CancellationToken;
 
 pub use merge::{Merged, merge};
 
@@ -284,13 +285,13 @@ pub fn open(env: &Env, dir: &Path, node: u64) {
     let _ = JOURNAL.set(journal);
 }
 
-/// Stores new events in the data directory until `end` is true.
-pub async fn store(mut end: watch::Receiver<bool>) {
+/// Stores new events in the data directory until `end` is canceled.
+pub async fn store(end: CancellationToken) {
     let Some(journal) = JOURNAL.get() else { return };
     loop {
         let ended = tokio::select! {
             () = journal.changed.notified() => false,
-            _ = end.wait_for(|e| *e) => true,
+            () = end.cancelled() => true,
         };
         let written = tokio::task::spawn_blocking(|| journal.write()).await;
         if let Ok(Err(e)) = written {

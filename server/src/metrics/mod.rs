@@ -22,7 +22,7 @@ use prometheus_client::encoding::{EncodeLabelSet, LabelSetEncoder, prometheus_te
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 pub use callers::{Callers, Usage};
 use samples::Samples;
@@ -109,9 +109,9 @@ impl Metrics {
         }
     }
 
-    /// Measures how long a record takes to each stage of its commit, until `end` is true. Follows a few records a
+    /// Measures how long a record takes to each stage of its commit, until `end` is canceled. Follows a few records a
     /// second, so that writes do not pay for it.
-    pub async fn measure_stages(self, driver: Arc<Driver>, mut end: watch::Receiver<bool>) {
+    pub async fn measure_stages(self, driver: Arc<Driver>, end: CancellationToken) {
         let measuring = async {
             let _ = driver.ready().wait_for(|r| *r).await;
             // A witness has no store.
@@ -123,7 +123,7 @@ impl Metrics {
         };
         tokio::select! {
             () = measuring => {}
-            _ = end.wait_for(|e| *e) => {}
+            () = end.cancelled() => {}
         }
     }
 

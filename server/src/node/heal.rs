@@ -14,7 +14,7 @@ use mainstay_engine::{Env, Error};
 use mainstay_replication::core::{Promise, Times};
 use mainstay_replication::driver::{Ended, give_up_disk, readable_promise};
 use mainstay_replication::rule::MemberKind;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::directory;
@@ -32,11 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// `error`, with advice if it is damage.
-pub(super) async fn after(
-    error: anyhow::Error,
-    config: &Config,
-    mut stop: watch::Receiver<bool>,
-) -> anyhow::Result<Ended> {
+pub(super) async fn after(error: anyhow::Error, config: &Config, stop: CancellationToken) -> anyhow::Result<Ended> {
     let env = Env::real();
     let dir = &config.data;
     let identity = Identity::read(&env, dir);
@@ -65,7 +61,7 @@ pub(super) async fn after(
     };
     let found = tokio::select! {
         found = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own)) => found,
-        _ = stop.wait_for(|s| *s) => return Ok(Ended::Stopped),
+        () = stop.cancelled() => return Ok(Ended::Stopped),
     };
     let Ok(primary) = found else {
         bail!(

@@ -11,9 +11,10 @@ use mainstay_replication::driver::Driver;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
+use tokio::sync::OnceCell;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use crate::config::{Config, Hook};
@@ -70,23 +71,22 @@ impl<'a> Notice<'a> {
     }
 }
 
-/// Passes the chosen events to the hook, from this call on and until `end` is true.
+/// Passes the chosen events to the hook, from this call on and until `end` is canceled.
 pub(super) fn call_for_events(
     config: &Config,
     driver: Arc<Driver>,
-    end: watch::Receiver<bool>,
+    end: CancellationToken,
 ) -> impl Future<Output = ()> + Send + use<> {
     let hook = config.hook.clone().map(|hook| (hook, events::subscribe()));
     let chosen = config.hook_on.clone();
     async move {
         let Some((hook, mut new)) = hook else { return };
         let client = OnceCell::new();
-        let ended = || async { drop(end.clone().wait_for(|e| *e).await) };
         let work = async {
             loop {
                 let received = tokio::select! {
                     received = new.recv() => received,
-                    () = ended() => match new.try_recv() {
+                    () = end.cancelled() => match new.try_recv() {
                         Ok(event) => Ok(event),
                         Err(TryRecvError::Lagged(n)) => Err(RecvError::Lagged(n)),
                         Err(_) => return,
@@ -112,7 +112,7 @@ pub(super) fn call_for_events(
             }
         };
         let grace = async {
-            ended().await;
+            end.cancelled().await;
             sleep(STOP_GRACE).await;
         };
         tokio::select! {

@@ -10,7 +10,7 @@ use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::middleware::from_fn_with_state;
 use axum::serve::IncomingStream;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::access::Gate;
 use crate::console;
@@ -20,14 +20,11 @@ use crate::protocols::forward::Forwarder;
 use crate::protocols::guard;
 use crate::protocols::http::{self, failure, same_site};
 
-/// Serves requests until `end` is true. Open connections then have two seconds to finish.
-pub(super) async fn serve(router: Router, listener: Listener, mut end: watch::Receiver<bool>) {
-    let mut ended = end.clone();
-    let shutdown = async move {
-        let _ = ended.wait_for(|e| *e).await;
-    };
+/// Serves requests until `end` is canceled. Open connections then have two seconds to finish.
+pub(super) async fn serve(router: Router, listener: Listener, end: CancellationToken) {
+    let shutdown = end.clone().cancelled_owned();
     let grace = async {
-        let _ = end.wait_for(|e| *e).await;
+        end.cancelled().await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
     let router = router.layer(axum::middleware::from_fn(guard::refuse_grpc));

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use mainstay_engine::log::CutTail;
 use mainstay_replication::driver::Driver;
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Node, failover_message};
 use crate::events::{Kind, emit};
 use crate::format::size;
 use crate::overview::failover_loss_text;
 
-/// Emits events until `end` is true.
-pub(super) async fn report(node: Node, driver: Arc<Driver>, mut end: watch::Receiver<bool>) {
+/// Emits events until `end` is canceled.
+pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = report_failovers(&driver) => {}
         () = report_tails(&node, &driver) => {}
-        _ = end.wait_for(|e| *e) => {}
+        () = end.cancelled() => {}
     }
 }
 

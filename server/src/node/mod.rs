@@ -29,8 +29,8 @@ use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, Ended, RoleName, Settings};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
 use crate::archive::{Archive, LogRetention, Standby};
@@ -60,10 +60,11 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// The reason why the node cannot start or cannot continue, as a sentence for the operator.
 pub async fn run(mut config: Config) -> anyhow::Result<()> {
-    let (stop_tx, stop) = watch::channel(false);
+    let stop = CancellationToken::new();
+    let signaled = stop.clone();
     tokio::spawn(async move {
         wait_for_signal().await;
-        let _ = stop_tx.send(true);
+        signaled.cancel();
     });
     heal::rejoin(&mut config)?;
     let ended = match run_once(&config, stop.clone()).await {
@@ -125,7 +126,7 @@ impl Drop for PeersRuntime {
     }
 }
 
-async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Result<Ended> {
+async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<Ended> {
     let env = Env::real();
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
     let archive = Archive::new(config, tls.clone())?;
@@ -152,7 +153,8 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     let new_cluster = NewCluster::prepare(config, &driver, archive.repository(), identity.is_some());
     let service = Service::new(config, Arc::clone(&driver), archive.archived().clone());
 
-    let (end_tx, end) = watch::channel(false);
+    let end = CancellationToken::new();
+    let ending = end.clone().drop_guard();
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
     let node =
         Node::new(config, Arc::clone(&driver), service, archive.clone(), listeners.addresses(config), tls.clone());
@@ -169,7 +171,7 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
         () = until_promoted(archive.standby()) => Ok(Ended::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
     };
-    let _ = end_tx.send(true);
+    drop(ending);
     let stopping = async {
         if !driving.is_finished() {
             // The driver answers the waiting writes before it ends.
@@ -191,8 +193,8 @@ async fn run_once(config: &Config, stop: watch::Receiver<bool>) -> anyhow::Resul
     Ok(outcome)
 }
 
-/// Starts the work of a node that does not wait for requests. It ends when `end` is true.
-fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &watch::Receiver<bool>) -> Vec<JoinHandle<()>> {
+/// Starts the work of a node that does not wait for requests. It ends when `end` is canceled.
+fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &CancellationToken) -> Vec<JoinHandle<()>> {
     let Node { service, archive, .. } = node;
     // The hook gets only the events after its start.
     let hook = tokio::spawn(hook::call_for_events(config, Arc::clone(driver), end.clone()));
@@ -285,7 +287,8 @@ async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<Ende
 async fn report_set_aside(text: String) -> Ended {
     events::emit(events::Kind::DataSetAside, text);
     // The process restarts, so store the event now.
-    let (_, end) = watch::channel(true);
+    let end = CancellationToken::new();
+    end.cancel();
     events::store(end).await;
     Ended::Replaced
 }
@@ -314,7 +317,7 @@ async fn run_driver(
     driver: &Arc<Driver>,
     archive: &Archive,
     ready_line: ReadyLine<'_>,
-    mut stop: watch::Receiver<bool>,
+    stop: CancellationToken,
     driving: &mut JoinHandle<mainstay_engine::Result<Ended>>,
 ) -> anyhow::Result<Ended> {
     let mut ready = driver.ready();
@@ -341,7 +344,7 @@ async fn run_driver(
         }
         tokio::select! {
             ended = &mut *driving => return Ok(ended.context("replication ended unexpectedly")??),
-            _ = stop.wait_for(|s| *s) => {
+            () = stop.cancelled() => {
                 events::emit(events::Kind::Stopping, "the node stops, because it received a signal");
                 systemd::stopping();
                 hand_over(driver).await;

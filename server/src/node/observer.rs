@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_proto::v1::{PeerStatus, StatusResponse};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
 use crate::admin::max_lag_of;
@@ -71,8 +71,8 @@ struct Observer {
     disk_steps: usize,
 }
 
-/// Emits events until `end` is true.
-pub(super) async fn observe(node: Node, mut end: watch::Receiver<bool>) {
+/// Emits events until `end` is canceled.
+pub(super) async fn observe(node: Node, end: CancellationToken) {
     let mut observer = Observer::default();
     let mut role = node.service.role();
     let mut refuses_since = None;
@@ -82,7 +82,7 @@ pub(super) async fn observe(node: Node, mut end: watch::Receiver<bool>) {
             // A new role is reported at once.
             _ = role.changed() => {}
             () = tokio::time::sleep(INTERVAL) => {}
-            _ = end.wait_for(|e| *e) => return,
+            () = end.cancelled() => return,
         }
         let status = node.report().await;
         let disk = node.storage_facts().await.map(|s| s.disk());

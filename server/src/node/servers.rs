@@ -16,8 +16,8 @@ use mainstay_proto::v1::links_server::LinksServer;
 use mainstay_proto::v1::peer_server::PeerServer;
 use mainstay_proto::v1::users_server::UsersServer;
 use mainstay_replication::driver::Driver;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
@@ -45,8 +45,8 @@ type Serving = anyhow::Result<BoxFuture<'static, ()>>;
 pub(super) struct Servers {
     pub(super) node: Node,
     pub(super) gate: Gate,
-    /// Becomes true when the node stops.
-    pub(super) end: watch::Receiver<bool>,
+    /// Canceled when the node stops.
+    pub(super) end: CancellationToken,
     driver: Arc<Driver>,
     accounts: Accounts,
     /// Maximum number of connections of all ports for clients together.
@@ -60,7 +60,7 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: watch::Receiver<bool>) -> Self {
+    pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
         let service = &node.service;
         let accounts = Accounts::new(service.clone());
         let gate = Gate::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real());
@@ -174,14 +174,11 @@ fn base() -> Server {
         .max_concurrent_streams(4096)
 }
 
-/// Serves requests until `end` is true. Open connections then have two seconds to finish.
-async fn serve(router: tonic::transport::server::Router, listener: Listener, mut end: watch::Receiver<bool>) {
-    let mut ended = end.clone();
-    let shutdown = async move {
-        let _ = ended.wait_for(|e| *e).await;
-    };
+/// Serves requests until `end` is canceled. Open connections then have two seconds to finish.
+async fn serve(router: tonic::transport::server::Router, listener: Listener, end: CancellationToken) {
+    let shutdown = end.clone().cancelled_owned();
     let grace = async {
-        let _ = end.wait_for(|e| *e).await;
+        end.cancelled().await;
         tokio::time::sleep(Duration::from_secs(2)).await;
     };
     tokio::select! {

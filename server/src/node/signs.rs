@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_engine::Epoch;
 use mainstay_replication::driver::Sign;
 use tokio::sync::broadcast::{self, error::RecvError};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::events::{self, Kind, emit};
 use crate::format::size::millis;
@@ -22,12 +22,12 @@ pub(super) fn report_crash() {
     }
 }
 
-/// Emits an event for each sign until `end` is true.
-pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, mut end: watch::Receiver<bool>) {
+/// Emits an event for each sign until `end` is canceled.
+pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, end: CancellationToken) {
     loop {
         let received = tokio::select! {
             received = signs.recv() => received,
-            _ = end.wait_for(|e| *e) => return,
+            () = end.cancelled() => return,
         };
         match received {
             Ok((epoch, sign)) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_replication::driver::{Driver, RoleName};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::events::{Kind, emit_after};
 use crate::format::size::millis;
@@ -16,11 +16,11 @@ use crate::format::size::millis;
 /// Time between two checks whether the primary works.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Reports every takeover until `end` is true.
-pub(super) async fn measure(driver: Arc<Driver>, mut end: watch::Receiver<bool>) {
+/// Reports every takeover until `end` is canceled.
+pub(super) async fn measure(driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = measure_all(&driver) => {}
-        _ = end.wait_for(|e| *e) => {}
+        () = end.cancelled() => {}
     }
 }
 

@@ -13,7 +13,7 @@ use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::tree::Entry;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn, Result};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::stamps::mark_expired;
 use super::system_keys::SystemKey;
@@ -65,10 +65,10 @@ pub(super) fn indexed_key(entry: &Entry) -> Result<Vec<u8>> {
 }
 
 impl Service {
-    /// Deletes expired keys and the keys of leases that have ended, whenever this node is the primary, until `end` is true.
-    pub async fn delete_expired_keys(self, mut end: watch::Receiver<bool>) {
+    /// Deletes expired keys and the keys of leases that have ended, whenever this node is the primary, until `end` is canceled.
+    pub async fn delete_expired_keys(self, end: CancellationToken) {
         tokio::select! {
-            _ = end.wait_for(|end| *end) => {}
+            () = end.cancelled() => {}
             () = self.scan_index() => {}
             () = self.end_due_leases() => {}
         }

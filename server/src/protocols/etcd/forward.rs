@@ -114,10 +114,10 @@ fn keep_alive(etcd: Etcd, request: Request, next: Next) -> Response {
         .try_buffered(KEEP_ALIVES_AT_ONCE)
         .boxed();
     let frames = stream::unfold(Some((answers, end, place)), |open| async {
-        let (mut answers, mut end, place) = open?;
+        let (mut answers, end, place) = open?;
         let answer = tokio::select! {
             answer = answers.next() => answer.unwrap_or_else(|| Err(Status::ok(""))),
-            _ = end.wait_for(|end| *end) => Err(Status::unavailable(NOT_EXECUTED)),
+            () = end.cancelled() => Err(Status::unavailable(NOT_EXECUTED)),
         };
         Some(match answer {
             Ok(answer) => (Frame::data(answer), Some((answers, end, place))),

@@ -69,8 +69,8 @@ impl Lease for Etcd {
     ) -> Answer<Self::LeaseKeepAliveStream> {
         let caller = caller(&request)?;
         let etcd = self.clone();
-        let mut end = self.end.clone();
-        let requests = request.into_inner().take_until(async move { drop(end.wait_for(|end| *end).await) });
+        let end = self.end.clone();
+        let requests = request.into_inner().take_until(end.cancelled_owned());
         Ok(Response::new(requests.and_then(move |request| etcd.clone().keep_alive(caller.clone(), request.id)).boxed()))
     }
 

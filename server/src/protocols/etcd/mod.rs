@@ -38,6 +38,7 @@ use mainstay_proto::etcd::v3electionpb::election_server::ElectionServer;
 use mainstay_proto::etcd::v3lockpb::lock_server::LockServer;
 use mainstay_proto::etcd::watch_server::WatchServer;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
@@ -64,8 +65,8 @@ pub struct Etcd(Arc<State>);
 pub struct State {
     node: Node,
     gate: Gate,
-    /// Becomes true when the node stops.
-    pub end: tokio::sync::watch::Receiver<bool>,
+    /// Canceled when the node stops.
+    pub end: CancellationToken,
     forwarder: Arc<Forwarder>,
     ranges: range::Ranges,
 }
@@ -86,7 +87,7 @@ impl Etcd {
         gate: Gate,
         forwarder: Arc<Forwarder>,
         memory_limit: u64,
-        end: tokio::sync::watch::Receiver<bool>,
+        end: CancellationToken,
     ) -> Self {
         Self(Arc::new(State { node, gate, end, forwarder, ranges: range::Ranges::new(memory_limit) }))
     }

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use mainstay_proto::v1::follow_request::Request;
 use mainstay_proto::v1::{FollowReport, FollowRequest, FollowResponse};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
@@ -28,10 +29,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time between two messages. A broken connection is noticed earlier, but a node may hang on its disk.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Copies from all linked clusters whenever this node is the primary, until `end` is true.
-pub async fn follow_links(links: Arc<Links>, mut end: watch::Receiver<bool>) {
+/// Copies from all linked clusters whenever this node is the primary, until `end` is canceled.
+pub async fn follow_links(links: Arc<Links>, end: CancellationToken) {
     tokio::select! {
-        _ = end.wait_for(|end| *end) => {}
+        () = end.cancelled() => {}
         () = links.watch_links() => {}
         () = links.while_primary(|| follow_all(&links)) => {}
     }

@@ -6,8 +6,9 @@ mod join;
 
 use futures::StreamExt;
 use mainstay_proto::v1;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::guard;
@@ -31,8 +32,8 @@ pub struct LinksApi {
     pub node: Node,
     /// The users. Each link has one.
     pub accounts: Accounts,
-    /// True when the node stops.
-    pub end: watch::Receiver<bool>,
+    /// Canceled when the node stops.
+    pub end: CancellationToken,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -93,11 +94,11 @@ impl v1::links_server::Links for LinksApi {
         let caller = guard::caller(request.extensions()).map_err(status)?;
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), |r| r.ok()?.request);
         let (tx, rx) = mpsc::channel(2);
-        let (links, mut end) = (self.node.links.clone(), self.end.clone());
+        let (links, end) = (self.node.links.clone(), self.end.clone());
         tokio::spawn(async move {
             let served = tokio::select! {
                 served = links.serve_link(requests, &tx, || caller.authorize(Action::Follow, [])) => served,
-                _ = end.wait_for(|end| *end) => Ok(()),
+                () = end.cancelled() => Ok(()),
             };
             if let Err(failure) = served {
                 let _ = tx.send(Err(failure)).await;

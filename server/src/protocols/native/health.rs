@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
@@ -13,23 +13,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The names that clients may ask for. The empty name is the whole node.
 const SERVICES: [&str; 2] = ["", "mainstay.v1.Kv"];
 
-/// Returns the service, and a future that keeps its answer up to date until `end` is true.
-pub fn service(
-    node: Node,
-    mut end: watch::Receiver<bool>,
-) -> (HealthServer<impl Health>, impl Future<Output = ()> + Send) {
+/// Returns the service, and a future that keeps its answer up to date until `end` is canceled.
+pub fn service(node: Node, end: CancellationToken) -> (HealthServer<impl Health>, impl Future<Output = ()> + Send) {
     let (reporter, service) = tonic_health::server::health_reporter();
     let report = async move {
         loop {
-            let is_ready = !*end.borrow() && node.is_ready().await;
+            let is_ready = !end.is_cancelled() && node.is_ready().await;
             let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for name in SERVICES {
                 reporter.set_service_status(name, status).await;
             }
-            if *end.borrow() {
+            if end.is_cancelled() {
                 return;
             }
-            let _ = tokio::time::timeout(INTERVAL, end.wait_for(|e| *e)).await;
+            let _ = tokio::time::timeout(INTERVAL, end.cancelled()).await;
         }
     };
     (service, report)

@@ -10,10 +10,10 @@ use mainstay_proto::v1;
 use mainstay_proto::v1::kv_server::Kv;
 use mainstay_proto::v1::operation::Op;
 use mainstay_replication::driver::RoleName;
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{pipeline, status};
@@ -32,8 +32,8 @@ pub struct KvApi {
     pub service: Service,
     /// The links of the cluster.
     pub links: Arc<Links>,
-    /// Becomes true when the node stops.
-    pub end: watch::Receiver<bool>,
+    /// Canceled when the node stops.
+    pub end: CancellationToken,
 }
 
 type Answer<T> = Result<Response<T>, Status>;

@@ -15,9 +15,10 @@ use mainstay_proto::v1;
 use mainstay_proto::v1::reply::Reply as Answer;
 use mainstay_proto::v1::request::Request as Kind;
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::{detail, kv};
@@ -45,10 +46,10 @@ pub(super) fn serve(
     service: Service,
     caller: Caller,
     requests: Streaming<v1::Requests>,
-    mut end: watch::Receiver<bool>,
+    end: CancellationToken,
 ) -> ReceiverStream<Result<v1::Replies, Status>> {
     let (replies, stream) = mpsc::channel(MESSAGES_MAX);
-    let end = async move { drop(end.wait_for(|end| *end).await) };
+    let end = end.cancelled_owned();
     tokio::spawn(async move {
         let requests = std::pin::pin!(requests.take_until(end));
         Pipeline::new(service, caller, replies).run(requests).await;

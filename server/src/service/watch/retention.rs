@@ -8,7 +8,7 @@ use mainstay_engine::log::{Log, Slot};
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
-use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::service::{RoleChecks, Service};
 
@@ -16,8 +16,8 @@ use crate::service::{RoleChecks, Service};
 const INTERVAL: Duration = Duration::from_millis(250);
 
 impl Service {
-    /// Retains the log of the last `window` until `end` is true.
-    pub async fn retain_log(self, window: Duration, mut end: watch::Receiver<bool>) {
+    /// Retains the log of the last `window` until `end` is canceled.
+    pub async fn retain_log(self, window: Duration, end: CancellationToken) {
         let mut slot: Option<Slot> = None;
         loop {
             if let Ok(store) = self.driver.require_store() {
@@ -27,7 +27,7 @@ impl Service {
                     _ => slot = Some(store.log().slot("watches", at)),
                 }
             }
-            if tokio::time::timeout(INTERVAL, end.wait_for(|end| *end)).await.is_ok() {
+            if tokio::time::timeout(INTERVAL, end.cancelled()).await.is_ok() {
                 return;
             }
         }

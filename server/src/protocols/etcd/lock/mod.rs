@@ -97,8 +97,8 @@ impl Election for Etcd {
             let before = std::mem::replace(&mut sent, now);
             future::ready(sent.is_some() && sent != before)
         });
-        let mut end = self.end.clone();
-        Ok(Response::new(leaders.take_until(async move { drop(end.wait_for(|end| *end).await) }).boxed()))
+        let end = self.end.clone();
+        Ok(Response::new(leaders.take_until(end.cancelled_owned()).boxed()))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Answer<ResignResponse> {

@@ -121,10 +121,10 @@ impl Etcd {
         let watch = |prefix| self.service().watch(from, Lsn::ZERO, prefix);
         let changes = stream::select(watch(one)?, watch(other)?);
         let mut changes = pin!(changes.try_filter(|change| std::future::ready(!change.operations.is_empty())));
-        let mut end = self.end.clone();
+        let end = self.end.clone();
         tokio::select! {
             changed = changes.try_next() => Ok(changed.map(drop)?),
-            _ = end.wait_for(|end| *end) => Err(Failure::new(Code::NotReady, Class::NotExecuted, "the node is stopping").into()),
+            () = end.cancelled() => Err(Failure::new(Code::NotReady, Class::NotExecuted, "the node is stopping").into()),
         }
     }
 }

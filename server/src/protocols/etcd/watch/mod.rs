@@ -41,12 +41,12 @@ impl Watch for Etcd {
         let outbox = Outbox { queue: queue.clone(), budget: self.service().streams().clone() };
         let stream = WatchStream::new(self.clone(), caller(&request)?, outbox)?;
         let service = self.service().clone();
-        let mut end = self.end.clone();
+        let end = self.end.clone();
         tokio::spawn(async move {
             let error = tokio::select! {
                 Err(error) = stream.serve(request.into_inner()) => error,
                 () = until_without_primary(&service), if needs_primary => Error::NoLeader.into(),
-                _ = end.wait_for(|end| *end) => Status::unavailable("etcdserver: server stopped"),
+                () = end.cancelled() => Status::unavailable("etcdserver: server stopped"),
                 () = queue.closed() => return,
             };
             let _ = queue.send(Err(error)).await;
