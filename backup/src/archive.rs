@@ -7,7 +7,7 @@
 mod end;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use crate::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline};
 use crate::wal_object::{WalHeader, WalObjectBuilder, WriterId};
 use end::archive_end;
 pub use end::archived_lsn;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 /// Time between two checks of the repository while there is nothing to archive.
@@ -141,7 +142,7 @@ impl ArchiverHandle {
     }
 
     fn lock(&self) -> MutexGuard<'_, ArchiveStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

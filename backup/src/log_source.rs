@@ -3,10 +3,11 @@
 //! This does not keep records in the log. The caller holds a slot on the log and advances it with the `archived`
 //! watermark.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mainstay_engine::log::{Chunk, Log, Reader};
 use mainstay_engine::{Lsn, Position, Result};
+use parking_lot::Mutex;
 
 use crate::archive::RecordSource;
 
@@ -31,7 +32,7 @@ impl RecordSource for LogSource {
     }
 
     fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>> {
-        let mut kept = self.reader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.reader.lock();
         let mut reader = match kept.take() {
             Some(reader) if reader.next_lsn() == from => reader,
             _ => self.log.reader(from)?,

@@ -1,8 +1,9 @@
 //! Limits the rate of transfers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time that a transfer may catch up. Without it, late timers would keep small transfers far below the rate.
@@ -31,7 +32,7 @@ impl Pace {
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
         let now = Instant::now();
         let until = {
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = self.free_at.lock();
             *free_at = (*free_at).max(now.checked_sub(SLACK).unwrap_or(now)) + cost;
             *free_at
         };

@@ -4,11 +4,12 @@
 //! then looks for the pins of the other kind. So at least one of the two notices the other: a prune gives up, and
 //! everything else waits for the prune to end. A pin whose owner has died expires by the clock of the object store.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_engine::Env;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::error::{Error, Result};
@@ -51,7 +52,7 @@ impl Held {
     async fn renew(&self) -> Result<()> {
         let started = self.env.clock.monotonic();
         self.access.put_content(&self.name, self.bytes.clone()).await?;
-        *self.renewed.lock().unwrap_or_else(PoisonError::into_inner) = started;
+        *self.renewed.lock() = started;
         Ok(())
     }
 }
@@ -126,7 +127,7 @@ impl Pin {
     /// # Errors
     /// `PinLost` if it could not be renewed for too long. Objects may have been deleted since.
     pub fn check(&self) -> Result<()> {
-        let renewed = *self.held.renewed.lock().unwrap_or_else(PoisonError::into_inner);
+        let renewed = *self.held.renewed.lock();
         if self.held.env.clock.monotonic().saturating_sub(renewed) > VALID_FOR {
             return Err(Error::PinLost(self.held.access.url().to_owned()));
         }

@@ -10,7 +10,7 @@ use mainstay_engine::store::final_if_sync;
 
 use super::list::{NAME, RemoteList};
 use super::table::RemoteTable;
-use super::{RemoteTables, UNFINISHED, lock};
+use super::{RemoteTables, UNFINISHED};
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::table_copy::download_table;
@@ -38,7 +38,7 @@ impl RemoteTables {
     #[must_use]
     pub fn fetch(&self) -> Fetching {
         let this = self.clone();
-        lock(&self.inner.progress).started = self.inner.env.clock.monotonic();
+        self.inner.progress.lock().started = self.inner.env.clock.monotonic();
         Fetching(self.inner.requests.spawn(async move {
             futures::future::join_all((0..PARALLEL_TABLES).map(|_| this.fetch_tables())).await;
             match this.finish().await {
@@ -54,13 +54,13 @@ impl RemoteTables {
         while let Some((path, table)) = self.take_next() {
             let fetched = self.fetch_table(&path, &table).await;
             if fetched.is_ok() {
-                lock(&self.inner.progress).error = None;
+                self.inner.progress.lock().error = None;
                 pause = PAUSE_MIN;
                 continue;
             }
             if let Err(e) = fetched {
                 tracing::warn!(error = %e, "cannot fetch a table; trying again");
-                lock(&self.inner.progress).error = Some(e.to_string());
+                self.inner.progress.lock().error = Some(e.to_string());
             }
             table.fetched.store(0, Ordering::Relaxed);
             table.failures.fetch_add(1, Ordering::Relaxed);
@@ -72,7 +72,7 @@ impl RemoteTables {
 
     /// Returns the next table to fetch. One that cannot be fetched does not keep the others waiting.
     fn take_next(&self) -> Option<(PathBuf, Arc<RemoteTable>)> {
-        let tables = lock(&self.inner.tables);
+        let tables = self.inner.tables.lock();
         let free = tables.iter().filter(|(path, t)| self.is_table(path) && !t.is_taken.load(Ordering::Acquire));
         let order =
             |t: &RemoteTable| (t.failures.load(Ordering::Relaxed), std::cmp::Reverse(t.reads.load(Ordering::Relaxed)));
@@ -88,7 +88,7 @@ impl RemoteTables {
         let access = self.inner.requests.repository.access().await?;
         let advance = |bytes| {
             table.fetched.fetch_add(bytes, Ordering::Relaxed);
-            lock(&self.inner.progress).bytes += bytes;
+            self.inner.progress.lock().bytes += bytes;
         };
         let hash = table.table.blake3;
         let bytes = table.table.bytes;
@@ -117,7 +117,7 @@ impl RemoteTables {
     /// Makes a verified table local. Returns false if the engine has removed or replaced the table meanwhile.
     fn install(&self, path: &Path, temporary: &Path, table: &Arc<RemoteTable>) -> Result<bool> {
         let file = self.fs().open(temporary, OpenMode::Read).map_err(Error::io("open", temporary))?;
-        let mut tables = lock(&self.inner.tables);
+        let mut tables = self.inner.tables.lock();
         if !tables.get(path).is_some_and(|t| Arc::ptr_eq(t, table)) {
             return Ok(false);
         }

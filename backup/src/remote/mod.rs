@@ -13,11 +13,12 @@ mod table;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
+use parking_lot::Mutex;
 
 use crate::base::table_path;
 use crate::error::{Error, Result};
@@ -72,11 +73,6 @@ struct Progress {
     error: Option<String>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // These values are valid even after a panic.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl RemoteTables {
     /// Returns the file system for the data directory `dir`, or `None` if all its tables are local. The caller must have
     /// locked the directory. Does not connect to the repository, for which `key` is needed if it is encrypted.
@@ -125,7 +121,7 @@ impl RemoteTables {
         if tables == 0 {
             return None;
         }
-        let progress = lock(&self.inner.progress);
+        let progress = self.inner.progress.lock();
         let elapsed = self.inner.env.clock.monotonic().saturating_sub(progress.started).as_secs_f64();
         let seconds = bytes as f64 * elapsed / progress.bytes as f64;
         let is_known = progress.bytes > 0 && progress.error.is_none();
@@ -140,7 +136,7 @@ impl RemoteTables {
 
     /// Returns the number of tables that are not local, and the bytes to fetch.
     fn left(&self) -> (u64, u64) {
-        let tables = lock(&self.inner.tables);
+        let tables = self.inner.tables.lock();
         let left = tables.iter().filter(|(path, _)| self.is_table(path)).map(|(_, t)| t.bytes_left());
         left.fold((0, 0), |(tables, bytes), left| (tables + 1, bytes + left))
     }
@@ -151,7 +147,7 @@ impl RemoteTables {
     }
 
     fn remote(&self, path: &Path) -> Option<Arc<RemoteTable>> {
-        lock(&self.inner.tables).get(path).cloned()
+        self.inner.tables.lock().get(path).cloned()
     }
 
     fn fs(&self) -> &dyn Fs {
@@ -178,13 +174,13 @@ impl Fs for RemoteTables {
     /// A table that replaces another one was verified by the engine, so it is local from now on.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.fs().rename(from, to)?;
-        lock(&self.inner.tables).retain(|path, _| path != to && !path.starts_with(from));
+        self.inner.tables.lock().retain(|path, _| path != to && !path.starts_with(from));
         Ok(())
     }
 
     /// Links to remote tables are only in memory. Checkpoints do not outlive the process either.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut tables = lock(&self.inner.tables);
+        let mut tables = self.inner.tables.lock();
         match tables.get(from).cloned() {
             Some(table) => {
                 tables.insert(to.to_owned(), table);
@@ -195,19 +191,19 @@ impl Fs for RemoteTables {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let is_remote = lock(&self.inner.tables).remove(path).is_some();
+        let is_remote = self.inner.tables.lock().remove(path).is_some();
         if is_remote { Ok(()) } else { self.fs().remove_file(path) }
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         self.fs().remove_dir_all(path)?;
-        lock(&self.inner.tables).retain(|table, _| !table.starts_with(path));
+        self.inner.tables.lock().retain(|table, _| !table.starts_with(path));
         Ok(())
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = self.fs().list(path)?;
-        let tables = lock(&self.inner.tables);
+        let tables = self.inner.tables.lock();
         let remote = tables.keys().filter(|table| table.parent() == Some(path)).filter_map(|table| table.file_name());
         names.extend(remote.map(|name| name.to_string_lossy().into_owned()));
         names.sort_unstable();

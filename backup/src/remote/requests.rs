@@ -7,10 +7,11 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
 
 use crate::error::{Error, Result};
@@ -113,8 +114,8 @@ impl Requests {
         Err(failed(&why))
     }
 
-    fn silent(&self) -> std::sync::MutexGuard<'_, Option<(Duration, String)>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn silent(&self) -> parking_lot::MutexGuard<'_, Option<(Duration, String)>> {
+        self.silent.lock()
     }
 }
 

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, OpenMode};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::directory::AUDIT_FILE;
@@ -70,13 +71,13 @@ impl Audit {
 
     /// Records an action.
     pub(super) fn action(&self, entry: &Entry) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         self.write(&mut state, entry);
     }
 
     /// Records a refused request, unless the same one was recorded recently.
     pub(super) fn refusal(&self, entry: Entry) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let now = self.env.clock.monotonic();
         if now.saturating_sub(state.since) > INTERVAL {
             state.refusals.clear();

@@ -5,11 +5,12 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use mainstay_proto::v1::Quota;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::Instant;
 
 use super::quota::Allowance;
@@ -58,7 +59,7 @@ struct Meter {
 
 impl Meter {
     fn allowance(&self) -> MutexGuard<'_, Allowance> {
-        self.allowance.lock().unwrap_or_else(PoisonError::into_inner)
+        self.allowance.lock()
     }
 
     fn is_in_use(self: &Arc<Self>) -> bool {
@@ -82,12 +83,12 @@ impl Meters {
     }
 
     pub(super) fn open(&self, who: &Who) -> Tally {
-        let known = self.all.read().unwrap_or_else(PoisonError::into_inner).0.get(who).cloned();
+        let known = self.all.read().0.get(who).cloned();
         Tally { meter: known.unwrap_or_else(|| self.add(who)), places: 0 }
     }
 
     fn add(&self, who: &Who) -> Arc<Meter> {
-        let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.write();
         let (meters, cleaned) = &mut *all;
         let now = Instant::now();
         if now - *cleaned >= IDLE {

@@ -19,7 +19,7 @@ use mainstay_replication::rule::Member;
 use tokio::time::timeout;
 
 use super::known_repository::remember;
-use super::{Archive, Bases, lock};
+use super::{Archive, Bases};
 use crate::config::Schedule;
 use crate::events::{Kind, emit};
 use crate::format::size::bytes;
@@ -130,7 +130,7 @@ impl Archive {
     /// Returns `None` if that was not measured.
     #[must_use]
     pub fn prediction(&self, committed: Lsn) -> Option<(Duration, Duration)> {
-        let (Bases::Newest(base), Some(speed)) = (self.bases(), *lock(&self.inner.speed)) else { return None };
+        let (Bases::Newest(base), Some(speed)) = (self.bases(), *self.inner.speed.lock()) else { return None };
         let (download, replay) = speed.predict(base.bytes, records_between(base.lsn.0, committed.0));
         Some((download?, replay?))
     }
@@ -138,7 +138,7 @@ impl Archive {
     /// The oldest moment that can be restored, or `None` if it is not known.
     #[must_use]
     pub fn oldest_moment(&self) -> Option<CommitTs> {
-        *lock(&self.inner.oldest)
+        *self.inner.oldest.lock()
     }
 
     /// Takes base backups and deletes old ones, while this node is the primary of `epoch`.
@@ -148,7 +148,7 @@ impl Archive {
         let mut prune_fails = false;
         let mut next_prune = Duration::ZERO;
         let mut next_oldest = Duration::ZERO;
-        *lock(&self.inner.oldest) = None;
+        *self.inner.oldest.lock() = None;
         loop {
             if !is_remembered && repository.exists() {
                 let from = Arc::clone(&store);
@@ -184,7 +184,7 @@ impl Archive {
                 && now >= next_oldest
                 && let Ok(oldest) = oldest_moment(&repository, store.identity().timeline).await
             {
-                *lock(&self.inner.oldest) = oldest;
+                *self.inner.oldest.lock() = oldest;
                 next_oldest = now + OLDEST_INTERVAL;
             }
             tokio::time::sleep(pause).await;
@@ -200,7 +200,7 @@ impl Archive {
         match measure(repository, timeline, &dir, &Options::with_memory_limit(MEASURE_MEMORY)).await {
             Ok(speed) => {
                 tracing::info!(?speed, "measured how fast a part of the newest backup is restored");
-                *lock(&self.inner.speed) = Some(speed);
+                *self.inner.speed.lock() = Some(speed);
             }
             Err(e) => tracing::warn!(error = %e, "cannot measure how fast a backup is restored"),
         }
@@ -234,7 +234,7 @@ impl Archive {
     async fn look_for_bases(&self, repository: &Repository, store: &Store, again: bool) {
         let own = store.identity();
         match self.bases() {
-            Bases::Newest(base) if base.timeline != own.timeline => *lock(&self.inner.bases) = Bases::Unknown,
+            Bases::Newest(base) if base.timeline != own.timeline => *self.inner.bases.lock() = Bases::Unknown,
             Bases::Newest(_) if !again => return,
             _ => {}
         }
@@ -255,7 +255,7 @@ impl Archive {
             Err(Error::NoRepository(_)) if !repository.exists() => Bases::None,
             Err(_) => return,
         };
-        let mut known = lock(&self.inner.bases);
+        let mut known = self.inner.bases.lock();
         // A base backup may have been completed meanwhile.
         if again || !matches!(*known, Bases::Newest(_)) {
             *known = found;
@@ -281,7 +281,7 @@ impl Archive {
             Ok(base) => {
                 // The schedule follows the clock of the primary, because that of the replica may be wrong.
                 let created_us = store.env().clock.wall().0;
-                *lock(&self.inner.bases) = Bases::Newest(BaseInfo { created_us, ..base });
+                *self.inner.bases.lock() = Bases::Newest(BaseInfo { created_us, ..base });
                 true
             }
             Err(error) => {

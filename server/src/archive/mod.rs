@@ -13,7 +13,7 @@ mod timelines;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use mainstay_backup::archive::ArchiverState;
@@ -29,6 +29,7 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName, RoleView, SCRATCH_DIR};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -85,7 +86,7 @@ pub struct LogRetention {
 impl Drop for LogRetention {
     fn drop(&mut self) {
         self.advancing.abort();
-        *lock(&self.archive.inner.slot) = None;
+        *self.archive.inner.slot.lock() = None;
     }
 }
 
@@ -94,11 +95,6 @@ impl Drop for LogRetention {
 struct AcceptedGap {
     epoch: Epoch,
     after: Position,
-}
-
-/// Ignores poisoning: the mutexes here hold plain values, which are valid even after a panic.
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// This node's archive. Cheap to clone.
@@ -206,10 +202,10 @@ impl Archive {
     #[must_use]
     pub fn status(&self) -> Option<(String, ArchiveStatus)> {
         let url = self.inner.repository.as_ref()?.url().to_owned();
-        let handle = lock(&self.inner.handle).clone();
+        let handle = self.inner.handle.lock().clone();
         let mut status = handle.map(|h| h.status()).unwrap_or_default();
         if status.last_error.is_none() {
-            status.last_error.clone_from(&lock(&self.inner.ended));
+            status.last_error.clone_from(&self.inner.ended.lock());
         }
         if let (ArchiverState::AtGap, Some(error)) = (status.state, &mut status.last_error) {
             error.push_str("; this node takes a new base backup by itself, and then continues the archive after them");
@@ -220,7 +216,7 @@ impl Archive {
     /// What is known about the base backups.
     #[must_use]
     pub fn bases(&self) -> Bases {
-        lock(&self.inner.bases).clone()
+        self.inner.bases.lock().clone()
     }
 
     /// Opens the tables that an instant restore left in its repository, and starts to fetch them. Returns the environment in
@@ -263,14 +259,14 @@ impl Archive {
     /// The last test restore.
     #[must_use]
     pub fn tested(&self) -> Option<Tested> {
-        lock(&self.inner.tested).clone()
+        self.inner.tested.lock().clone()
     }
 
     /// Tests regularly whether the newest backup can be restored.
     async fn test_restores(self, store: Arc<Store>, repository: Repository, epoch: Epoch) {
         let from = Arc::clone(&store);
         let mut last = tokio::task::spawn_blocking(move || recall_test(&from)).await.ok().flatten();
-        lock(&self.inner.tested).clone_from(&last);
+        self.inner.tested.lock().clone_from(&last);
         let interval = self.inner.test_interval;
         if interval.is_zero() {
             return;
@@ -280,7 +276,7 @@ impl Archive {
             test.until_due(last.as_ref()).await;
             if matches!(self.bases(), Bases::Newest(_)) {
                 last = Some(test.run().await);
-                lock(&self.inner.tested).clone_from(&last);
+                self.inner.tested.lock().clone_from(&last);
             } else {
                 tokio::time::sleep(backups::CHECK_INTERVAL).await;
             }
@@ -294,7 +290,7 @@ impl Archive {
     #[must_use]
     pub fn retain_log(&self, driver: &Arc<Driver>, store: &Arc<Store>) -> Option<LogRetention> {
         let repository = self.inner.repository.clone()?;
-        *lock(&self.inner.slot) = Some(store.log().slot("archiver", self.inner.archived.get()));
+        *self.inner.slot.lock() = Some(store.log().slot("archiver", self.inner.archived.get()));
         let advancing = self.clone().advance(repository, Arc::downgrade(driver), Arc::downgrade(store));
         Some(LogRetention { advancing: tokio::spawn(advancing), archive: self.clone() })
     }
@@ -319,7 +315,7 @@ impl Archive {
                     }
                 }
             }
-            let mut slot = lock(&self.inner.slot);
+            let mut slot = self.inner.slot.lock();
             match &*slot {
                 Some(held) if !held.lost() => held.advance(at),
                 // A slot whose log was deleted stays lost, so a new one replaces it.
@@ -374,8 +370,8 @@ impl Archive {
     /// Forgets where the archive ends, because the next primary continues it. If this node leads again, it would otherwise
     /// report everything since as not archived.
     fn forget_progress(&self) {
-        *lock(&self.inner.handle) = None;
-        *lock(&self.inner.ended) = None;
+        *self.inner.handle.lock() = None;
+        *self.inner.ended.lock() = None;
         self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
 
@@ -396,8 +392,8 @@ impl Archive {
             let end = CancellationToken::new();
             let archiver = self.archiver(repository, driver, store, view, gap_end).await;
             // In this order, `status` never shows the old error together with the state of the new archiver.
-            *lock(&self.inner.ended) = None;
-            *lock(&self.inner.handle) = Some(archiver.handle());
+            *self.inner.ended.lock() = None;
+            *self.inner.handle.lock() = Some(archiver.handle());
             let running = tokio::spawn(archiver.run(end.clone()));
             let ending = end.drop_guard();
             let at = gap_end.map_or(Lsn::ZERO, |end| end.lsn);
@@ -417,7 +413,7 @@ impl Archive {
             if let Some(why) = &why {
                 tracing::error!(error = %why, "the archiver stopped");
             }
-            *lock(&self.inner.ended) = why;
+            *self.inner.ended.lock() = why;
             let Some(next) = next else { return };
             gap_end = Some(next.after);
         }
@@ -492,7 +488,7 @@ impl Archive {
             let result = match made {
                 Ok(base) => {
                     let made = created(&base);
-                    *lock(&this.inner.bases) = Bases::Newest(base);
+                    *this.inner.bases.lock() = Bases::Newest(base);
                     match gap {
                         Some(gap) => this.continue_after(gap, made).await,
                         None => Ok(made),
@@ -534,7 +530,7 @@ impl Archive {
         // Continue with the last applied record, so that the archiver can upload an object immediately. A later primary
         // continues after this object, so the gap need not be accepted again.
         let first = store.applied().get();
-        *lock(&self.inner.slot) = Some(store.log().slot("archiver", first.prev()));
+        *self.inner.slot.lock() = Some(store.log().slot("archiver", first.prev()));
         let from = Arc::clone(store);
         let found = tokio::task::spawn_blocking(move || from.log().position_at(first.prev()).ok().flatten()).await;
         let Ok(Some(after)) = found else {

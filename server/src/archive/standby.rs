@@ -9,7 +9,7 @@
 //! cluster that the standby followed.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -23,6 +23,7 @@ use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -113,7 +114,7 @@ impl Standby {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.inner.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.progress.lock()
     }
 
     /// Waits for the promotion.

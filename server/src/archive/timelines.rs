@@ -16,8 +16,8 @@ use mainstay_replication::core::Claim;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio_util::sync::CancellationToken;
 
+use super::Archive;
 use super::known_repository::touch;
-use super::{Archive, lock};
 use crate::directory::identity_written_us;
 
 /// Time between two comparisons if this timeline continues the cluster.
@@ -195,9 +195,9 @@ impl Archive {
                     let is_silent = follows && matches!(relation, Relation::Replaced(_));
                     let (claim, may_archive, why) = comparison.judge(relation, driver.now());
                     driver.set_claim(claim);
-                    *lock(&self.inner.other_cluster) = if is_silent { String::new() } else { why };
+                    *self.inner.other_cluster.lock() = if is_silent { String::new() } else { why };
                     if self.inner.may_archive.borrow().is_none() {
-                        *lock(&self.inner.ended) = None;
+                        *self.inner.ended.lock() = None;
                     }
                     self.inner.may_archive.send_replace(may_archive.then_some(own));
                     if is_idle {
@@ -206,7 +206,7 @@ impl Archive {
                 }
                 Err(error) => {
                     if self.inner.may_archive.borrow().is_none() {
-                        *lock(&self.inner.ended) = Some(error.to_string());
+                        *self.inner.ended.lock() = Some(error.to_string());
                     }
                 }
             }
@@ -231,13 +231,13 @@ impl Archive {
     /// Another cluster that continues the same data, and what to do. Empty if there is none.
     #[must_use]
     pub fn other_cluster(&self) -> String {
-        let found = lock(&self.inner.other_cluster).clone();
-        if found.is_empty() { lock(&self.inner.other_peer).clone() } else { found }
+        let found = self.inner.other_cluster.lock().clone();
+        if found.is_empty() { self.inner.other_peer.lock().clone() } else { found }
     }
 
     /// Remembers what the node has learned about other clusters from the nodes at the addresses of its members.
     pub(crate) fn set_other_peer(&self, found: Option<String>) {
-        *lock(&self.inner.other_peer) = found.unwrap_or_default();
+        *self.inner.other_peer.lock() = found.unwrap_or_default();
     }
 }
 

@@ -8,11 +8,12 @@ mod merge;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use mainstay_engine::Env;
 use mainstay_engine::fs::OpenMode;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -326,7 +327,7 @@ fn read(env: &Env, path: &Path) -> Vec<Event> {
 
 impl Journal {
     fn events(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+        self.events.lock()
     }
 
     fn add(&self, kind: Kind, text: String, interrupted_ms: Option<u64>) {

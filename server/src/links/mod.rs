@@ -5,6 +5,8 @@
 //! back far enough, the clusters compare their keys (`compare`). The copies, what was seen, and the position in the other log
 //! must always be in the same record.
 
+use parking_lot::Mutex;
+
 mod admin;
 mod compare;
 mod conflicts;
@@ -20,8 +22,8 @@ mod stored;
 mod upkeep;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use mainstay_proto::v1::{FollowReport, LinkComparison, LinkPosition};
 use mainstay_replication::driver::Driver;
@@ -85,7 +87,7 @@ impl Links {
     }
 
     fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
-        with(&mut self.live.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut self.live.lock())
     }
 
     fn live<T>(&self, link: u64, with: impl FnOnce(&mut Progress) -> T) -> T {

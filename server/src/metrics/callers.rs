@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::samples::Samples;
@@ -31,7 +32,7 @@ impl Callers {
     /// Returns the counters with this name.
     #[must_use]
     pub fn usage(&self, name: String) -> Arc<Usage> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, usage| usage.strong_count() > 0);
         all.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
             let usage = Arc::new(Usage { name: name.clone(), ..Usage::default() });
@@ -41,8 +42,7 @@ impl Callers {
     }
 
     pub(super) fn add(&self, m: &mut Samples<'_>) {
-        let all: Vec<_> =
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).values().filter_map(Weak::upgrade).collect();
+        let all: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
         let mut add = |name, help, counter: fn(&Usage) -> &AtomicU64| {
             let sample = |u: &Arc<Usage>| (vec![("caller", u.name.clone())], counter(u).load(Relaxed) as f64);
             m.counters(name, help, all.iter().map(sample));

@@ -4,10 +4,11 @@
 //! needs them, so they are stored nowhere and can change with each restart.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -78,7 +79,7 @@ impl AddressBook {
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<String, (Addresses, Instant)>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+        self.others.lock()
     }
 
     async fn ask(&self, peer_addr: &str) -> Option<Addresses> {

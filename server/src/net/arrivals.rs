@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 
 use super::MESSAGE_BYTES_MAX;
 
@@ -77,7 +78,7 @@ impl Arrival {
         if self.last_part.is_none() && bytes == 0 {
             return;
         }
-        let mut all = self.all.0.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.0.requests.lock();
         if let Some((before, _)) = self.last_part.take().and_then(|at| all.by_arrival.remove(&at)) {
             all.bytes -= before;
         }
@@ -134,6 +135,6 @@ mod tests {
         }
         assert_eq!(requests.each_ref().map(|r| r.sender.is_dropped.load(Relaxed)), [false, true, false]);
         drop(requests);
-        assert_eq!(arrivals.0.requests.lock().unwrap().bytes, 0);
+        assert_eq!(arrivals.0.requests.lock().bytes, 0);
     }
 }

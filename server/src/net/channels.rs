@@ -1,10 +1,11 @@
 //! Outgoing gRPC connections to other nodes: one for each address, opened when it is first used.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_proto::v1::admin_client::AdminClient;
+use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
@@ -82,7 +83,7 @@ impl Channels {
 
     /// Gives up the connection to an address, because it changes bytes. It closes when its other calls have ended.
     pub fn give_up(&self, addr: &str) {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).by_addr.remove(addr);
+        self.open.lock().by_addr.remove(addr);
     }
 
     /// Returns the connection to an address. It is opened when a request needs it.
@@ -90,7 +91,7 @@ impl Channels {
     /// # Errors
     /// The address is malformed.
     pub fn get(&self, addr: &str) -> Result<Channel, AddressError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let tls = self.tls.as_ref().map(|tls| tls.outgoing());
         if let Some((_, version)) = &tls
             && open.certificate != *version

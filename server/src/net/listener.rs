@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -212,7 +213,7 @@ impl PortState {
 
     /// Logs a rejection, but the same one only once an hour.
     fn log_rejection(&self, caller: IpAddr, why: String) {
-        let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejections = self.rejections.lock();
         if rejections.since.elapsed() > REJECTIONS_INTERVAL {
             *rejections = Rejections::default();
         }

@@ -8,11 +8,12 @@
 //! read must not wait for them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -98,7 +99,7 @@ impl ReplyBudget {
     }
 
     fn sent(&self) -> MutexGuard<'_, Sent> {
-        self.0.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.sent.lock()
     }
 
     /// Whether requests with a large answer must wait.

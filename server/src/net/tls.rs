@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use jiff::Timestamp;
 use mainstay_client::Tls as ClientTls;
+use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
@@ -158,7 +159,7 @@ impl Tls {
             let file = self.files.cert.display();
             return Some(format!("the certificate of this node has expired, {EFFECT}; replace {file}"));
         }
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         // Only the newest connection of a node counts. An older one may have been opened before a renewal.
         let newest: BTreeMap<_, _> =
             peers.iter().filter_map(|(ip, name, validity)| Some(((ip, name), validity.upgrade()?))).collect();
@@ -168,7 +169,7 @@ impl Tls {
 
     /// Remembers the certificate of another node while its connection is open.
     pub(super) fn add_peer(&self, ip: IpAddr, certificate: &Certificate) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.retain(|(_, _, validity)| validity.strong_count() > 0);
         peers.push((ip, certificate.name.clone(), Arc::downgrade(&certificate.validity)));
     }

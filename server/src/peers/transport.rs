@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_client::tls_failure;
@@ -12,6 +12,7 @@ use mainstay_proto::v1::peer_client::PeerClient;
 use mainstay_replication::core::{Envelope, Times};
 use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
 use mainstay_replication::rule::{DiskId, NodeId};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -73,7 +74,7 @@ struct InsecureNodes(Mutex<BTreeMap<String, String>>);
 
 impl InsecureNodes {
     fn log(&self, addr: String, delivered: Result<(), &tonic::Status>) {
-        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.0.lock();
         match delivered.map_err(tls_failure) {
             Ok(()) => drop(nodes.remove(&addr)),
             Err(Some(why)) if nodes.len() < NODES_MAX && nodes.get(&addr) != Some(&why) => {

@@ -4,13 +4,14 @@
 //! meant for other data. `START` only orders timelines. It is never compared for equality, because it is an estimate until
 //! the first epoch of the timeline is committed.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mainstay_engine::store::Identity;
+use parking_lot::RwLock;
 
 use super::native::status;
 use crate::service::{Class, Code, Failure, Service};
@@ -58,7 +59,7 @@ impl ClusterHeader {
     /// Returns the value, or `None` if the node has no data.
     fn value(&self) -> Option<HeaderValue> {
         let identity = self.service.identity()?;
-        if let Some((of, value)) = &*self.known.read().unwrap_or_else(PoisonError::into_inner)
+        if let Some((of, value)) = &*self.known.read()
             && *of == identity
         {
             return Some(value.clone());
@@ -68,7 +69,7 @@ impl ClusterHeader {
         let start = committed.unwrap_or_else(|estimate| estimate).0.max(1);
         let value = HeaderValue::try_from(format!("{}/{}/{start}", identity.cluster, identity.timeline)).ok()?;
         if committed.is_ok() {
-            *self.known.write().unwrap_or_else(PoisonError::into_inner) = Some((identity, value.clone()));
+            *self.known.write() = Some((identity, value.clone()));
         }
         Some(value)
     }

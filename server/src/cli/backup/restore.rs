@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -15,6 +15,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{RateArgs, RepositoryArgs};
@@ -257,7 +258,7 @@ fn new_cluster() -> ClusterId {
 fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
     let shown: Mutex<Option<(Phase, Progress)>> = Mutex::new(None);
     Arc::new(move |phase, done, total| {
-        let mut shown = shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = shown.lock();
         if shown.as_ref().is_none_or(|(p, _)| *p != phase) {
             if let Some((_, old)) = shown.take() {
                 old.clear();

@@ -1,10 +1,9 @@
 //! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
 
-use std::sync::Mutex;
-
 use clap::Args;
 use mainstay_backup::verify::AcceptedGap;
 use mainstay_backup::{Verified, verify};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{ClusterRepositoryArgs, RateArgs};
@@ -55,16 +54,11 @@ struct VerifyReport<'a> {
 pub(in crate::cli) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
     let repository = args.rate.limit(args.repository.open(global).await?);
     let progress = Mutex::new(Progress::bytes("verify", 0));
-    let update = |done, total| {
-        if let Ok(mut progress) = progress.lock() {
-            progress.update(done, total, String::new);
-        }
-    };
+    let update = |done, total| progress.lock().update(done, total, String::new);
     let verified = verify(&repository, args.sample, update).await;
-    let seconds = progress.lock().map_or(0.0, |progress| {
-        progress.clear();
-        progress.seconds()
-    });
+    let progress = progress.into_inner();
+    progress.clear();
+    let seconds = progress.seconds();
     let verified = verified?;
     let outcome = VerifyReport { repository: repository.url(), verified: &verified, seconds };
     output::print(global.output, &outcome, || text(&outcome))?;

@@ -4,13 +4,14 @@
 //! again with more memory if that is not enough. While it waits for its turn, it holds no keys.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_engine::Lsn;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{RangeRequest, RangeResponse};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Etcd;
@@ -70,7 +71,7 @@ impl Ranges {
     /// Returns the number of keys in the range if the previous page has counted them.
     fn take_count(&self, lsn: Lsn, request: &RangeRequest) -> Option<usize> {
         let rest = is_page(request).then(|| Rest::new(lsn, &request.key, &request.range_end))?;
-        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.lists.lock();
         let at = lists.iter().position(|(other, _)| *other == rest)?;
         lists.remove(at).map(|(_, count)| count)
     }
@@ -79,7 +80,7 @@ impl Ranges {
     fn keep_count(&self, lsn: Lsn, request: &RangeRequest, page: &RangeResponse) {
         let Some(last) = page.kvs.last().filter(|_| page.more && is_page(request)) else { return };
         let rest = Rest::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
-        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.lists.lock();
         lists.truncate(LISTS_MAX - 1);
         lists.push_front((rest, usize::try_from(page.count).unwrap_or(0).saturating_sub(page.kvs.len())));
     }

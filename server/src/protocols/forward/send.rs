@@ -3,8 +3,8 @@
 //! There are two proofs that an attempt was not executed: the primary says so, or this node takes the envelope back before
 //! the connection has asked for it. An error of the connection proves nothing.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::RoleName;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
@@ -178,7 +179,7 @@ impl Forwarder {
         end: Instant,
     ) -> Result<Response, Miss> {
         let unsent = Arc::new(Mutex::new(Some(envelope)));
-        let take = move || unsent.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let take = move || unsent.lock().take();
         let take_back = take.clone();
         let body = Body::from_stream(futures::stream::iter(std::iter::from_fn(take).map(Ok::<_, axum::Error>)));
         let replaced = || async {

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::{AbortHandle, AbortRegistration, Abortable, BoxFuture};
 use futures::{FutureExt, TryFutureExt};
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
@@ -79,7 +80,7 @@ impl Strangers {
     /// from checking the health of the node.
     fn call(&self) -> AbortRegistration {
         let (call, registration) = AbortHandle::new_pair();
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.calls.lock();
         calls.push_back(call);
         if calls.len() > STRANGERS_MAX
             && let Some(oldest) = calls.pop_front()

@@ -4,10 +4,10 @@
 //! a later lease with the same ID.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of leases.
 pub(super) const LEASES_MAX: usize = 100_000;
@@ -30,7 +30,7 @@ pub(super) struct Locked<'a>(MutexGuard<'a, (Epoch, HashMap<u64, Timer>)>);
 impl Timers {
     /// Locks the timers, and forgets those of earlier epochs. Returns `None` if `epoch` has ended.
     pub(super) fn of(&self, epoch: Epoch) -> Option<Locked<'_>> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if known.0 < epoch {
             *known = (epoch, HashMap::new());
         }

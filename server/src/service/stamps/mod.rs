@@ -10,13 +10,13 @@ pub(crate) mod state;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Result};
 use mainstay_proto::v1::LinkState;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Abort, Class, Code, Failure};
 use apply::{RANGE_KEYS_MAX, keyspace, stamped};
@@ -73,7 +73,7 @@ impl Default for Stamps {
 
 impl Stamps {
     fn cached(&self) -> MutexGuard<'_, Cached> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock()
     }
 
     fn cached_mode(&self, epoch: Epoch) -> Option<Mode> {

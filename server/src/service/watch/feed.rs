@@ -5,7 +5,7 @@
 //! The notes and the position change under one lock, so the progress of a watch can never overtake its changes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::log::{Chunk, Reader};
@@ -13,6 +13,7 @@ use mainstay_engine::record::{Record, TimelineStart};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Error, Lsn};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -85,7 +86,7 @@ impl Default for Feed {
 
 impl Feed {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Adds a watch for the changes from LSN `from` on. The feed notifies `wake` when it has some.

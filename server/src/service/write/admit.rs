@@ -3,12 +3,13 @@
 //! A failure here always means that nothing was written \[I1\]. To add a check, add it to [`Service::admit`], and say in
 //! [`Source`] whom it applies to.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::RoleName;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -220,7 +221,7 @@ impl Service {
         loop {
             let archived = self.archived.get();
             let last = store.log().last().lsn;
-            if backlog.lock().unwrap_or_else(PoisonError::into_inner).try_add(bytes, last, archived, Instant::now()) {
+            if backlog.lock().try_add(bytes, last, archived, Instant::now()) {
                 return Ok(());
             }
             let progress = tokio::select! {

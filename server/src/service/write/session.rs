@@ -4,10 +4,11 @@
 //! transaction, this module caches the sequence numbers of recent sessions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mainstay_engine::store::{Newest, WriteId};
 use mainstay_engine::{Epoch, Position};
+use parking_lot::Mutex;
 
 use crate::service::{Abort, Failure};
 
@@ -43,7 +44,7 @@ impl Sessions {
         let session = self.get(id.session);
         // Hold the lock until the write is in the log, so that a concurrent retry finds it there. Each session has its
         // own lock, because `append` may wait for a disk.
-        let mut last = session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = session.lock();
         let is_first = last.take().is_some_and(|(known_in, sequence)| known_in == epoch && sequence < id.sequence);
         let appended = append(if is_first { Attempt::First } else { Attempt::Unknown })?;
         *last = Some((epoch, id.sequence));
@@ -51,7 +52,7 @@ impl Sessions {
     }
 
     fn get(&self, session: u64) -> Arc<LastWrite> {
-        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.0.lock();
         if sessions.len() >= SESSIONS_MAX {
             sessions.retain(|_, session| Arc::strong_count(session) > 1);
         }
