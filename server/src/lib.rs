@@ -1,13 +1,6 @@
 //! The Mainstay server as a library. The `mainstay` binary only calls [`cli::main`].
 //!
-//! Each module uses only those after it:
-//!
-//! - `cli`: the commands. `node`: starts a node and connects its parts.
-//! - `console`: the page, health checks and metrics. `protocols`: convert requests into calls of `service`.
-//! - `peers`: the connections between nodes. `access`: who may do what.
-//! - `service`: the operations, independently of any protocol.
-//! - `config`, `net` (sockets, TLS, limits), `metrics`.
-//! - `overview` (what the state of a cluster means), `events`, `codes`, `format`.
+//! `ARCHITECTURE.md` describes the modules, and `tests/tidy` checks that each one uses only those below it.
 
 pub mod access;
 pub mod admin;

@@ -26,6 +26,21 @@ const SERVER: [&str; 19] = [
 /// Crates that the lower modules of the server must not use, because they belong to one protocol.
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
+/// The files of a running node that may append to the log themselves.
+const APPENDS: [&str; 8] = [
+    "service/write/",
+    // It is admitted, and then appends without waiting for each commit.
+    "links/copy.rs",
+    // It only looks at the newest state.
+    "service/read/acknowledged.rs",
+    // The node's own records. No client waits for them, and nothing may hold them back: they free space, or keep the archive going.
+    "service/expiry.rs",
+    "links/upkeep.rs",
+    "archive/known_repository.rs",
+    "archive/standby.rs",
+    "archive/test_restore.rs",
+];
+
 /// Returns the modules that a text uses by their path from the root of the crate.
 fn used(text: &str) -> Vec<&str> {
     let after = text.split("crate::").skip(1);
@@ -55,9 +70,20 @@ fn violations(name: &str, text: &str) -> Vec<String> {
             out.push(format!("{name}: {module} must not use {other}, which is above it"));
         }
     }
-    if matches!(module, "access" | "service") {
+    if matches!(module, "admin" | "links" | "archive" | "access" | "service") {
         let found = PROTOCOLS.iter().filter(|p| text.contains(*p));
         out.extend(found.map(|p| format!("{name}: {module} must not use {p}, which belongs to a protocol")));
+    }
+    let code = text.split("#[cfg(test)]").next().unwrap_or_default();
+    if matches!(module, "console" | "protocols" | "access") {
+        let found = ["Driver", "store::Store", "RoleChecks"].into_iter().filter(|item| code.contains(item));
+        out.extend(found.map(|item| format!("{name}: {module} must ask the service instead of using {item}")));
+    }
+    let appends = ["store.append(", "store.append_", "store.transact", "store.write", "store.submit"]
+        .iter()
+        .any(|call| code.contains(call));
+    if appends && own > place("drill").unwrap_or_default() && !APPENDS.iter().any(|allowed| path.starts_with(allowed)) {
+        out.push(format!("{name}: a write must go through service/write, so that it is admitted"));
     }
     out
 }
@@ -69,6 +95,9 @@ fn modules_of_the_server_use_only_those_below_them() {
     assert_eq!(violations("server/src/service/x.rs", "use crate::cli::output;").len(), 1);
     assert_eq!(violations("server/src/net.rs", "use crate::{events, service};").len(), 1);
     assert_eq!(violations("server/src/access/mod.rs", "use axum::Router;").len(), 1);
+    assert_eq!(violations("server/src/service/x.rs", "use crate::links::Links;").len(), 1);
+    assert_eq!(violations("server/src/protocols/x.rs", "use mainstay_replication::driver::Driver;").len(), 1);
+    assert_eq!(violations("server/src/admin/x.rs", "store.append(epoch, &batch, &[])").len(), 1);
     assert_eq!(violations("server/src/other/mod.rs", "").len(), 1);
     assert_eq!(violations("server/src/cli/mod.rs", "use crate::service::{Code, Failure};"), Vec::<String>::new());
 }

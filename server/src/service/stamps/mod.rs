@@ -1,7 +1,7 @@
 //! Stamps: when and where each value of a linked cluster was written.
 //!
 //! Writes get their stamps with the lock that orders them, so stamps grow with the log. A cluster that never had a link writes
-//! its batches as they are. `crate::links` copies and merges the stamped values.
+//! its batches as they are. The module `links` copies and merges the stamped values.
 
 mod apply;
 pub(crate) mod encoding;
