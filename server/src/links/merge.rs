@@ -10,17 +10,17 @@ use crate::service::stamps::item::{Item, Origin, Stamp, Time};
 
 /// For each origin, the time up to which all its writes were taken into account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Times(pub BTreeMap<Origin, Time>);
+pub(super) struct Times(pub BTreeMap<Origin, Time>);
 
 impl Times {
     /// Whether the write with this stamp was taken into account.
     #[must_use]
-    pub fn covers(&self, stamp: Stamp) -> bool {
+    pub(super) fn covers(&self, stamp: Stamp) -> bool {
         self.0.get(&stamp.1).is_some_and(|time| *time >= stamp.0)
     }
 
     /// Raises each time to that of `other`.
-    pub fn extend(&mut self, other: &Times) {
+    pub(super) fn extend(&mut self, other: &Times) {
         for (origin, time) in &other.0 {
             let known = self.0.entry(*origin).or_default();
             *known = (*known).max(*time);
@@ -30,7 +30,7 @@ impl Times {
 
 /// The end of a range that starts with the first key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Until {
+pub(super) enum Until {
     /// All keys below this one.
     Key(Vec<u8>),
     /// All keys.
@@ -39,11 +39,11 @@ pub enum Until {
 
 impl Until {
     /// The range without keys.
-    pub const START: Self = Self::Key(Vec::new());
+    pub(super) const START: Self = Self::Key(Vec::new());
 
     /// Whether the range contains a key.
     #[must_use]
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::Key(end) => key < end.as_slice(),
             Self::End => true,
@@ -54,18 +54,18 @@ impl Until {
 /// What a cluster has seen. Each entry counts for all keys of its range. Only a comparison that has not ended needs a second
 /// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen(pub BTreeMap<Until, Times>);
+pub(super) struct Seen(pub BTreeMap<Until, Times>);
 
 impl Seen {
     /// The writes of one origin up to a time, for all keys.
     #[must_use]
-    pub fn all_keys(origin: Origin, time: Time) -> Self {
+    pub(super) fn all_keys(origin: Origin, time: Time) -> Self {
         Self(BTreeMap::from([(Until::End, Times(BTreeMap::from([(origin, time)])))]))
     }
 
     /// What was seen of a key.
     #[must_use]
-    pub fn of(&self, key: &[u8]) -> Cow<'_, Times> {
+    pub(super) fn of(&self, key: &[u8]) -> Cow<'_, Times> {
         self.union(|until| until.contains(key))
     }
 
@@ -77,7 +77,7 @@ impl Seen {
     }
 
     /// Adds what another cluster has seen of the keys below `end`.
-    pub fn extend(&mut self, end: &Until, other: &Seen) {
+    pub(super) fn extend(&mut self, end: &Until, other: &Seen) {
         for (until, times) in &other.0 {
             self.0.entry(end.min(until).clone()).or_default().extend(times);
         }
@@ -94,7 +94,7 @@ impl Seen {
 /// Merges the states that two clusters have of a key. Each state is an item, or none, and what the cluster has seen of the
 /// key. `now` is a commit timestamp. Returns the new item, and what was lost in a conflict.
 #[must_use]
-pub fn merge<V: Clone>(
+pub(super) fn merge<V: Clone>(
     now: u64,
     mine: Option<&Item<V>>,
     seen: &Times,

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 /// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
-pub type Time = u64;
+pub(crate) type Time = u64;
 /// Names a cluster between two restores.
-pub type Origin = u32;
+pub(crate) type Origin = u32;
 
 /// When and where a version was written. The default stands for "no value was written".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp(pub Time, pub Origin);
+pub(crate) struct Stamp(pub Time, pub Origin);
 
 /// What one origin has added to a number since the number was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
+pub(crate) struct Part {
     /// The sum of the increments.
     pub sum: i64,
     /// The time of the first increment.
@@ -23,14 +23,14 @@ pub struct Part {
 }
 
 /// What a put has written, as far as the rules look at it.
-pub trait Payload: Clone + PartialEq {
+pub(crate) trait Payload: Clone + PartialEq {
     /// Whether increments can be added to it.
     fn is_number(&self) -> bool;
 }
 
 /// The state of a key. Without a value and parts, it is the marker of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item<V> {
+pub(crate) struct Item<V> {
     /// The stamp of the put or delete.
     pub stamp: Stamp,
     /// What the put has written.
@@ -50,20 +50,20 @@ impl<V> Default for Item<V> {
 impl<V: Clone> Item<V> {
     /// Whether the item stands for a delete.
     #[must_use]
-    pub fn is_marker(&self) -> bool {
+    pub(crate) fn is_marker(&self) -> bool {
         self.value.is_none() && self.parts.is_empty()
     }
 
     /// Whether the item is only kept for other clusters. `now` is a commit timestamp.
     #[must_use]
-    pub fn has_ended(&self, now: u64) -> bool {
+    pub(crate) fn has_ended(&self, now: u64) -> bool {
         self.is_marker() || self.expiry.is_some_and(|expiry| expiry <= now)
     }
 
     /// Adds an increment with this stamp to the part of its origin. `now` is a commit timestamp. Returns `None` if the new
     /// number must be written as a put instead, so that the last writer wins.
     #[must_use]
-    pub fn incremented(mut self, now: u64, Stamp(time, origin): Stamp, by: i64) -> Option<Self> {
+    pub(crate) fn incremented(mut self, now: u64, Stamp(time, origin): Stamp, by: i64) -> Option<Self> {
         match self.expiry.take() {
             // Parts would outlive the number.
             Some(expiry) if expiry > now => return None,
@@ -77,7 +77,7 @@ impl<V: Clone> Item<V> {
 
     /// The highest time in the item.
     #[must_use]
-    pub fn newest(&self) -> Time {
+    pub(crate) fn newest(&self) -> Time {
         self.parts.values().map(|p| p.last).fold(self.stamp.0, Time::max)
     }
 }
