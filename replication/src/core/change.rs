@@ -174,7 +174,7 @@ impl Core {
         for (addr, disk) in members {
             self.send(addr, Some(disk), Message::Join { kind });
         }
-        if !has_primary && self.search.lasts(self.facts.now) >= 2 * times.timeout {
+        if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * times.timeout {
             self.refuse(
                 "this node is empty, and cannot vote before a primary has taken it in, but there is none; start the nodes \
                  that have data. If too many disks are gone forever, name their nodes in `mainstay cluster promote \

@@ -50,9 +50,9 @@ impl Candidate {
     }
 }
 
-/// The search of a node that follows nobody.
+/// The probes of a node without a live primary, and their replies (R18).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Search {
+pub(super) struct PreVote {
     /// This node neither probes nor stands before that.
     wait_until: Duration,
     /// When to probe next.
@@ -66,32 +66,32 @@ pub(super) struct Search {
     failures: u32,
 }
 
-impl Search {
+impl PreVote {
     /// There is a primary.
-    pub(super) fn found(&mut self) {
+    pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
     /// A vote was given: its candidate gets the time to win.
-    pub(super) fn restart(&mut self, now: Duration, times: Times) {
+    pub(super) fn postpone(&mut self, now: Duration, times: Times) {
         self.wait_until = now + 2 * times.lease;
     }
 
     /// For how long this node has had no primary.
-    pub(super) fn lasts(&self, now: Duration) -> Duration {
+    pub(super) fn time_without_primary(&self, now: Duration) -> Duration {
         self.since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     /// The answers of the last probes, by disk.
-    fn fresh(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
-        let is_fresh = |at: Duration| now.saturating_sub(at) < 2 * times.lease;
-        self.replies.iter().filter(|(_, (at, _))| is_fresh(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
+    fn recent_replies(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
+        let is_recent = |at: Duration| now.saturating_sub(at) < 2 * times.lease;
+        self.replies.iter().filter(|(_, (at, _))| is_recent(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
     }
 }
 
 /// What votes, or answers to probes, are worth.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum VoteResult {
     /// The candidate can lead. `lossy`: only because the operator accepts a loss.
     Leads { lossy: bool },
     /// The node does not hold data in the newest configuration.
@@ -109,7 +109,7 @@ pub(super) enum Verdict {
 impl Core {
     /// The newest configuration among this node's own and those in the replies. Only replies from disks that an active
     /// configuration names count (R2, R3).
-    fn newest<'a>(&'a self, replies: &BTreeMap<DiskId, &'a Report>) -> Option<&'a Configuration> {
+    fn newest_configuration<'a>(&'a self, replies: &BTreeMap<DiskId, &'a Report>) -> Option<&'a Configuration> {
         let mut newest = self.promise.configuration.as_ref()?;
         if omits!(self, NewestConfiguration) {
             return Some(newest);
@@ -125,8 +125,8 @@ impl Core {
     }
 
     /// Whether this node, with its log ending at `own`, can lead with these votes (R4).
-    pub(super) fn judge(&self, own: LogEnd, votes: &BTreeMap<DiskId, &Report>, force: &Force) -> Verdict {
-        let Some(configuration) = self.newest(votes) else { return Verdict::NoCandidate };
+    pub(super) fn tally_votes(&self, own: LogEnd, votes: &BTreeMap<DiskId, &Report>, force: &Force) -> VoteResult {
+        let Some(configuration) = self.newest_configuration(votes) else { return VoteResult::NoCandidate };
         let is_lost = |m: &Member| force.destroyed.contains(&m.node) && !votes.contains_key(&m.disk);
         let no_voter_is_left = configuration.everybody().all(|m| m.kind != MemberKind::Voter || is_lost(m));
         // Without any voter that holds data, an operator can let a learner lead.
@@ -137,11 +137,11 @@ impl Core {
         };
         if !can_lead(self.me.disk) {
             let is_learner = configuration.rule.member(self.me.disk).is_some_and(|m| m.kind.has_data());
-            return if is_learner && self.facts.has_data { Verdict::Learner } else { Verdict::NoCandidate };
+            return if is_learner && self.facts.has_data { VoteResult::Learner } else { VoteResult::NoCandidate };
         }
         let is_newer = |report: &Report| report.last > own && !omits!(self, NewestLog);
         if let Some((disk, _)) = votes.iter().find(|(disk, r)| is_newer(r) && can_lead(**disk)) {
-            return Verdict::Behind(*disk);
+            return VoteResult::Behind(*disk);
         }
         // A learner takes no part in commits, so nothing proves that it has every record.
         let mut lossy = learners_lead;
@@ -150,7 +150,7 @@ impl Core {
             let is_destroyed = |disk| rule.member(disk).is_some_and(|m| force.destroyed.contains(&m.node));
             let voted = rule.set(|d| d == self.me.disk || votes.contains_key(&d) || is_destroyed(d));
             if !rule.is_majority(voted) && !omits!(self, Majority) {
-                return Verdict::NoMajority;
+                return VoteResult::NoMajority;
             }
             let can_vouch = |d| match votes.get(&d) {
                 // A node that is being removed can have a newer log, but cannot lead. Then the others have to prove that
@@ -162,38 +162,38 @@ impl Core {
             let needs_primary = !may_lose && self.misses_primary(rule, votes);
             if (needs_primary || !rule.is_blocked_by(rule.set(can_vouch))) && !omits!(self, Blocking) {
                 if !force.accept_loss {
-                    return Verdict::NotBlocked;
+                    return VoteResult::NotBlocked;
                 }
                 lossy = true;
             }
         }
-        Verdict::Leads { lossy }
+        VoteResult::Leads { lossy }
     }
 
     /// Looks for a primary, and stands for election if there is none.
-    pub(super) fn search_primary(&mut self) {
+    pub(super) fn tick_election(&mut self) {
         let times = self.times();
         let now = self.facts.now;
-        if let Role::Candidate(c) = &mut self.role {
-            if now.saturating_sub(c.since) > 2 * times.lease {
-                self.give_up("too few voters answered");
-            } else if now >= c.ask_at {
-                c.ask_at = now + 2 * times.heartbeat;
+        if let Role::Candidate(candidate) = &mut self.role {
+            if now.saturating_sub(candidate.since) > 2 * times.lease {
+                self.abandon_candidacy("too few voters answered");
+            } else if now >= candidate.ask_at {
+                candidate.ask_at = now + 2 * times.heartbeat;
                 self.ask_for_votes();
             }
             return;
         }
-        if self.primary_is_alive() || now < self.search.wait_until {
+        if self.primary_is_alive() || now < self.pre_vote.wait_until {
             return;
         }
-        let since = *self.search.since.get_or_insert(now);
-        if now < self.search.probe_at {
-            return self.consider_standing();
+        let since = *self.pre_vote.since.get_or_insert(now);
+        if now < self.pre_vote.probe_at {
+            return self.maybe_campaign();
         }
         // After a while without any primary, the nodes that are needed are down and there is no hurry.
-        self.search.probe_at =
+        self.pre_vote.probe_at =
             now + if now.saturating_sub(since) < 5 * times.timeout { times.heartbeat } else { Times::SITE.lease };
-        let Some(configuration) = &self.promise.configuration else { return self.seek_cluster() };
+        let Some(configuration) = &self.promise.configuration else { return self.create_or_join_cluster() };
         if configuration.number == Number::default()
             && configuration.rule.primary == self.me.disk
             && !self.facts.has_data
@@ -201,9 +201,10 @@ impl Core {
             // The node was stopped while it created the cluster.
             return self.out.push(Effect::CreateLog);
         }
-        let replies = self.search.fresh(now, times);
-        let is_removed = self.newest(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
-        let others = self.others(&replies, |_| true);
+        let replies = self.pre_vote.recent_replies(now, times);
+        let is_removed =
+            self.newest_configuration(&replies).is_some_and(|c| !c.everybody().any(|m| m.disk == self.me.disk));
+        let others = self.other_members(&replies, |_| true);
         for (addr, disk) in others.clone() {
             self.send(addr, Some(disk), Message::Probe);
         }
@@ -220,16 +221,16 @@ impl Core {
         if let Claim::Denied(why) = &self.claim {
             return self.out.push(Effect::Refused(Refused(why.clone())));
         }
-        self.consider_standing();
+        self.maybe_campaign();
     }
 
     /// Address and disk of the other members of the active configurations that are of these kinds.
-    fn others(
+    fn other_members(
         &self,
         replies: &BTreeMap<DiskId, &Report>,
         is_asked: impl Fn(MemberKind) -> bool,
     ) -> Vec<(String, DiskId)> {
-        let Some(configuration) = self.newest(replies) else { return Vec::new() };
+        let Some(configuration) = self.newest_configuration(replies) else { return Vec::new() };
         // A voter that is becoming a spare has both parts until that is confirmed.
         let had_kind = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.kind));
         let has_kind = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.kind) } else { had_kind(m.disk) };
@@ -238,11 +239,11 @@ impl Core {
     }
 
     pub(super) fn on_report(&mut self, from: Peer, report: Report, reads: u32) {
-        if self.search.replies.len() >= REPLIES_MAX {
-            self.search.replies.clear();
-            self.search.reads.clear();
+        if self.pre_vote.replies.len() >= REPLIES_MAX {
+            self.pre_vote.replies.clear();
+            self.pre_vote.reads.clear();
         }
-        self.search.reads.insert(from, reads);
+        self.pre_vote.reads.insert(from, reads);
         if let (Some(old), Some(new)) = (&self.promise.configuration, &report.configuration) {
             let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none();
             if is_removed && new.held() > old.held() && old.everybody().any(|m| m.disk == from.disk) {
@@ -251,14 +252,14 @@ impl Core {
                 self.save();
             }
         }
-        self.search.replies.insert(from, (self.facts.now, report));
+        self.pre_vote.replies.insert(from, (self.facts.now, report));
         if self.promise.configuration.is_some() {
-            self.consider_standing();
+            self.maybe_campaign();
         }
     }
 
     /// Stands if this node would win and is the best candidate, or if better ones have had their time (R18, R19).
-    fn consider_standing(&mut self) {
+    fn maybe_campaign(&mut self) {
         let times = self.times();
         let now = self.facts.now;
         let is_able = self.facts.has_data && self.facts.sync_age < STALL && self.lease_has_ended();
@@ -267,17 +268,17 @@ impl Core {
         if !matches!(self.role, Role::Following)
             || matches!(self.claim, Claim::Denied(_))
             || self.primary_is_alive()
-            || now < self.search.wait_until
+            || now < self.pre_vote.wait_until
             || !may_stand
         {
             return;
         }
         let own = self.facts.last;
-        let replies = self.search.fresh(now, times);
-        if !matches!(self.judge(own, &replies, &Force::default()), Verdict::Leads { .. }) {
+        let replies = self.pre_vote.recent_replies(now, times);
+        if !matches!(self.tally_votes(own, &replies, &Force::default()), VoteResult::Leads { .. }) {
             return;
         }
-        let Some(configuration) = self.newest(&replies) else { return };
+        let Some(configuration) = self.newest_configuration(&replies) else { return };
         let sees_none = |d| d == self.me.disk || replies.get(&d).is_some_and(|r| !r.primary_alive);
         if !configuration.active().all(|rule| rule.is_majority(rule.set(sees_none))) {
             return;
@@ -291,13 +292,13 @@ impl Core {
         let better = configuration.rule.members.iter().filter(is_better).count();
         // The lease of the old primary ends for all candidates at about the same time. Count from there, so that they do not
         // all stand at once.
-        let since = self.search.since.unwrap_or(now).max(self.lease_until).max(self.may_vote_from);
+        let since = self.pre_vote.since.unwrap_or(now).max(self.lease_until).max(self.may_vote_from);
         // If the old primary only restarts, its acknowledged writes need not be lost (R27).
         let may_lose = self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime);
         let since = if may_lose { since.max(self.lease_until.max(self.may_vote_from) + times.timeout) } else { since };
         let waited = now.saturating_sub(since);
         if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
-            self.stand(None, Force::default());
+            self.become_candidate(None, Force::default());
         }
     }
 
@@ -305,7 +306,7 @@ impl Core {
         let of_primary = (self.promise.epoch, self.promise.primary) == (epoch, Some(from));
         let may_lead = matches!(self.role, Role::Following) && !matches!(self.claim, Claim::Denied(_));
         if of_primary && may_lead && self.facts.has_data {
-            self.stand(Some(epoch), Force::default());
+            self.become_candidate(Some(epoch), Force::default());
         }
     }
 
@@ -315,7 +316,7 @@ impl Core {
         let refuse = |core: &mut Self, why: String| core.out.push(Effect::Refused(Refused(why)));
         if matches!(self.role, Role::Primary(_)) && self.claim == Claim::Disputed && force.accept_loss {
             // The operator decides for this cluster. This node gives up its leases, so the voters need not wait for them.
-            return self.stand(Some(self.promise.epoch), force);
+            return self.become_candidate(Some(self.promise.epoch), force);
         }
         if let (Claim::Denied(why), false) = (&self.claim, force.accept_loss) {
             return refuse(self, why.clone());
@@ -326,28 +327,29 @@ impl Core {
         if !self.lease_has_ended() {
             return refuse(self, "the old primary may answer reads for another moment; try again".into());
         }
-        let verdict = self.judge(self.facts.last, &self.search.fresh(self.facts.now, self.times()), &force);
-        match self.explain(&verdict) {
-            None => self.stand(None, force),
+        let result =
+            self.tally_votes(self.facts.last, &self.pre_vote.recent_replies(self.facts.now, self.times()), &force);
+        match self.refusal_reason(&result) {
+            None => self.become_candidate(None, force),
             Some(why) => refuse(self, why),
         }
     }
 
-    /// Why a verdict does not allow to lead.
-    fn explain(&self, verdict: &Verdict) -> Option<String> {
-        let fresh = self.search.fresh(self.facts.now, self.times());
-        let members = || self.newest(&fresh).into_iter().flat_map(Configuration::everybody);
+    /// Tells the operator why this node cannot lead; `None` if it can.
+    fn refusal_reason(&self, result: &VoteResult) -> Option<String> {
+        let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+        let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::everybody);
         let voters = || {
             members().filter(|m| m.disk != self.me.disk && matches!(m.kind, MemberKind::Voter | MemberKind::Witness))
         };
         let names = |proves: &dyn Fn(&Report) -> bool| {
-            let missing = voters().filter(|m| !fresh.get(&m.disk).is_some_and(|r| proves(r)));
+            let missing = voters().filter(|m| !replies.get(&m.disk).is_some_and(|r| proves(r)));
             missing.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",")
         };
-        Some(match verdict {
-            Verdict::Leads { .. } => return None,
-            Verdict::NoCandidate => "this node holds no data in the newest configuration".into(),
-            Verdict::Learner => {
+        Some(match result {
+            VoteResult::Leads { .. } => return None,
+            VoteResult::NoCandidate => "this node holds no data in the newest configuration".into(),
+            VoteResult::Learner => {
                 let with_data = members().filter(|m| m.kind == MemberKind::Voter);
                 let nodes = with_data.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
                 format!(
@@ -355,16 +357,16 @@ impl Core {
                      with --accept-loss --destroyed {nodes}"
                 )
             }
-            Verdict::Behind(disk) => match members().find(|m| m.disk == *disk) {
+            VoteResult::Behind(disk) => match members().find(|m| m.disk == *disk) {
                 Some(m) => format!("node {} has newer records; promote that node", m.node),
                 None => "another node has newer records; promote that node".into(),
             },
-            Verdict::NoMajority => format!(
+            VoteResult::NoMajority => format!(
                 "a majority of the voters does not answer, so another primary could exist; start one of the nodes {0}, or, \
                  if they are gone forever, promote with --accept-loss --destroyed {0}",
                 names(&|_| true)
             ),
-            Verdict::NotBlocked => format!(
+            VoteResult::NotBlocked => format!(
                 "committed records could be on the nodes {}, which do not answer, lack data, or are being removed; start \
                  one that does not answer, or promote with --accept-loss",
                 names(&|r| r.can_vouch && r.last <= self.facts.last)
@@ -373,14 +375,14 @@ impl Core {
     }
 
     /// Votes for itself in a new epoch, and asks the others.
-    fn stand(&mut self, take_over: Option<Epoch>, force: Force) {
+    fn become_candidate(&mut self, take_over: Option<Epoch>, force: Force) {
         let times = self.times();
         let now = self.facts.now;
-        let known = self.search.replies.values().map(|(_, r)| r.epoch);
+        let known = self.pre_vote.replies.values().map(|(_, r)| r.epoch);
         let highest = known.chain([self.promise.epoch, self.facts.last.epoch]).max().unwrap_or_default();
         let epoch = highest.next();
         (self.promise.epoch, self.promise.primary) = (epoch, Some(self.me));
-        (self.request, self.voting_for, self.heard) = (None, None, None);
+        (self.deferred_vote, self.voting_for, self.primary_heard_at) = (None, None, None);
         if !omits!(self, StoredVote) {
             self.save();
         }
@@ -394,34 +396,34 @@ impl Core {
     }
 
     fn ask_for_votes(&mut self) {
-        let Role::Candidate(c) = &self.role else { return };
-        let message = Message::RequestVote { epoch: c.epoch, take_over: c.take_over };
-        let votes: BTreeMap<_, _> = c.votes.iter().map(|(d, r)| (*d, r)).collect();
+        let Role::Candidate(candidate) = &self.role else { return };
+        let message = Message::RequestVote { epoch: candidate.epoch, take_over: candidate.take_over };
+        let votes: BTreeMap<_, _> = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
         let may_vote = |kind| matches!(kind, MemberKind::Voter | MemberKind::Witness);
-        let missing = self.others(&votes, may_vote).into_iter().filter(|(_, disk)| !votes.contains_key(disk));
+        let missing = self.other_members(&votes, may_vote).into_iter().filter(|(_, disk)| !votes.contains_key(disk));
         for (addr, disk) in missing.collect::<Vec<_>>() {
             self.send(addr, Some(disk), message.clone());
         }
     }
 
     pub(super) fn on_vote(&mut self, from: Peer, epoch: Epoch, granted: bool, report: Report) {
-        self.search.replies.insert(from, (self.facts.now, report.clone()));
-        let Role::Candidate(c) = &mut self.role else { return };
-        if c.epoch != epoch {
+        self.pre_vote.replies.insert(from, (self.facts.now, report.clone()));
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        if candidate.epoch != epoch {
             return;
         }
         if !granted {
-            c.refusals.insert(from.disk);
-            let may_win = |rule: &Rule| rule.is_majority(rule.set(|d| !c.refusals.contains(&d)));
+            candidate.refusals.insert(from.disk);
+            let may_win = |rule: &Rule| rule.is_majority(rule.set(|d| !candidate.refusals.contains(&d)));
             let is_split = !self.promise.configuration.iter().flat_map(Configuration::active).all(may_win);
             if report.epoch > epoch || is_split {
-                self.give_up("the other voters have voted for another candidate");
+                self.abandon_candidacy("the other voters have voted for another candidate");
             }
             return;
         }
         let known = self.promise.configuration.as_ref().map(Configuration::held);
         let names_others = report.configuration.as_ref().map(Configuration::held) > known;
-        c.votes.insert(from.disk, report);
+        candidate.votes.insert(from.disk, report);
         if names_others {
             self.ask_for_votes();
         }
@@ -429,67 +431,67 @@ impl Core {
     }
 
     pub(super) fn on_own_log_synced(&mut self, last: LogEnd) {
-        if let Role::Candidate(c) = &mut self.role {
-            c.own = Some(last);
+        if let Role::Candidate(candidate) = &mut self.role {
+            candidate.own = Some(last);
             self.count_votes();
         }
     }
 
     fn count_votes(&mut self) {
-        let Role::Candidate(c) = &self.role else { return };
-        let Some(own) = c.own else { return };
-        let votes = c.votes.iter().map(|(d, r)| (*d, r)).collect();
-        match self.judge(own, &votes, &c.force) {
-            Verdict::Leads { lossy } => {
+        let Role::Candidate(candidate) = &self.role else { return };
+        let Some(own) = candidate.own else { return };
+        let votes = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
+        match self.tally_votes(own, &votes, &candidate.force) {
+            VoteResult::Leads { lossy } => {
                 // The operator's decision between two clusters begins a timeline.
-                let decides = c.force.accept_loss && self.claim != Claim::Undisputed;
+                let decides = candidate.force.accept_loss && self.claim != Claim::Undisputed;
                 if decides {
                     self.claim = Claim::Undisputed;
                 }
-                self.start_epoch(lossy || decides);
+                self.become_primary(lossy || decides);
             }
-            Verdict::Behind(_) => self.give_up("another node has newer records"),
+            VoteResult::Behind(_) => self.abandon_candidacy("another node has newer records"),
             // A spare may have become a voter without knowing it. The votes that bring that configuration are still missing.
-            Verdict::NoCandidate | Verdict::Learner if self.is_voter_by_probes() => {}
-            Verdict::NoCandidate | Verdict::Learner => {
-                self.give_up("this node is no voter with data in the newest configuration");
+            VoteResult::NoCandidate | VoteResult::Learner if self.is_voter_by_probes() => {}
+            VoteResult::NoCandidate | VoteResult::Learner => {
+                self.abandon_candidacy("this node is no voter with data in the newest configuration");
             }
-            Verdict::NoMajority | Verdict::NotBlocked => {}
+            VoteResult::NoMajority | VoteResult::NotBlocked => {}
         }
     }
 
     fn is_voter_by_probes(&self) -> bool {
-        let replies = self.search.replies.iter().map(|(peer, (_, report))| (peer.disk, report)).collect();
-        let me = self.newest(&replies).and_then(|c| c.rule.member(self.me.disk));
+        let replies = self.pre_vote.replies.iter().map(|(peer, (_, report))| (peer.disk, report)).collect();
+        let me = self.newest_configuration(&replies).and_then(|c| c.rule.member(self.me.disk));
         me.is_some_and(|m| m.kind == MemberKind::Voter)
     }
 
-    fn give_up(&mut self, why: &str) {
+    fn abandon_candidacy(&mut self, why: &str) {
         let times = self.times();
-        let Role::Candidate(c) = &self.role else { return };
-        if c.force != Force::default() {
+        let Role::Candidate(candidate) = &self.role else { return };
+        if candidate.force != Force::default() {
             self.out.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
         }
         self.step_down();
-        self.search.failures += 1;
-        let longest = (times.lease * (1 << self.search.failures.min(4))).min(times.timeout);
-        self.search.wait_until = self.facts.now + self.random_below(longest);
+        self.pre_vote.failures += 1;
+        let longest = (times.lease * (1 << self.pre_vote.failures.min(4))).min(times.timeout);
+        self.pre_vote.wait_until = self.facts.now + self.random_below(longest);
     }
 
     /// Stores the first configuration of the new epoch and starts it (R6).
-    fn start_epoch(&mut self, lossy: bool) {
-        let Role::Candidate(c) = &self.role else { return };
-        let votes: BTreeMap<_, _> = c.votes.iter().map(|(d, r)| (*d, r)).collect();
-        let Some(newest) = self.newest(&votes) else { return };
-        let epoch = c.epoch;
+    fn become_primary(&mut self, lossy: bool) {
+        let Role::Candidate(candidate) = &self.role else { return };
+        let votes: BTreeMap<_, _> = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
+        let Some(newest) = self.newest_configuration(&votes) else { return };
+        let epoch = candidate.epoch;
         let me = self.me.disk;
         let mut rule = Rule { primary: me, ..newest.rule.clone() };
-        let failover = self.possible_loss(newest, &votes).filter(|_| c.take_over.is_none() && !lossy);
+        let failover = self.possible_loss(newest, &votes).filter(|_| candidate.take_over.is_none() && !lossy);
         if rule.commit_mode() == Mode::Sync {
             // The nodes that answered a moment ago will vote, too. A primary that hands over is there as well.
-            let fresh = self.search.fresh(self.facts.now, self.times());
-            let answers = |d: DiskId| votes.get(&d).or(fresh.get(&d)).is_some_and(|r| r.can_vouch);
-            let is_here = |d: DiskId| c.take_over.is_some() || answers(d);
+            let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+            let answers = |d: DiskId| votes.get(&d).or(replies.get(&d)).is_some_and(|r| r.can_vouch);
+            let is_here = |d: DiskId| candidate.take_over.is_some() || answers(d);
             rule.members.iter_mut().for_each(|m| m.in_sync = m.disk == me || m.in_sync && is_here(m.disk));
         }
         for m in &mut rule.members {
@@ -501,7 +503,7 @@ impl Core {
         }
         // A learner that leads is the first voter of the new timeline.
         rule.members.iter_mut().filter(|m| m.disk == me).for_each(|m| (m.kind, m.in_sync) = (MemberKind::Voter, true));
-        let is_destroyed = |m: &Member| c.force.destroyed.contains(&m.node);
+        let is_destroyed = |m: &Member| candidate.force.destroyed.contains(&m.node);
         let destroyed: BTreeSet<DiskId> = newest.everybody().filter(|m| is_destroyed(m)).map(|m| m.disk).collect();
         if !destroyed.is_empty() {
             rule.members.retain(|m| !destroyed.contains(&m.disk));
@@ -510,7 +512,7 @@ impl Core {
         let mut predecessors = Vec::new();
         if !newest.active().all(|r| add_predecessor(&mut predecessors, r)) {
             // Every further election would add another one: the nodes that are missing have to come back first.
-            return self.give_up("too many unconfirmed configurations");
+            return self.abandon_candidacy("too many unconfirmed configurations");
         }
         let number = Number { epoch, version: 0 };
         let format = newest.format;
@@ -521,9 +523,9 @@ impl Core {
         let mut state = PrimaryState::new(epoch, in_force, destroyed, self.facts.now);
         state.lag.failover = failover;
         self.role = Role::Primary(Box::new(state));
-        self.search.found();
+        self.pre_vote.reset();
         self.out.push(Effect::StartEpoch { epoch, lossy });
-        self.lead();
+        self.tick_primary();
         // After the first heartbeats, because it takes a moment.
         self.skip_lost_versions();
     }
@@ -538,12 +540,12 @@ impl Core {
     }
 
     /// A node without a configuration creates a cluster, or asks to join one (R0).
-    fn seek_cluster(&mut self) {
+    fn create_or_join_cluster(&mut self) {
         let times = self.times();
         let now = self.facts.now;
         self.probe_known_nodes();
         let recent = |at: &Duration| now.saturating_sub(*at) < times.timeout;
-        let replies = || self.search.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
+        let replies = || self.pre_vote.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
         if let Some(configuration) = known {
             let members = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
@@ -610,7 +612,7 @@ impl Core {
         }
         // With the format that all founders read, nothing has to wait for it to be raised.
         let others = rule.members.iter().filter(|m| m.disk != self.me.disk);
-        let reads = others.map(|m| self.search.reads.get(&Peer { node: m.node, disk: m.disk }).copied().unwrap_or(0));
+        let reads = others.map(|m| self.pre_vote.reads.get(&Peer { node: m.node, disk: m.disk }).copied().unwrap_or(0));
         let format = reads.fold(self.reads, u32::min).max(rule.needed_format());
         let first = Configuration { format, ..Configuration::first(rule) };
         self.promise = Promise { configuration: Some(first), ..self.promise.clone() };

@@ -245,16 +245,16 @@ pub struct Core {
     /// A restarted voter does not remember its leases, so it votes only from then on (R23).
     may_vote_from: Duration,
     /// When the primary was last heard from.
-    heard: Option<Duration>,
+    primary_heard_at: Option<Duration>,
     /// Members that were moved: where they are now, and where they answer clients.
     moved: BTreeMap<DiskId, (String, String)>,
     /// When this node tried to hand over to a preferred zone (R33).
     returns: Vec<Duration>,
     /// A vote that waits for the lease to end.
-    request: Option<voter::Request>,
+    deferred_vote: Option<voter::VoteRequest>,
     /// The voter whose vote is stored and waits for the log to be synced.
-    voting_for: Option<voter::Request>,
-    search: election::Search,
+    voting_for: Option<voter::VoteRequest>,
+    pre_vote: election::PreVote,
     claim: Claim,
     random: u64,
     /// The newest format that this node reads.
@@ -366,12 +366,12 @@ impl Core {
             out: Vec::new(),
             lease_until: Duration::ZERO,
             may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
-            heard: None,
+            primary_heard_at: None,
             moved: BTreeMap::new(),
             returns: Vec::new(),
-            request: None,
+            deferred_vote: None,
             voting_for: None,
-            search: election::Search::default(),
+            pre_vote: election::PreVote::default(),
             claim: Claim::default(),
             random,
             reads: NEWEST_FORMAT,
@@ -481,7 +481,7 @@ impl Core {
         (core.random, core.reads) = (self.random, self.reads);
         core.claim = self.claim.clone();
         // The next attempt may fail as well.
-        core.search.restart(now, core.times());
+        core.pre_vote.postpone(now, core.times());
         #[cfg(any(test, feature = "sim"))]
         core.omit(self.omitted);
         *self = core;
@@ -506,7 +506,7 @@ impl Core {
                 self.save();
             }
             Event::CaughtUp => {}
-            Event::PrimaryGone => self.heard = None,
+            Event::PrimaryGone => self.primary_heard_at = None,
             Event::Change(change) => self.on_change(change),
             Event::HandOver { to } => self.on_hand_over(to),
             Event::Force(force) => self.on_force(force),
@@ -518,10 +518,10 @@ impl Core {
 
     fn on_tick(&mut self) {
         if matches!(self.role, Role::Primary(_)) {
-            self.lead();
+            self.tick_primary();
         } else {
-            self.vote_if_free();
-            self.search_primary();
+            self.maybe_vote();
+            self.tick_election();
         }
     }
 
@@ -560,7 +560,7 @@ impl Core {
             }
             Message::SteppedDown { epoch } => {
                 if (self.promise.epoch, self.promise.primary) == (epoch, Some(from)) {
-                    self.heard = None;
+                    self.primary_heard_at = None;
                 }
             }
             Message::TakeOver { epoch } => self.on_take_over(from, epoch),
@@ -603,8 +603,8 @@ impl Core {
     /// Gives up leading or standing. The epoch stays: this node still votes for nobody else in it.
     fn step_down(&mut self) {
         self.role = Role::Following;
-        self.heard = None;
-        self.search.restart(self.facts.now, self.times());
+        self.primary_heard_at = None;
+        self.pre_vote.postpone(self.facts.now, self.times());
     }
 
     /// A random duration below `bound`.

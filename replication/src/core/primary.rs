@@ -209,7 +209,7 @@ impl Core {
     }
 
     /// What a primary does from time to time.
-    pub(super) fn lead(&mut self) {
+    pub(super) fn tick_primary(&mut self) {
         let times = self.times();
         let now = self.facts.now;
         let me = self.me.disk;

@@ -9,7 +9,7 @@ use crate::configuration::Configuration;
 
 /// A candidate that waits for this node's vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct VoteRequest {
     candidate: Peer,
     addr: String,
     epoch: Epoch,
@@ -24,7 +24,9 @@ impl Core {
         match self.role {
             Role::Primary(_) => true,
             Role::Candidate(_) => false,
-            Role::Following => self.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < times.timeout),
+            Role::Following => {
+                self.primary_heard_at.is_some_and(|at| self.facts.now.saturating_sub(at) < times.timeout)
+            }
         }
     }
 
@@ -47,7 +49,7 @@ impl Core {
         let mut changed = (self.promise.epoch, self.promise.primary) != (epoch, Some(from));
         if changed {
             (self.promise.epoch, self.promise.primary) = (epoch, Some(from));
-            (self.request, self.voting_for) = (None, None);
+            (self.deferred_vote, self.voting_for) = (None, None);
         }
         self.role = Role::Following;
         let held = |c: &Option<Configuration>| c.as_ref().map(Configuration::held);
@@ -64,11 +66,11 @@ impl Core {
             self.start.rejoin = false;
         }
         if sync_age < STALL {
-            self.heard = Some(now);
-            self.search.found();
+            self.primary_heard_at = Some(now);
+            self.pre_vote.reset();
         }
         // A voter that was asked for its vote lets its lease run out (R22).
-        let lease = self.request.is_none();
+        let lease = self.deferred_vote.is_none();
         if lease {
             // By the configuration that the reply names.
             self.lease_until = now + self.times().lease;
@@ -95,7 +97,7 @@ impl Core {
             return self.send(addr, Some(from.disk), Message::Vote { epoch, granted: false, report });
         }
         let is_free = take_over == Some(known.epoch);
-        let request = Request { candidate: from, addr, epoch, is_free };
+        let request = VoteRequest { candidate: from, addr, epoch, is_free };
         if epoch == known.epoch {
             // The same vote again: the reply was lost.
             if matches!(self.role, Role::Following) && self.voting_for.is_none() {
@@ -104,16 +106,16 @@ impl Core {
             }
             return;
         }
-        if self.request.as_ref().is_none_or(|waiting| waiting.epoch < epoch) {
-            self.request = Some(request);
+        if self.deferred_vote.as_ref().is_none_or(|waiting| waiting.epoch < epoch) {
+            self.deferred_vote = Some(request);
         }
-        self.vote_if_free();
+        self.maybe_vote();
     }
 
     /// Votes for the candidate that waits, once no lease stands against it (R1, R22, R23).
-    pub(super) fn vote_if_free(&mut self) {
+    pub(super) fn maybe_vote(&mut self) {
         let leased = !self.lease_has_ended();
-        let Some(request) = self.request.take_if(|r| r.is_free || !leased) else { return };
+        let Some(request) = self.deferred_vote.take_if(|r| r.is_free || !leased) else { return };
         if request.epoch <= self.promise.epoch {
             return;
         }

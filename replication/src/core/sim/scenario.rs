@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::world::{Disk, Node, World, ms};
 use super::zones::{self, ZoneFault};
 use crate::configuration::Number;
-use crate::core::election::Verdict;
+use crate::core::election::VoteResult;
 use crate::core::{Change, Core, Event, Force, Omitted, Promise, Role, Start};
 use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId};
 
@@ -488,7 +488,7 @@ fn heal(w: &mut World) -> Result<bool, String> {
     let reports: BTreeMap<_, _> = cores().map(|c| (c.me().disk, c.report(c.facts.last))).collect();
     let can_lead = cores().any(|core| {
         let others = reports.iter().filter(|(disk, _)| **disk != core.me().disk).map(|(d, r)| (*d, r)).collect();
-        matches!(core.judge(core.facts.last, &others, &Force::default()), Verdict::Leads { .. })
+        matches!(core.tally_votes(core.facts.last, &others, &Force::default()), VoteResult::Leads { .. })
     });
     let has_lost = w.has_lost_data;
     if !can_lead && !has_lost {
