@@ -56,7 +56,7 @@ pub struct Refused(pub String);
 
 impl Core {
     fn refuse(&mut self, why: impl Into<String>) {
-        self.out.push(Effect::Refused(Refused(why.into())));
+        self.effects.push(Effect::Refused(Refused(why.into())));
     }
 
     pub(super) fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
@@ -92,7 +92,7 @@ impl Core {
         state.heartbeat_at = self.facts.now;
         self.save();
         // A cluster of one has nobody to wait for.
-        self.advance();
+        self.confirm_and_commit();
         Ok(())
     }
 
@@ -263,12 +263,12 @@ impl Core {
         let Role::Primary(state) = &mut self.role else { return };
         let own = state.durable;
         let since = state.since();
-        let is_settled = state.is_settled;
+        let is_established = state.is_established;
         let (_, next, noted) = state.earlier_commit;
         if now.saturating_sub(noted) >= times.lease {
             state.earlier_commit = (next, state.commit, now);
         }
-        let needed = state.earlier_commit.0.max(state.start);
+        let needed = state.earlier_commit.0.max(state.epoch_start);
         for peer in state.peers.values_mut() {
             let is_here = peer.heard.is_some_and(|at| now.saturating_sub(at) < times.timeout);
             if peer.durable >= own {
@@ -276,7 +276,7 @@ impl Core {
                 peer.advanced = now;
             }
             // While all records wait for a stuck disk, the commit LSN does not move on.
-            let keeps_up = is_here && is_settled && peer.durable >= needed && !peer.is_stuck(own, since, now);
+            let keeps_up = is_here && is_established && peer.durable >= needed && !peer.is_stuck(own, since, now);
             peer.kept_up_since = if keeps_up { peer.kept_up_since.or(Some(now)) } else { None };
         }
     }

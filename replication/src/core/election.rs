@@ -199,7 +199,7 @@ impl Core {
             && !self.facts.has_data
         {
             // The node was stopped while it created the cluster.
-            return self.out.push(Effect::CreateLog);
+            return self.effects.push(Effect::CreateLog);
         }
         let replies = self.pre_vote.recent_replies(now, times);
         let is_removed =
@@ -216,10 +216,10 @@ impl Core {
         if is_removed {
             let why = "this node was removed from the cluster; to add it again, start it with an empty data directory and \
                        --join";
-            return self.out.push(Effect::Refused(Refused(why.into())));
+            return self.effects.push(Effect::Refused(Refused(why.into())));
         }
         if let Claim::Denied(why) = &self.claim {
-            return self.out.push(Effect::Refused(Refused(why.clone())));
+            return self.effects.push(Effect::Refused(Refused(why.clone())));
         }
         self.maybe_campaign();
     }
@@ -313,7 +313,7 @@ impl Core {
     /// An operator wants this node to lead although the votes do not prove that nothing is lost. If that is not enough
     /// either, nothing changes.
     pub(super) fn on_force(&mut self, force: Force) {
-        let refuse = |core: &mut Self, why: String| core.out.push(Effect::Refused(Refused(why)));
+        let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(Refused(why)));
         if matches!(self.role, Role::Primary(_)) && self.claim == Claim::Disputed && force.accept_loss {
             // The operator decides for this cluster. This node gives up its leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
@@ -391,7 +391,7 @@ impl Core {
         let refusals = BTreeSet::new();
         let candidate = Candidate { epoch, since: now, ask_at, own: None, votes, refusals, take_over, force };
         self.role = Role::Candidate(candidate);
-        self.out.push(Effect::SyncLog { epoch });
+        self.effects.push(Effect::SyncLog { epoch });
         self.ask_for_votes();
     }
 
@@ -470,7 +470,7 @@ impl Core {
         let times = self.times();
         let Role::Candidate(candidate) = &self.role else { return };
         if candidate.force != Force::default() {
-            self.out.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
+            self.effects.push(Effect::Refused(Refused(format!("{why}; the node goes on trying without a loss"))));
         }
         self.step_down();
         self.pre_vote.failures += 1;
@@ -524,7 +524,7 @@ impl Core {
         state.lag.failover = failover;
         self.role = Role::Primary(Box::new(state));
         self.pre_vote.reset();
-        self.out.push(Effect::StartEpoch { epoch, lossy });
+        self.effects.push(Effect::StartEpoch { epoch, lossy });
         self.tick_primary();
         // After the first heartbeats, because it takes a moment.
         self.skip_lost_versions();
@@ -572,7 +572,7 @@ impl Core {
         if with_data().count() > 1 && with_data().any(|r| r.epoch == Epoch(0)) {
             let why =
                 "several nodes have data, but no cluster: start one of them, and the others with empty directories";
-            return self.out.push(Effect::Refused(Refused(why.into())));
+            return self.effects.push(Effect::Refused(Refused(why.into())));
         }
         if creator != Some(self.me.node) {
             return;
@@ -592,7 +592,7 @@ impl Core {
         let Some(mut members) = founders.iter().map(member).collect::<Option<Vec<_>>>() else { return };
         // Only now, because a node that has not answered yet may know the cluster.
         if let Claim::Denied(why) = &self.claim {
-            return self.out.push(Effect::Refused(Refused(why.clone())));
+            return self.effects.push(Effect::Refused(Refused(why.clone())));
         }
         members.sort_by_key(|m| m.node);
         self.create_cluster(members);
@@ -608,7 +608,7 @@ impl Core {
             rule.mode = Mode::Sync;
         }
         if let Err(why) = rule.check() {
-            return self.out.push(Effect::Refused(Refused(why.to_string())));
+            return self.effects.push(Effect::Refused(Refused(why.to_string())));
         }
         // With the format that all founders read, nothing has to wait for it to be raised.
         let others = rule.members.iter().filter(|m| m.disk != self.me.disk);
@@ -617,7 +617,7 @@ impl Core {
         let first = Configuration { format, ..Configuration::first(rule) };
         self.promise = Promise { configuration: Some(first), ..self.promise.clone() };
         self.save();
-        self.out.push(Effect::CreateLog);
+        self.effects.push(Effect::CreateLog);
     }
 }
 

@@ -57,7 +57,7 @@ impl Core {
     }
 
     /// Raises the format when every member reads a newer one.
-    pub(super) fn raise_format(&mut self) {
+    pub(super) fn maybe_raise_format(&mut self) {
         let format = self.members_read();
         if self.configuration().is_some_and(|c| c.confirmed && c.format < format) && self.may_change().is_ok() {
             // If it is refused now, the next tick tries again.

@@ -163,7 +163,7 @@ impl Core {
     /// not have.
     pub(super) fn skip_lost_versions(&mut self) {
         if self.acknowledges_early() && self.facts.last.lsn > Lsn::ZERO && !omits!(self, Skip) {
-            self.out.push(Effect::Skip { epoch: self.promise.epoch, records: UNCOMMITTED_MAX });
+            self.effects.push(Effect::Skip { epoch: self.promise.epoch, records: UNCOMMITTED_MAX });
         }
     }
 }

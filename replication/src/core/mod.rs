@@ -239,7 +239,7 @@ pub struct Core {
     promise: Promise,
     role: Role,
     facts: Facts,
-    out: Vec<Effect>,
+    effects: Vec<Effect>,
     /// Until then this node votes for nobody but the primary that it follows (R22).
     lease_until: Duration,
     /// A restarted voter does not remember its leases, so it votes only from then on (R23).
@@ -363,7 +363,7 @@ impl Core {
             me,
             role: Role::Following,
             facts: Facts { now, ..Facts::default() },
-            out: Vec::new(),
+            effects: Vec::new(),
             lease_until: Duration::ZERO,
             may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
             primary_heard_at: None,
@@ -439,7 +439,7 @@ impl Core {
     #[must_use]
     pub fn leads(&self) -> Option<Epoch> {
         match &self.role {
-            Role::Primary(state) if state.start > Lsn::ZERO => Some(state.epoch),
+            Role::Primary(state) if state.epoch_start > Lsn::ZERO => Some(state.epoch),
             _ => None,
         }
     }
@@ -513,7 +513,7 @@ impl Core {
             Event::Claim(claim) => self.on_claim(claim),
         }
         self.acknowledge_early();
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.effects)
     }
 
     fn on_tick(&mut self) {
@@ -567,7 +567,7 @@ impl Core {
             Message::Join { kind } => self.on_join(from, from_addr, client_addr, kind),
             Message::JoinRefused { why } => {
                 if self.myself().is_none() {
-                    self.out.push(Effect::Refused(Refused(why)));
+                    self.effects.push(Effect::Refused(Refused(why)));
                 }
             }
         }
@@ -579,11 +579,11 @@ impl Core {
         let from_addr = self.start.addr.clone();
         let client_addr = self.start.client_addr.clone();
         let envelope = Envelope { from: self.me, from_addr, client_addr, zone: self.start.zone.clone(), to, message };
-        self.out.push(Effect::Send { addr, envelope });
+        self.effects.push(Effect::Send { addr, envelope });
     }
 
     fn save(&mut self) {
-        self.out.push(Effect::Save(self.promise.clone()));
+        self.effects.push(Effect::Save(self.promise.clone()));
     }
 
     fn report(&self, last: LogEnd) -> Report {

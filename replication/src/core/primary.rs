@@ -67,7 +67,7 @@ impl HandOver {
 pub struct PrimaryState {
     pub(super) epoch: Epoch,
     /// LSN of the `EpochStart` record; zero until it is in the log.
-    pub(super) start: Lsn,
+    pub(super) epoch_start: Lsn,
     /// Everything up to here is committed; zero until the first configuration is confirmed.
     pub(super) commit: Lsn,
     pub(super) durable: Lsn,
@@ -80,7 +80,7 @@ pub struct PrimaryState {
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<Rule>,
     /// Whether a configuration of this epoch has been confirmed (R9).
-    pub(super) is_settled: bool,
+    pub(super) is_established: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
     destroyed: BTreeSet<DiskId>,
     since: Duration,
@@ -103,14 +103,14 @@ impl PrimaryState {
             since: now,
             times_since: Number { epoch, version: 0 },
             heartbeat_at: now,
-            start: Lsn::ZERO,
+            epoch_start: Lsn::ZERO,
             commit: Lsn::ZERO,
             durable: Lsn::ZERO,
             lag: Lag::default(),
             peers: BTreeMap::new(),
             zones: BTreeMap::new(),
             preferred_at: Duration::ZERO,
-            is_settled: false,
+            is_established: false,
             hand_over: None,
             departures: Vec::new(),
             earlier_commit: (Lsn::ZERO, Lsn::ZERO, now),
@@ -125,8 +125,8 @@ impl PrimaryState {
 
     /// LSN of its `EpochStart` record; zero until that is in the log.
     #[must_use]
-    pub const fn start(&self) -> Lsn {
-        self.start
+    pub const fn epoch_start(&self) -> Lsn {
+        self.epoch_start
     }
 
     /// Everything up to here is committed; zero until the first configuration of the epoch is confirmed.
@@ -166,7 +166,12 @@ impl PrimaryState {
     }
 
     /// The latest time at which enough nodes were still following this primary, by what each of them reported.
-    fn latest(&self, me: DiskId, configured: &Rule, time: impl Fn(&PeerState) -> Option<Duration>) -> Option<Duration> {
+    fn latest_quorum_time(
+        &self,
+        me: DiskId,
+        configured: &Rule,
+        time: impl Fn(&PeerState) -> Option<Duration>,
+    ) -> Option<Duration> {
         let rules = || self.in_force.iter().chain([configured]);
         let enough = |at: Option<Duration>| {
             let there = |d| d == me || at.is_some_and(|at| self.peers.get(&d).and_then(&time).is_some_and(|t| t >= at));
@@ -196,12 +201,12 @@ impl Core {
     pub fn leadership(&self) -> Leadership {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Leadership::default() };
         let gave_up_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
-        if !state.is_settled || gave_up_leases {
+        if !state.is_established || gave_up_leases {
             return Leadership::default();
         }
-        let leased = state.latest(self.me.disk, rule, |p| p.leased);
-        let leased_fully = state.latest(self.me.disk, rule, |p| p.leased_fully);
-        let proved = state.latest(self.me.disk, rule, |p| p.answered);
+        let leased = state.latest_quorum_time(self.me.disk, rule, |p| p.leased);
+        let leased_fully = state.latest_quorum_time(self.me.disk, rule, |p| p.leased_fully);
+        let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.answered);
         // Clocks may run at slightly different speeds.
         let end = |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.lease * 9 / 10));
         let until = end(leased, Times::SITE).max(end(leased_fully, self.times())).unwrap_or_default();
@@ -241,11 +246,11 @@ impl Core {
                 self.send_heartbeats();
             }
             self.adjust_members();
-            self.use_spare();
-            self.raise_format();
+            self.maybe_promote_spare();
+            self.maybe_raise_format();
             self.adjust_zones();
             self.adjust_times();
-            self.return_to_preferred_zone();
+            self.maybe_return_to_preferred_zone();
         }
         self.continue_hand_over();
     }
@@ -264,7 +269,7 @@ impl Core {
 
     /// Whether the newest configuration is confirmed, and a majority of its voters knows that.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_change_complete(&self) -> bool {
         let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else {
             return false;
         };
@@ -278,7 +283,7 @@ impl Core {
     #[must_use]
     pub fn tolerated_failures(&self) -> usize {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return 0 };
-        if !state.is_settled {
+        if !state.is_established {
             return 0;
         }
         let tolerated = |rule: &Rule| rule.tolerated_failures(self.up_to_date(rule));
@@ -346,7 +351,7 @@ impl Core {
         peer.held = peer.held.max(held);
         self.note_round_trip(disk, sent);
         if is_news {
-            self.advance();
+            self.confirm_and_commit();
         }
     }
 
@@ -354,9 +359,9 @@ impl Core {
         if let Role::Primary(state) = &mut self.role
             && state.epoch == epoch
         {
-            state.start = start;
+            state.epoch_start = start;
             state.lag.skipped_to = self.facts.last.lsn;
-            self.advance();
+            self.confirm_and_commit();
         }
     }
 
@@ -393,11 +398,11 @@ impl Core {
                 (peer.durable, peer.advanced) = (lsn, now);
             }
         }
-        self.advance();
+        self.confirm_and_commit();
     }
 
     /// Confirms the pending configuration (R8) and commits records (R9, R10), as far as the nodes have reported.
-    pub(super) fn advance(&mut self) {
+    pub(super) fn confirm_and_commit(&mut self) {
         let me = self.me.disk;
         let omits_predecessors = omits!(self, Predecessors);
         let omits_old_records = omits!(self, OldRecords);
@@ -408,14 +413,14 @@ impl Core {
             return;
         };
         let mut is_confirmed = false;
-        if !configuration.confirmed && state.start > Lsn::ZERO {
+        if !configuration.confirmed && state.epoch_start > Lsn::ZERO {
             let stores = |d: DiskId| {
                 let held = state.peers.get(&d).and_then(|p| p.held).map(|(number, _)| number);
                 d == me || held == Some(configuration.number) || state.destroyed.contains(&d)
             };
             let predecessors = if omits_predecessors { 1 } else { usize::MAX };
             let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));
-            let acknowledged = if state.is_settled { state.commit } else { state.start };
+            let acknowledged = if state.is_established { state.commit } else { state.epoch_start };
             let acknowledged = if omits_early_records { acknowledged } else { acknowledged.max(state.lag.needed()) };
             let rule = &configuration.rule;
             let holds = rule.commits(rule.set(|d| state.durable_on(d, me) >= acknowledged));
@@ -424,16 +429,16 @@ impl Core {
         if is_confirmed {
             configuration.confirmed = true;
             configuration.predecessors.clear();
-            state.is_settled = true;
+            state.is_established = true;
             state.in_force = vec![configuration.rule.clone()];
             // The others store that it is confirmed, so that a later election needs fewer votes.
             state.heartbeat_at = self.facts.now;
         }
-        if state.is_settled || omits_epoch_start {
+        if state.is_established || omits_epoch_start {
             let pending = (!configuration.confirmed).then_some(&configuration.rule);
             let old_rules = if omits_old_rule && pending.is_some() { &[][..] } else { &state.in_force };
             let rules: Vec<&Rule> = old_rules.iter().chain(pending).collect();
-            let start = if omits_epoch_start { Lsn::ZERO } else { state.start };
+            let start = if omits_epoch_start { Lsn::ZERO } else { state.epoch_start };
             let mut marks: Vec<Lsn> = state.peers.values().map(|p| p.durable).chain([state.durable]).collect();
             marks.sort_unstable_by(|a, b| b.cmp(a));
             let is_committed = |lsn: &Lsn| {
@@ -441,7 +446,7 @@ impl Core {
             };
             if let Some(commit) = marks.into_iter().find(is_committed).filter(|lsn| *lsn > state.commit) {
                 state.commit = commit;
-                self.out.push(Effect::Commit(commit));
+                self.effects.push(Effect::Commit(commit));
             }
         }
         if is_confirmed {

@@ -30,10 +30,10 @@ impl Core {
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
         let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
         // If the first commit of this epoch needs the voter that is gone, there is no commit LSN to keep up with.
-        let has_log = if state.is_settled {
+        let has_log = if state.is_established {
             peer.kept_up_since.is_some()
         } else {
-            state.start > Lsn::ZERO && peer.durable >= state.start
+            state.epoch_start > Lsn::ZERO && peer.durable >= state.epoch_start
         };
         member.disk == self.me.disk || is_here && (has_log || !member.kind.has_data())
     }
@@ -43,7 +43,7 @@ impl Core {
     }
 
     /// Lets a spare and a voter that has been gone for long enough exchange their parts (R30).
-    pub(super) fn use_spare(&mut self) {
+    pub(super) fn maybe_promote_spare(&mut self) {
         let now = self.facts.now;
         let me = self.me.disk;
         let timeout = self.times().timeout;

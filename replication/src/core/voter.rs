@@ -102,7 +102,7 @@ impl Core {
             // The same vote again: the reply was lost.
             if matches!(self.role, Role::Following) && self.voting_for.is_none() {
                 self.voting_for = Some(request);
-                self.out.push(Effect::SyncLog { epoch });
+                self.effects.push(Effect::SyncLog { epoch });
             }
             return;
         }
@@ -124,7 +124,7 @@ impl Core {
         if !omits!(self, StoredVote) {
             self.save();
         }
-        self.out.push(Effect::SyncLog { epoch: request.epoch });
+        self.effects.push(Effect::SyncLog { epoch: request.epoch });
         self.voting_for = Some(request);
     }
 

@@ -69,7 +69,7 @@ impl Core {
     }
 
     /// Hands over to a node in a preferred zone that has kept up for long enough, unless this node is in one.
-    pub(super) fn return_to_preferred_zone(&mut self) {
+    pub(super) fn maybe_return_to_preferred_zone(&mut self) {
         let now = self.facts.now;
         self.returns.retain(|at| now.saturating_sub(*at) < ATTEMPTS_COUNT_FOR);
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
@@ -109,7 +109,7 @@ impl Core {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Vec::new() };
         // While a change is pending, an election has to satisfy the old rule, too.
         let rules = || state.in_force.iter().chain([rule]);
-        let survives = |zone| state.is_settled && rules().all(|r| r.survives_loss_of(zone, self.up_to_date(r)));
+        let survives = |zone| state.is_established && rules().all(|r| r.survives_loss_of(zone, self.up_to_date(r)));
         rule.zones().into_iter().filter(|zone| !survives(zone)).map(str::to_owned).collect()
     }
 }

@@ -156,7 +156,7 @@ impl Driver {
             Next::Stream(from) => {
                 self.set_trouble(None);
                 self.release_history();
-                self.tail_is_settled();
+                self.note_log_matches_primary();
                 self.failed_copies.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
                 if welcome.timeline != store.identity().timeline {

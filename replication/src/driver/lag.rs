@@ -127,7 +127,7 @@ impl Driver {
     }
 
     /// Notes that the local log is a part of the primary's. The mode in which it was written no longer matters.
-    pub(super) fn tail_is_settled(&self) {
+    pub(super) fn note_log_matches_primary(&self) {
         let inner = self.inner();
         self.lag.may_be_acknowledged.store(inner.core.acknowledges_early(), Ordering::Relaxed);
     }

@@ -33,7 +33,7 @@ impl Driver {
         let times = self.times();
         self.step(Event::Change(change))?;
         let confirmed = async {
-            while !self.inner().core.is_settled() {
+            while !self.inner().core.is_change_complete() {
                 tokio::time::sleep(Times::SITE.heartbeat).await;
             }
         };

@@ -168,8 +168,8 @@ impl Driver {
         self.publish_leadership(inner);
         self.publish_lag(core);
         let (role, epoch_start, is_handing_over) = match core.role() {
-            Role::Primary(state) if state.start() > Lsn::ZERO => {
-                (RoleName::Primary, state.start(), state.is_handing_over())
+            Role::Primary(state) if state.epoch_start() > Lsn::ZERO => {
+                (RoleName::Primary, state.epoch_start(), state.is_handing_over())
             }
             Role::Primary(_) | Role::Candidate(_) => (RoleName::Candidate, Lsn::ZERO, false),
             Role::Following if self.settings.start.kind == MemberKind::Witness => (RoleName::Witness, Lsn::ZERO, false),

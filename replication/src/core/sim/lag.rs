@@ -163,7 +163,7 @@ fn cluster(omitted: Option<Omitted>, nodes: (u64, u64), max_lag: MaxLag, accepts
     let first = primary(&w);
     w.event(first, Event::Change(Change::Bounded { max_lag, accepts_loss }));
     assert_eq!(w.run(ms(1500), |_| false), Ok(false));
-    assert!(w.core(first).unwrap().is_settled());
+    assert!(w.core(first).unwrap().is_change_complete());
     (w, first)
 }
 
@@ -265,7 +265,7 @@ fn another_mode_is_confirmed_only_when_the_acknowledged_writes_are_committed() {
         lag(&mut w, ms(100)).unwrap();
         w.event(first, Event::Change(Change::Mode { mode: Mode::Quorum, min_in_sync: 1 }));
         w.run(ms(200), |_| false).unwrap();
-        (w.core(first).unwrap().is_settled(), fail_over(&mut w, first).is_ok())
+        (w.core(first).unwrap().is_change_complete(), fail_over(&mut w, first).is_ok())
     };
     assert_eq!(is_confirmed(None), (false, true));
     assert_eq!(is_confirmed(Some(Omitted::EarlyRecords)), (true, false));

@@ -86,7 +86,9 @@ fn cluster(omitted: Option<Omitted>, round_trip: Duration) -> World {
     create(&mut w, &Mix { nodes: Some((3, 0)), mode: Some(Mode::Quorum), ..FAR_APART });
     clients(&mut w);
     let has_zones = |w: &World| {
-        (0..3).filter_map(|i| w.core(i)).any(|c| c.is_settled() && c.rule().is_some_and(|r| r.zones().len() == 3))
+        (0..3)
+            .filter_map(|i| w.core(i))
+            .any(|c| c.is_change_complete() && c.rule().is_some_and(|r| r.zones().len() == 3))
     };
     assert_eq!(w.run(ms(30_000), has_zones), Ok(true));
     w
@@ -274,7 +276,7 @@ fn a_primary_confirms_a_preference_before_it_hands_over() {
     assert!(leads(&w, 0));
     prefer(&mut w, 0, "c");
     wait(&mut w, 4000);
-    assert!(w.core(0).unwrap().is_settled());
+    assert!(w.core(0).unwrap().is_change_complete());
     assert_eq!(w.run(ms(3000), |w| leads(w, 2)), Ok(true));
 }
 
