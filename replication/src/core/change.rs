@@ -65,7 +65,7 @@ impl Core {
 
     /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
     pub(super) fn propose_in(&mut self, format: u32, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
-        let keeps_leases = omits!(self, OldLeases);
+        let keeps_read_leases = omits!(self, OldReadLeases);
         let (Role::Primary(state), Some(old)) = (&mut self.role, &self.promise.configuration) else {
             return Err(Refused("this node is not the primary".into()));
         };
@@ -86,7 +86,7 @@ impl Core {
         }
         let number = Number { epoch: state.epoch, version: old.number.version + 1 };
         if rule.policy.distance != old.rule.policy.distance {
-            state.change_times(number, keeps_leases);
+            state.change_times(number, keeps_read_leases);
         }
         self.promise.configuration = Some(Configuration { number, format, rule, predecessors, confirmed: false });
         state.heartbeat_at = self.facts.now;

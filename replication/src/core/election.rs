@@ -262,7 +262,7 @@ impl Core {
     fn maybe_campaign(&mut self) {
         let times = self.times();
         let now = self.facts.now;
-        let is_able = self.facts.has_data && self.facts.sync_age < STALL && self.lease_has_ended();
+        let is_able = self.facts.has_data && self.facts.sync_age < STALL && self.read_lease_has_ended();
         let alone = self.rule().is_some_and(|r| r.voters() == r.set(|d| d == self.me.disk));
         let may_stand = is_able || alone && self.facts.has_data;
         if !matches!(self.role, Role::Following)
@@ -292,10 +292,11 @@ impl Core {
         let better = configuration.rule.members.iter().filter(is_better).count();
         // The lease of the old primary ends for all candidates at about the same time. Count from there, so that they do not
         // all stand at once.
-        let since = self.pre_vote.since.unwrap_or(now).max(self.lease_until).max(self.may_vote_from);
+        let since = self.pre_vote.since.unwrap_or(now).max(self.read_lease_until).max(self.may_vote_from);
         // If the old primary only restarts, its acknowledged writes need not be lost (R27).
         let may_lose = self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime);
-        let since = if may_lose { since.max(self.lease_until.max(self.may_vote_from) + times.timeout) } else { since };
+        let since =
+            if may_lose { since.max(self.read_lease_until.max(self.may_vote_from) + times.timeout) } else { since };
         let waited = now.saturating_sub(since);
         if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
             self.become_candidate(None, Force::default());
@@ -324,7 +325,7 @@ impl Core {
         if self.primary_is_alive() {
             return refuse(self, "there is a primary; `mainstay cluster switchover` hands over without a loss".into());
         }
-        if !self.lease_has_ended() {
+        if !self.read_lease_has_ended() {
             return refuse(self, "the old primary may answer reads for another moment; try again".into());
         }
         let result =

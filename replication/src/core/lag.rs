@@ -123,7 +123,8 @@ impl Core {
         // While a change is pending, the new rule has to catch up with what is acknowledged.
         let is_confirmed = self.configuration().is_some_and(|c| c.confirmed);
         // The primary stops before another one can be elected (R27).
-        let is_leased = max_lag.is_some() && (now < self.leadership().until || omits!(self, EarlyLease));
+        let has_read_lease =
+            max_lag.is_some() && (now < self.leadership().read_lease_until || omits!(self, EarlyReadLease));
         let (omits_bound, omits_count) = (omits!(self, MaxLag), omits!(self, UncommittedMax));
         let Role::Primary(state) = &mut self.role else { return };
         let lag = &mut state.lag;
@@ -137,7 +138,7 @@ impl Core {
         let by_count = if omits_count { Lsn::MAX } else { Lsn(state.commit.0.saturating_add(UNCOMMITTED_MAX)) };
         let limit = by_size.min(by_count);
         lag.acknowledged.holds_writes = self.facts.last.lsn > limit;
-        if is_confirmed && is_leased {
+        if is_confirmed && has_read_lease {
             lag.acknowledged.lsn = lag.acknowledged.lsn.max(limit.min(state.durable));
         }
     }

@@ -241,7 +241,7 @@ pub struct Core {
     facts: Facts,
     effects: Vec<Effect>,
     /// Until then this node votes for nobody but the primary that it follows (R22).
-    lease_until: Duration,
+    read_lease_until: Duration,
     /// A restarted voter does not remember its leases, so it votes only from then on (R23).
     may_vote_from: Duration,
     /// When the primary was last heard from.
@@ -300,7 +300,7 @@ pub enum Omitted {
     /// R26: only a limited number of records is acknowledged before their commit.
     UncommittedMax,
     /// R27: the primary acknowledges early only while it has leases.
-    EarlyLease,
+    EarlyReadLease,
     /// R27: only the policy allows a failover that may lose acknowledged writes.
     LossPolicy,
     /// R27: the others give a primary the time to restart.
@@ -316,7 +316,7 @@ pub enum Omitted {
     /// R30: a voter or a spare with a new disk keeps its part.
     KeptPart,
     /// R22: a voter waits until its lease has ended.
-    Lease,
+    ReadLease,
     /// R23: a restarted voter waits.
     RestartWait,
     /// R33: among equal candidates, one in a preferred zone goes first.
@@ -334,7 +334,7 @@ pub enum Omitted {
     /// R34: a lease is as long as the times of the configuration only if the voter holds these times.
     HeldTimes,
     /// R34: when the times change, the primary no longer counts on the long leases that it has.
-    OldLeases,
+    OldReadLeases,
     /// Nobody writes what a member cannot read.
     Format,
 }
@@ -364,7 +364,7 @@ impl Core {
             role: Role::Following,
             facts: Facts { now, ..Facts::default() },
             effects: Vec::new(),
-            lease_until: Duration::ZERO,
+            read_lease_until: Duration::ZERO,
             may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
             primary_heard_at: None,
             moved: BTreeMap::new(),

@@ -29,9 +29,9 @@ pub struct PeerState {
     /// Send time of the newest heartbeat that the node answered.
     answered: Option<Duration>,
     /// Send time of the newest heartbeat that was answered with a lease. Every lease lasts at least as long as the shortest.
-    leased: Option<Duration>,
+    read_lease_from: Option<Duration>,
     /// The same, for a lease by the times of the present configuration.
-    leased_fully: Option<Duration>,
+    full_read_lease_from: Option<Duration>,
     pub(super) round_trips: RoundTrips,
     /// The newest format that the node reads, and since when it says so.
     pub(super) reads: (u32, Duration),
@@ -154,10 +154,10 @@ impl PrimaryState {
 
     /// Notes that the configuration with this number has other times. A voter that stores it and restarts waits only for
     /// the new lease, so the leases that it has granted before count as the shortest.
-    pub(super) fn change_times(&mut self, number: Number, keeps_leases: bool) {
+    pub(super) fn change_times(&mut self, number: Number, keeps_read_leases: bool) {
         self.times_since = number;
-        if !keeps_leases {
-            self.peers.values_mut().for_each(|peer| peer.leased_fully = None);
+        if !keeps_read_leases {
+            self.peers.values_mut().for_each(|peer| peer.full_read_lease_from = None);
         }
     }
 
@@ -190,7 +190,7 @@ impl PrimaryState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// Reads that are answered before this time are fresh (R21).
-    pub until: Duration,
+    pub read_lease_until: Duration,
     /// Reads that arrived before this time are fresh.
     pub proved: Duration,
 }
@@ -200,17 +200,18 @@ impl Core {
     #[must_use]
     pub fn leadership(&self) -> Leadership {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return Leadership::default() };
-        let gave_up_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
-        if !state.is_established || gave_up_leases {
+        let gave_up_read_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
+        if !state.is_established || gave_up_read_leases {
             return Leadership::default();
         }
-        let leased = state.latest_quorum_time(self.me.disk, rule, |p| p.leased);
-        let leased_fully = state.latest_quorum_time(self.me.disk, rule, |p| p.leased_fully);
+        let read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.read_lease_from);
+        let full_read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.full_read_lease_from);
         let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.answered);
         // Clocks may run at slightly different speeds.
         let end = |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.lease * 9 / 10));
-        let until = end(leased, Times::SITE).max(end(leased_fully, self.times())).unwrap_or_default();
-        Leadership { until, proved: proved.unwrap_or_default() }
+        let read_lease_until =
+            end(read_lease_from, Times::SITE).max(end(full_read_lease_from, self.times())).unwrap_or_default();
+        Leadership { read_lease_until, proved: proved.unwrap_or_default() }
     }
 
     /// What a primary does from time to time.
@@ -239,8 +240,8 @@ impl Core {
             self.ask_to_take_over(next);
             return self.step_down();
         }
-        let gave_up_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
-        if !gave_up_leases {
+        let gave_up_read_leases = state.hand_over.as_ref().is_some_and(HandOver::is_sent);
+        if !gave_up_read_leases {
             if now >= state.heartbeat_at {
                 state.heartbeat_at = now + times.heartbeat;
                 self.send_heartbeats();
@@ -326,7 +327,7 @@ impl Core {
         epoch: Epoch,
         sent: Duration,
         held: Option<(Number, bool)>,
-        lease: bool,
+        grants_read_lease: bool,
         sync_age: Duration,
     ) {
         let now = self.facts.now;
@@ -341,10 +342,10 @@ impl Core {
             peer.heard = Some(now);
         }
         peer.answered = peer.answered.max(Some(sent));
-        if lease {
-            peer.leased = peer.leased.max(Some(sent));
+        if grants_read_lease {
+            peer.read_lease_from = peer.read_lease_from.max(Some(sent));
             if held.is_some_and(|(number, _)| number >= state.times_since) || omits_held_times {
-                peer.leased_fully = peer.leased_fully.max(Some(sent));
+                peer.full_read_lease_from = peer.full_read_lease_from.max(Some(sent));
             }
         }
         let is_news = held > peer.held;

@@ -14,7 +14,7 @@ pub(super) struct VoteRequest {
     addr: String,
     epoch: Epoch,
     /// The primary of the current epoch has given up its leases.
-    is_free: bool,
+    read_leases_given_up: bool,
 }
 
 impl Core {
@@ -73,7 +73,7 @@ impl Core {
         let lease = self.deferred_vote.is_none();
         if lease {
             // By the configuration that the reply names.
-            self.lease_until = now + self.times().lease;
+            self.read_lease_until = now + self.times().lease;
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
@@ -96,8 +96,8 @@ impl Core {
             let report = self.report(self.facts.last);
             return self.send(addr, Some(from.disk), Message::Vote { epoch, granted: false, report });
         }
-        let is_free = take_over == Some(known.epoch);
-        let request = VoteRequest { candidate: from, addr, epoch, is_free };
+        let read_leases_given_up = take_over == Some(known.epoch);
+        let request = VoteRequest { candidate: from, addr, epoch, read_leases_given_up };
         if epoch == known.epoch {
             // The same vote again: the reply was lost.
             if matches!(self.role, Role::Following) && self.voting_for.is_none() {
@@ -114,8 +114,8 @@ impl Core {
 
     /// Votes for the candidate that waits, once no lease stands against it (R1, R22, R23).
     pub(super) fn maybe_vote(&mut self) {
-        let leased = !self.lease_has_ended();
-        let Some(request) = self.deferred_vote.take_if(|r| r.is_free || !leased) else { return };
+        let must_wait = !self.read_lease_has_ended();
+        let Some(request) = self.deferred_vote.take_if(|r| r.read_leases_given_up || !must_wait) else { return };
         if request.epoch <= self.promise.epoch {
             return;
         }
@@ -129,8 +129,8 @@ impl Core {
     }
 
     /// Whether this node may vote for a new primary, itself included.
-    pub(super) fn lease_has_ended(&self) -> bool {
-        self.facts.now >= self.lease_until.max(self.may_vote_from) || omits!(self, Lease)
+    pub(super) fn read_lease_has_ended(&self) -> bool {
+        self.facts.now >= self.read_lease_until.max(self.may_vote_from) || omits!(self, ReadLease)
     }
 
     pub(super) fn on_log_synced(&mut self, epoch: Epoch, last: LogEnd) {

@@ -159,7 +159,7 @@ impl Driver {
         let epoch = hello.epoch;
         let stream = self.stream_opened(replica.node);
         tracing::debug!(node = replica.node.0, from = from.0, "replica connected");
-        let slot = self.claim(store, replica.disk, from);
+        let slot = self.retain_log_for(store, replica.disk, from);
         // What it had on disk beyond that may have been replaced.
         let _ = self.step(Event::Connected { disk: replica.disk, starts, last: from.prev() });
         let newest_ack = NewestAck::default();

@@ -234,7 +234,7 @@ impl Driver {
     #[must_use]
     pub fn is_fresh(&self, arrived: Duration) -> bool {
         let leadership = *self.leadership.borrow();
-        leadership.proved >= arrived || self.is_leased(leadership.until)
+        leadership.proved >= arrived || self.has_read_lease(leadership.read_lease_until)
     }
 
     /// Whether this node is a primary that can answer reads, and enough nodes have answered a heartbeat that is younger than
@@ -246,7 +246,7 @@ impl Driver {
     }
 
     /// Whether the other nodes still keep their promise not to vote, which ends at `until`.
-    fn is_leased(&self, until: Duration) -> bool {
+    fn has_read_lease(&self, until: Duration) -> bool {
         self.settings.read_leases && self.env.clock.monotonic() < until
     }
 
@@ -273,7 +273,7 @@ impl Driver {
         if is_primary {
             // Before the first record of its epoch, a primary does not know what its predecessor committed.
             let leadership = *self.leadership.borrow();
-            let until = if self.is_leased(leadership.until) { now } else { leadership.proved };
+            let until = if self.has_read_lease(leadership.read_lease_until) { now } else { leadership.proved };
             let until = until.min(self.applied_until(applied));
             return (applied >= epoch_start && !until.is_zero()).then(|| now.saturating_sub(until));
         }

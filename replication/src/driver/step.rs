@@ -172,7 +172,7 @@ impl Driver {
             }
         }
         let start = store.append_epoch_start(epoch)?.lsn;
-        self.claim_for_members(store, members);
+        self.retain_log_for_members(store, members);
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");
         Ok(start)
@@ -187,16 +187,16 @@ impl Driver {
     }
 
     /// Keeps the log from `from` on for a replica, also while it is away, up to the retained bytes.
-    pub(super) fn claim(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
+    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
         let slot = Arc::new(store.log().slot(&format!("replica-{disk}"), from.prev()));
         self.slots.lock().unwrap_or_else(PoisonError::into_inner).insert(disk, Arc::clone(&slot));
         slot
     }
 
     /// Keeps the whole log for every member, until it says what it lacks.
-    fn claim_for_members(&self, store: &Store, members: &[DiskId]) {
+    fn retain_log_for_members(&self, store: &Store, members: &[DiskId]) {
         for disk in members {
-            let _ = self.claim(store, *disk, store.log().oldest());
+            let _ = self.retain_log_for(store, *disk, store.log().oldest());
         }
     }
 

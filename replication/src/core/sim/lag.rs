@@ -226,7 +226,7 @@ fn a_primary_stops_acknowledging_before_it_is_replaced() {
         w.run(ms(100), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::EarlyLease)).is_err(), "the old primary acknowledges a write that is lost already");
+    assert!(run(Some(Omitted::EarlyReadLease)).is_err(), "the old primary acknowledges a write that is lost already");
 }
 
 #[test]

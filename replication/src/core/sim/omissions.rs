@@ -46,7 +46,7 @@ const OMISSIONS: &[(Omitted, Mix)] = &[
         Omitted::OldRule,
         mix((3, 0), Mode::Quorum, ms(300), &[(3, Fault::ChangeMode), (2, Fault::CutOff), (1, Fault::Crash)]),
     ),
-    (Omitted::Lease, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Reject)])),
+    (Omitted::ReadLease, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Reject)])),
     (Omitted::Format, Mix { nodes: None, ..mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::Crash)]) }),
     (Omitted::RestartWait, mix((3, 0), Mode::Quorum, ms(1000), &[(1, Fault::RestartOthers)])),
 ];

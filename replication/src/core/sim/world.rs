@@ -596,7 +596,7 @@ impl World {
                 return true;
             }
             let sees = *read.sees.get_or_insert(disk.commit);
-            let is_fresh = now < leadership.until || read.arrived < leadership.proved;
+            let is_fresh = now < leadership.read_lease_until || read.arrived < leadership.proved;
             if is_fresh {
                 ledger.read(i, sees, read.required);
             }

@@ -148,7 +148,7 @@ fn a_primary_reads_alone_at_any_distance() {
         wait(&mut w, 15_000);
         assert!(is_at(&w, distance), "{round_trip} ms");
         let first = primary(&w);
-        let needs_others = |w: &World| w.core(first).unwrap().leadership().until <= w.clock(first);
+        let needs_others = |w: &World| w.core(first).unwrap().leadership().read_lease_until <= w.clock(first);
         assert_eq!(w.run(ms(10_000), needs_others), Ok(false), "{round_trip} ms");
 
         let (began, epoch) = (w.now, w.ledger.last_epoch());
@@ -219,7 +219,7 @@ fn short_leases_do_not_grow_with_the_times() {
         w.run(ms(3000), |_| false)
     };
     assert_eq!(run(None), Ok(false));
-    assert!(run(Some(Omitted::OldLeases)).is_err(), "the leases that the primary has are short");
+    assert!(run(Some(Omitted::OldReadLeases)).is_err(), "the leases that the primary has are short");
     assert!(run(Some(Omitted::HeldTimes)).is_err(), "the leases that are on their way are short");
 }
 
