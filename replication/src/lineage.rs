@@ -23,7 +23,7 @@ pub trait LogFacts {
 
 /// How a replica can join a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Join {
+pub enum Comparison {
     /// The logs are equal up to the replica's end. The replica needs the records from this LSN on.
     Stream {
         /// First LSN that the replica needs.
@@ -45,27 +45,27 @@ pub enum Join {
 ///
 /// # Errors
 /// The log cannot be read.
-pub fn join(log: &dyn LogFacts, last: Position, commit: Lsn) -> Result<Join> {
+pub fn compare(log: &dyn LogFacts, last: Position, commit: Lsn) -> Result<Comparison> {
     if last.lsn == Lsn::ZERO {
-        return Ok(if log.oldest() <= Lsn(1) { Join::Stream { from: Lsn(1) } } else { Join::Checkpoint });
+        return Ok(if log.oldest() <= Lsn(1) { Comparison::Stream { from: Lsn(1) } } else { Comparison::Checkpoint });
     }
     if let Some(here) = log.position_at(last.lsn)? {
         if (here.epoch, here.chain) == (last.epoch, last.chain) {
-            return Ok(Join::Stream { from: last.lsn.next() });
+            return Ok(Comparison::Stream { from: last.lsn.next() });
         }
         if here.epoch == last.epoch {
-            return Ok(Join::Diverged);
+            return Ok(Comparison::Diverged);
         }
     }
     if last.lsn < log.oldest() && last.lsn.next() != log.oldest() {
         // The replica's end is older than this log, so the two logs cannot be compared.
-        return Ok(Join::Checkpoint);
+        return Ok(Comparison::Checkpoint);
     }
     let epochs = log.epochs();
     // The replica's last epoch ends in this log before the first later epoch.
     let end = epochs.iter().find(|(e, _)| *e > last.epoch).map_or(log.last().lsn, |(_, start)| start.prev());
     let to = end.min(last.lsn.prev());
-    Ok(if to < commit { Join::Diverged } else { Join::Truncate { to } })
+    Ok(if to < commit { Comparison::Diverged } else { Comparison::Truncate { to } })
 }
 
 /// Returns the last LSN up to which two logs have the same records, or `None` if this is unknown. Each log is described
@@ -132,21 +132,21 @@ mod tests {
     fn joins() {
         let log = Fake { runs: vec![(1, 1, 10), (3, 11, 20)], oldest: 1 };
         let cases = [
-            (pos(3, 20), 20, Join::Stream { from: Lsn(21) }),
-            (pos(1, 10), 5, Join::Stream { from: Lsn(11) }),
-            (pos(0, 0), 0, Join::Stream { from: Lsn(1) }),
+            (pos(3, 20), 20, Comparison::Stream { from: Lsn(21) }),
+            (pos(1, 10), 5, Comparison::Stream { from: Lsn(11) }),
+            (pos(0, 0), 0, Comparison::Stream { from: Lsn(1) }),
             // An old primary with an uncommitted tail of epoch 1.
-            (pos(1, 14), 9, Join::Truncate { to: Lsn(10) }),
-            (pos(1, 30), 10, Join::Truncate { to: Lsn(10) }),
+            (pos(1, 14), 9, Comparison::Truncate { to: Lsn(10) }),
+            (pos(1, 30), 10, Comparison::Truncate { to: Lsn(10) }),
             // A tail of an epoch that this log never had.
-            (pos(2, 12), 10, Join::Truncate { to: Lsn(10) }),
+            (pos(2, 12), 10, Comparison::Truncate { to: Lsn(10) }),
             // A replica that has more records of the current epoch than the primary.
-            (pos(3, 25), 18, Join::Truncate { to: Lsn(20) }),
+            (pos(3, 25), 18, Comparison::Truncate { to: Lsn(20) }),
             // Committed records that this log does not have are never cut [I8].
-            (pos(1, 14), 12, Join::Diverged),
+            (pos(1, 14), 12, Comparison::Diverged),
         ];
         for (last, commit, expected) in cases {
-            assert_eq!(join(&log, last, Lsn(commit)).unwrap(), expected, "{last:?} {commit}");
+            assert_eq!(compare(&log, last, Lsn(commit)).unwrap(), expected, "{last:?} {commit}");
         }
     }
 
@@ -154,15 +154,15 @@ mod tests {
     fn records_with_equal_numbers_but_different_chain_hashes_diverge() {
         let log = Fake { runs: vec![(1, 1, 10)], oldest: 1 };
         let other = Position { chain: Chain([9; 16]), ..pos(1, 7) };
-        assert_eq!(join(&log, other, Lsn(0)).unwrap(), Join::Diverged);
+        assert_eq!(compare(&log, other, Lsn(0)).unwrap(), Comparison::Diverged);
     }
 
     #[test]
     fn a_replica_needs_a_checkpoint_if_the_log_no_longer_has_its_next_record() {
         let log = Fake { runs: vec![(1, 1, 100)], oldest: 50 };
-        assert_eq!(join(&log, pos(1, 20), Lsn(20)).unwrap(), Join::Checkpoint);
-        assert_eq!(join(&log, pos(0, 0), Lsn(0)).unwrap(), Join::Checkpoint);
-        assert_eq!(join(&log, pos(1, 60), Lsn(60)).unwrap(), Join::Stream { from: Lsn(61) });
+        assert_eq!(compare(&log, pos(1, 20), Lsn(20)).unwrap(), Comparison::Checkpoint);
+        assert_eq!(compare(&log, pos(0, 0), Lsn(0)).unwrap(), Comparison::Checkpoint);
+        assert_eq!(compare(&log, pos(1, 60), Lsn(60)).unwrap(), Comparison::Stream { from: Lsn(61) });
     }
 
     #[test]

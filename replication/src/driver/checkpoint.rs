@@ -27,34 +27,34 @@ const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why no copy was received.
 #[derive(Debug)]
-pub(super) enum NotFetched {
+pub(super) enum FetchError {
     /// The peer did not send it as it should. It may do so later.
     Peer(String),
     /// This node could not store it.
     Own(Error),
 }
 
-impl From<Error> for NotFetched {
+impl From<Error> for FetchError {
     fn from(e: Error) -> Self {
         Self::Own(e)
     }
 }
 
 /// A result of what a peer sends.
-type Received<T> = std::result::Result<T, NotFetched>;
+type FetchResult<T> = std::result::Result<T, FetchError>;
 
-fn peer<T>(what: impl Into<String>) -> Received<T> {
-    Err(NotFetched::Peer(what.into()))
+fn peer_error<T>(what: impl Into<String>) -> FetchResult<T> {
+    Err(FetchError::Peer(what.into()))
 }
 
 impl Driver {
-    pub(super) async fn fetch_failed(&self, e: NotFetched) -> Result<()> {
+    pub(super) async fn fetch_failed(&self, e: FetchError) -> Result<()> {
         let why = match e {
             // No further attempt: the disk may have lost what the next one would find [I3].
-            NotFetched::Own(e) if e.is_failed_sync() => return Err(final_if_sync(&self.env, e)),
-            NotFetched::Own(e @ Error::Stopped(_)) => return Err(e),
-            NotFetched::Own(e) => e.to_string(),
-            NotFetched::Peer(why) => why,
+            FetchError::Own(e) if e.is_failed_sync() => return Err(final_if_sync(&self.env, e)),
+            FetchError::Own(e @ Error::Stopped(_)) => return Err(e),
+            FetchError::Own(e) => e.to_string(),
+            FetchError::Peer(why) => why,
         };
         self.set_trouble(Some(format!("cannot copy the data of the primary: {why}")));
         let failures = self.failed_copies.fetch_add(1, Ordering::Relaxed).min(8);
@@ -64,8 +64,8 @@ impl Driver {
 
     /// Decides that a copy takes the place of the node's data, at the latest with the next start. No stream from a primary
     /// may be open any more, so that nothing is acknowledged that the copy does not account for.
-    pub(super) fn complete(&self, mut copy: StagedCopy) -> Result<StagedCopy> {
-        let _gate = self.gate();
+    pub(super) fn complete_copy(&self, mut copy: StagedCopy) -> Result<StagedCopy> {
+        let _append_lock = self.append_lock();
         copy.catch_up_to = copy.catch_up_to.max(self.last().lsn);
         copy.declare_complete(&self.env, &self.settings.dir)?;
         Ok(copy)
@@ -84,10 +84,10 @@ impl Driver {
     }
 
     /// Receives a copy of the primary's data beside this node's own, and saves the records that only this node has.
-    pub(super) async fn fetch(self: &Arc<Self>, addr: &str) -> Received<StagedCopy> {
+    pub(super) async fn fetch_copy(self: &Arc<Self>, addr: &str) -> FetchResult<StagedCopy> {
         // An earlier attempt that was given up may still be writing.
         let receiving = Arc::clone(&self.receiving).lock_owned().await;
-        let failed = |e: TransportError| NotFetched::Peer(e.to_string());
+        let failed = |e: TransportError| FetchError::Peer(e.to_string());
         let cluster = self.identity().cluster;
         let mut parts = self.transport.fetch_checkpoint(addr, cluster).await.map_err(failed)?;
         let (tx, mut rx) = mpsc::channel(4);
@@ -110,7 +110,7 @@ impl Driver {
                     whole.store(true, Ordering::Release);
                     break None;
                 }
-                Err(_) => break Some(NotFetched::Peer("the peer stopped sending".into())),
+                Err(_) => break Some(FetchError::Peer("the peer stopped sending".into())),
             }
         };
         drop(tx);
@@ -118,7 +118,7 @@ impl Driver {
         let received = receive.await.map_err(|e| Error::Stopped(e.to_string()))?;
         match (received, cut) {
             // Of two reasons the one that ends this node.
-            (Err(NotFetched::Own(e)), _) => Err(e.into()),
+            (Err(FetchError::Own(e)), _) => Err(e.into()),
             (_, Some(cut)) => Err(cut),
             (received, None) => received,
         }
@@ -181,7 +181,7 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
     epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
     let checkpoint = store.checkpoint(dir).map_err(failed)?;
     let identity = store.identity();
-    out.hand(CheckpointPart::Start {
+    out.send(CheckpointPart::Start {
         cluster: identity.cluster,
         timeline: identity.timeline,
         position: checkpoint.position,
@@ -191,7 +191,7 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
         manifest: checkpoint.manifest,
     })?;
     for table in &checkpoint.tables {
-        out.hand(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 })?;
+        out.send(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 })?;
         let path = dir.join("tables").join(format!("{:032x}.table", table.id));
         let file = fs.open(&path, OpenMode::Read).map_err(|e| failed(Error::io("open", &path, e)))?;
         let mut at = 0;
@@ -207,7 +207,7 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
             })?;
             at += want as u64;
             hash.update(&buf);
-            out.hand(CheckpointPart::Data(buf))?;
+            out.send(CheckpointPart::Data(buf))?;
         }
         if *hash.finalize().as_bytes() != table.blake3 {
             // The receiver would notice too, but not know whose disk is damaged.
@@ -219,12 +219,12 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
     Ok(())
 }
 
-fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &AtomicBool) -> Received<StagedCopy> {
+fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &AtomicBool) -> FetchResult<StagedCopy> {
     let env = &driver.env;
     let dir = driver.settings.dir.join(INCOMING);
     let first = parts.blocking_recv();
     let Some(CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes }) = first else {
-        return peer("the peer sent no checkpoint");
+        return peer_error("the peer sent no checkpoint");
     };
     remove_dir(env, &dir)?;
     let needed = total_bytes.saturating_add(driver.settings.options.segment_bytes);
@@ -233,7 +233,7 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
     if let Ok(free) = free
         && free < needed
     {
-        return peer(format!("the copy needs {} MiB on this disk, {} MiB are free", needed >> 20, free >> 20));
+        return peer_error(format!("the copy needs {} MiB on this disk, {} MiB are free", needed >> 20, free >> 20));
     }
     let tables = dir.join("tables");
     env.fs.create_dir_all(&tables).map_err(|e| Error::io("create", &tables, e))?;
@@ -245,20 +245,20 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
             }
             CheckpointPart::Data(data) => match &mut open {
                 Some(table) => table.write(&data)?,
-                None => return peer("the peer sent data without a table"),
+                None => return peer_error("the peer sent data without a table"),
             },
-            CheckpointPart::Start { .. } => return peer("the peer started twice"),
+            CheckpointPart::Start { .. } => return peer_error("the peer started twice"),
         }
     }
     if !whole.load(Ordering::Acquire) {
-        return peer("the transfer ended early");
+        return peer_error("the transfer ended early");
     }
     finish_table(open)?;
     env.fs.sync_dir(&tables).map_err(|e| Error::failed_sync(&tables, e))?;
     let options = &driver.settings.options;
     let builder = Builder::create(env.clone(), &dir, options, Some(&manifest))?;
     if builder.position() != position {
-        return peer("the checkpoint is not at the position that was announced");
+        return peer_error("the checkpoint is not at the position that was announced");
     }
     builder.finish_seed(Identity { cluster, timeline })?;
     let keep = match driver.store() {
@@ -272,7 +272,7 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
     Ok(StagedCopy::new(end, keep, env.clock.wall()))
 }
 
-fn finish_table(table: Option<Incoming>) -> Received<()> {
+fn finish_table(table: Option<Incoming>) -> FetchResult<()> {
     table.map_or(Ok(()), Incoming::finish)
 }
 
@@ -293,9 +293,9 @@ impl Incoming {
         Ok(Self { path, file, hash: blake3::Hasher::new(), written: 0, bytes, blake3 })
     }
 
-    fn write(&mut self, data: &[u8]) -> Received<()> {
+    fn write(&mut self, data: &[u8]) -> FetchResult<()> {
         if self.written + data.len() as u64 > self.bytes {
-            return peer("the peer sent more of a table than announced");
+            return peer_error("the peer sent more of a table than announced");
         }
         self.file.write_all_at(data, self.written).map_err(|e| Error::io("write", &self.path, e))?;
         self.hash.update(data);
@@ -303,9 +303,9 @@ impl Incoming {
         Ok(())
     }
 
-    fn finish(self) -> Received<()> {
+    fn finish(self) -> FetchResult<()> {
         if self.written != self.bytes || *self.hash.finalize().as_bytes() != self.blake3 {
-            return peer(format!("{} arrived damaged", self.path.display()));
+            return peer_error(format!("{} arrived damaged", self.path.display()));
         }
         Ok(self.file.sync_data().map_err(|e| Error::failed_sync(&self.path, e))?)
     }

@@ -23,7 +23,7 @@ const BUFFERED_BYTES_MAX: usize = 8 << 20;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a stream from the primary ended.
-enum Outcome {
+enum StreamEnd {
     /// Look again which primary to follow.
     TryAgain,
     /// The local log does not connect to the primary's.
@@ -49,19 +49,19 @@ impl Driver {
         addr: &str,
     ) -> Result<Option<StagedCopy>> {
         let epoch = self.inner().core.promise().epoch;
-        let outcome = tokio::select! {
-            outcome = self.stream_from(store, primary, addr, epoch) => match outcome {
+        let end = tokio::select! {
+            end = self.stream_from(store, primary, addr, epoch) => match end {
                 // It may be over soon, and then the node continues.
                 Err(e) if e.is_shortage() => {
                     self.set_trouble(Some(e.to_string()));
-                    Outcome::TryAgain
+                    StreamEnd::TryAgain
                 }
-                outcome => outcome?,
+                end => end?,
             },
             // The stream of an old primary ends at once.
             () = self.until_not_accepted(epoch, primary) => return Ok(None),
         };
-        if matches!(outcome, Outcome::TryAgain) {
+        if matches!(end, StreamEnd::TryAgain) {
             if self.transport.is_refused(addr, self.times().lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }
@@ -69,7 +69,7 @@ impl Driver {
             return Ok(None);
         }
         // The old data stays in use until the new copy is complete.
-        match self.fetch(addr).await {
+        match self.fetch_copy(addr).await {
             Ok(copy) => Ok(Some(copy)),
             Err(e) => self.fetch_failed(e).await.map(|()| None),
         }
@@ -90,7 +90,7 @@ impl Driver {
         primary: Peer,
         addr: &str,
         epoch: Epoch,
-    ) -> Result<Outcome> {
+    ) -> Result<StreamEnd> {
         let times = self.times();
         let identity = store.identity();
         let last = store.log().last();
@@ -106,26 +106,26 @@ impl Driver {
             commit: store.committed().get(),
         };
         let opened = tokio::time::timeout(times.timeout, self.transport.replicate(addr, hello)).await;
-        let Ok(Ok((acks, mut messages))) = opened else { return Ok(Outcome::TryAgain) };
+        let Ok(Ok((acks, mut messages))) = opened else { return Ok(StreamEnd::TryAgain) };
         let received = watch::Sender::new(Received::default());
-        let acking = Arc::clone(self).acknowledge(Arc::clone(store), epoch, primary, received.subscribe(), acks);
+        let acking = Arc::clone(self).send_acks(Arc::clone(store), epoch, primary, received.subscribe(), acks);
         let acking = tokio::spawn(acking);
         let _acking = AbortOnDrop(acking.abort_handle());
         let mut matched = Lsn::ZERO;
         let mut patience = times.timeout;
         loop {
             let message = tokio::time::timeout(patience, messages.recv()).await;
-            let Ok(Some(Ok(message))) = message else { return Ok(Outcome::TryAgain) };
+            let Ok(Some(Ok(message))) = message else { return Ok(StreamEnd::TryAgain) };
             patience = MESSAGE_TIMEOUT;
             match message {
                 FromPrimary::Welcome(welcome) => match self.on_welcome(store, primary, epoch, last, welcome).await? {
                     Ok(from) => matched = from,
-                    Err(outcome) => return Ok(outcome),
+                    Err(end) => return Ok(end),
                 },
                 FromPrimary::Append { records, commit, sent_at_us, current_at } => {
-                    match self.take_records(store, primary, epoch, &records, commit, matched)? {
+                    match self.append_records(store, primary, epoch, &records, commit, matched)? {
                         Some(last) => matched = last,
-                        None => return Ok(Outcome::TryAgain),
+                        None => return Ok(StreamEnd::TryAgain),
                     }
                     self.follow_silent_clock(store, primary, sent_at_us);
                     if let Some(time) = current_at {
@@ -137,7 +137,7 @@ impl Driver {
                 }
                 FromPrimary::Refusal(why) => {
                     self.set_trouble(Some(why));
-                    return Ok(Outcome::TryAgain);
+                    return Ok(StreamEnd::TryAgain);
                 }
             }
         }
@@ -151,7 +151,7 @@ impl Driver {
         epoch: Epoch,
         hello_last: Position,
         welcome: Welcome,
-    ) -> Result<std::result::Result<Lsn, Outcome>> {
+    ) -> Result<std::result::Result<Lsn, StreamEnd>> {
         Ok(match welcome.next {
             Next::Stream(from) => {
                 self.set_trouble(None);
@@ -166,25 +166,25 @@ impl Driver {
                 }
                 Ok(from.prev())
             }
-            Next::Truncate(to) => self.cut(store, primary, epoch, hello_last, to).await.map(Err)?,
-            Next::Checkpoint => Err(Outcome::NeedsCheckpoint),
+            Next::Truncate(to) => self.truncate_tail(store, primary, epoch, hello_last, to).await.map(Err)?,
+            Next::Checkpoint => Err(StreamEnd::NeedsCheckpoint),
         })
     }
 
     /// Cuts the uncommitted tail, if this is still the log that the primary compared, and still the primary.
-    async fn cut(
+    async fn truncate_tail(
         self: &Arc<Self>,
         store: &Arc<Store>,
         primary: Peer,
         epoch: Epoch,
         hello_last: Position,
         to: Lsn,
-    ) -> Result<Outcome> {
+    ) -> Result<StreamEnd> {
         let this = Arc::clone(self);
         let target = Arc::clone(store);
         let acknowledged = self.tail_may_be_acknowledged();
         let cut = blocking(move || {
-            let _gate = this.gate();
+            let _append_lock = this.append_lock();
             let is_same = target.log().last() == hello_last && this.inner().core.accepts(epoch, primary.disk);
             if is_same { target.cut_above(to, acknowledged) } else { Ok(None) }
         });
@@ -200,15 +200,15 @@ impl Driver {
                         self.report_lost_tail(cut);
                     }
                 }
-                Ok(Outcome::TryAgain)
+                Ok(StreamEnd::TryAgain)
             }
-            Err(Error::BelowCommit { .. }) => Ok(Outcome::NeedsCheckpoint),
+            Err(Error::BelowCommit { .. }) => Ok(StreamEnd::NeedsCheckpoint),
             Err(e) => Err(e),
         }
     }
 
     /// Appends records, unless another primary was accepted meanwhile. Returns the end of the matched log.
-    fn take_records(
+    fn append_records(
         self: &Arc<Self>,
         store: &Store,
         primary: Peer,
@@ -217,8 +217,8 @@ impl Driver {
         commit: Lsn,
         matched: Lsn,
     ) -> Result<Option<Lsn>> {
-        let take = || {
-            let _gate = self.gate();
+        let append = || {
+            let _append_lock = self.append_lock();
             if !self.inner().core.accepts(epoch, primary.disk) {
                 return Ok(None);
             }
@@ -247,9 +247,9 @@ impl Driver {
         // Few records are only copied into memory. `block_in_place` would wake another thread, which takes longer. Many
         // records may have to wait for the disk.
         if records.len() <= SMALL_BYTES && store.log().buffered_bytes() <= BUFFERED_BYTES_MAX {
-            take()
+            append()
         } else {
-            tokio::task::block_in_place(take)
+            tokio::task::block_in_place(append)
         }
     }
 }
@@ -257,7 +257,7 @@ impl Driver {
 impl Driver {
     /// Acknowledges every message of the primary. An acknowledgement waits until the records of the message are durable, but
     /// only for a limited time, so that the primary does not consider this node dead.
-    async fn acknowledge(
+    async fn send_acks(
         self: Arc<Self>,
         store: Arc<Store>,
         epoch: Epoch,
@@ -269,24 +269,24 @@ impl Driver {
         let mut answered = 0;
         let mut late_at = Instant::now();
         loop {
-            let r = *received.borrow_and_update();
+            let newest = *received.borrow_and_update();
             let on_disk = store.durable().get();
-            let durable = on_disk.min(r.last);
+            let durable = on_disk.min(newest.last);
             // Before the first message, it is not known how much of the log is the primary's.
-            let is_new = r.messages > answered;
-            let is_due = on_disk >= r.last || Instant::now() >= late_at;
-            if is_new && is_due || r.messages > 0 && durable > acked {
+            let is_new = newest.messages > answered;
+            let is_due = on_disk >= newest.last || Instant::now() >= late_at;
+            if is_new && is_due || newest.messages > 0 && durable > acked {
                 if !self.inner().core.accepts(epoch, primary.disk) {
                     // These may be the records of another primary already.
                     return;
                 }
                 let applied = store.applied().get();
                 let time = self.now();
-                let ack = Ack { epoch, durable, applied, sent_at_us: r.sent_at_us, time };
+                let ack = Ack { epoch, durable, applied, sent_at_us: newest.sent_at_us, time };
                 if acks.send(ack).await.is_err() {
                     return;
                 }
-                (acked, answered, late_at) = (durable, r.messages, Instant::now() + 2 * Times::SITE.heartbeat);
+                (acked, answered, late_at) = (durable, newest.messages, Instant::now() + 2 * Times::SITE.heartbeat);
                 continue;
             }
             let goes_on = tokio::select! {

@@ -111,7 +111,7 @@ pub struct Driver {
     clocks: Mutex<Clocks>,
     /// Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
     /// covers every record that was accepted before it.
-    gate: Mutex<()>,
+    append_lock: Mutex<()>,
     /// The log that each replica still needs, connected or not, up to the retained bytes.
     slots: Mutex<BTreeMap<DiskId, Arc<Slot>>>,
     /// Keeps the log after a start until it is known to be part of the cluster's history. If it is not, the records that
@@ -181,7 +181,7 @@ impl Driver {
             lag: lag::Published::default(),
             peers: Mutex::default(),
             clocks: Mutex::default(),
-            gate: Mutex::default(),
+            append_lock: Mutex::default(),
             slots: Mutex::default(),
             history: Mutex::default(),
             cluster: watch::Sender::default(),
@@ -237,8 +237,8 @@ impl Driver {
         self.store().map_or(none, |s| s.identity())
     }
 
-    fn gate(&self) -> MutexGuard<'_, ()> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+    fn append_lock(&self) -> MutexGuard<'_, ()> {
+        self.append_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn last(&self) -> Position {

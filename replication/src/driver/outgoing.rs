@@ -67,7 +67,7 @@ impl<T> Outgoing<T> {
     ///
     /// # Errors
     /// The receiver closed the connection, or accepts nothing. Send no more then.
-    pub(super) fn hand(&self, part: T) -> Result<(), String> {
+    pub(super) fn send(&self, part: T) -> Result<(), String> {
         let sent = self.0.blocking_send(Item::Part(part));
         sent.map_err(|_| "the receiver closed the connection, or its disk hangs".to_owned())
     }
@@ -88,7 +88,7 @@ mod tests {
     /// Sends numbers until that fails.
     fn endless(out: Outgoing<u64>) -> String {
         for n in 0.. {
-            if let Err(why) = out.hand(n) {
+            if let Err(why) = out.send(n) {
                 out.end(Err(why.clone()));
                 return why;
             }
@@ -114,7 +114,7 @@ mod tests {
         for (ended, heard) in [(Ok(()), None), (Err("damaged".to_owned()), Some(Err("damaged".to_owned())))] {
             let (out, mut peer) = outgoing(LONG);
             let sending = tokio::task::spawn_blocking(move || {
-                out.hand(7).unwrap();
+                out.send(7).unwrap();
                 out.end(ended);
             });
             assert_eq!((peer.recv().await, peer.recv().await), (Some(Ok(7)), heard));

@@ -36,7 +36,7 @@ impl Driver {
     /// A local error after which the node must not continue.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<Ended> {
         let ended = tokio::select! {
-            ended = self.take_part() => ended,
+            ended = self.main_loop() => ended,
             () = stop.cancelled() => Ok(Ended::Stopped),
         };
         self.is_open.store(false, Ordering::Release);
@@ -48,7 +48,7 @@ impl Driver {
         ended
     }
 
-    async fn take_part(self: &Arc<Self>) -> Result<Ended> {
+    async fn main_loop(self: &Arc<Self>) -> Result<Ended> {
         let this = Arc::clone(self);
         let there = blocking(move || {
             let mut inner = this.inner();
@@ -98,7 +98,7 @@ impl Driver {
                     if let Some(copy) = copy {
                         self.is_open.store(false, Ordering::Release);
                         let this = Arc::clone(self);
-                        blocking(move || this.complete(copy)).await?;
+                        blocking(move || this.complete_copy(copy)).await?;
                         return Ok(Ended::Replaced);
                     }
                 }
@@ -160,10 +160,10 @@ impl Driver {
             // The reason why this node could not join is over, and the copy may take long.
             self.set_trouble(None);
         }
-        match self.fetch(addr).await {
+        match self.fetch_copy(addr).await {
             Ok(copy) => {
                 self.open_store(move |this| {
-                    let copy = this.complete(copy)?;
+                    let copy = this.complete_copy(copy)?;
                     {
                         let mut inner = this.inner();
                         inner.file.promise = inner.core.must_catch_up_to(copy.catch_up_to).clone();
@@ -194,7 +194,7 @@ impl Driver {
         loop {
             until_damaged(store).await?;
             tracing::warn!("the data of this node is damaged; copying the primary's");
-            match self.fetch(addr).await {
+            match self.fetch_copy(addr).await {
                 Ok(copy) => return Ok(copy),
                 Err(e) => self.fetch_failed(e).await?,
             }

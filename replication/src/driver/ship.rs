@@ -16,7 +16,7 @@ use super::status::PeerProgress;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{Driver, blocking};
 use crate::core::{Event, Times};
-use crate::lineage::{Join, LogFacts, join};
+use crate::lineage::{Comparison, LogFacts, compare};
 use crate::rule::NodeId;
 
 /// Maximum size of the records in one message, in bytes.
@@ -33,12 +33,12 @@ pub(super) struct ReplicaStreams {
     pub(super) progress: PeerProgress,
 }
 
-struct Facts<'a> {
+struct StoreLog<'a> {
     store: &'a Store,
     epochs: Vec<(Epoch, Lsn)>,
 }
 
-impl LogFacts for Facts<'_> {
+impl LogFacts for StoreLog<'_> {
     fn last(&self) -> Position {
         self.store.log().last()
     }
@@ -67,13 +67,13 @@ impl Driver {
         let (tx, rx) = mpsc::channel(WINDOW);
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            match this.admit(&hello).await {
+            match this.answer_hello(&hello).await {
                 Ok((store, welcome)) => {
                     let next = welcome.next;
                     if tx.send(FromPrimary::Welcome(welcome)).await.is_ok()
                         && let Next::Stream(from) = next
                     {
-                        this.stream(&store, &hello, from, acks, &tx).await;
+                        this.serve_stream(&store, &hello, from, acks, &tx).await;
                     }
                 }
                 Err(Some(why)) => {
@@ -87,7 +87,10 @@ impl Driver {
     }
 
     /// Compares the logs. Returns the reason for a refusal, or `None` if this node does not lead the replica's epoch.
-    async fn admit(self: &Arc<Self>, hello: &Hello) -> std::result::Result<(Arc<Store>, Welcome), Option<String>> {
+    async fn answer_hello(
+        self: &Arc<Self>,
+        hello: &Hello,
+    ) -> std::result::Result<(Arc<Store>, Welcome), Option<String>> {
         let me = self.me();
         if hello.protocol != PROTOCOL {
             return Err(Some(format!(
@@ -110,19 +113,19 @@ impl Driver {
                 hello.from.node, hello.cluster, own.cluster
             )));
         }
-        let facts = Arc::clone(store);
+        let own_store = Arc::clone(store);
         let this = Arc::clone(self);
         let said = hello.clone();
         let decided = blocking(move || {
-            let epochs = facts.epochs()?;
+            let epochs = own_store.epochs()?;
             this.measure_loss(&said, &epochs);
-            join(&Facts { store: &facts, epochs }, said.last, said.commit)
+            compare(&StoreLog { store: &own_store, epochs }, said.last, said.commit)
         });
         let has_other_history = hello.timeline != own.timeline;
         let next = match decided.await.map_err(|e| Some(e.to_string()))? {
-            Join::Stream { from } => Next::Stream(from),
-            Join::Truncate { to } if !has_other_history => Next::Truncate(to),
-            Join::Diverged | Join::Checkpoint | Join::Truncate { .. } => Next::Checkpoint,
+            Comparison::Stream { from } => Next::Stream(from),
+            Comparison::Truncate { to } if !has_other_history => Next::Truncate(to),
+            Comparison::Diverged | Comparison::Checkpoint | Comparison::Truncate { .. } => Next::Checkpoint,
         };
         Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, next }))
     }
@@ -146,7 +149,7 @@ impl Driver {
         }
     }
 
-    async fn stream(
+    async fn serve_stream(
         self: &Arc<Self>,
         store: &Arc<Store>,
         hello: &Hello,
@@ -164,7 +167,7 @@ impl Driver {
         let _ = self.step(Event::Connected { disk: replica.disk, starts, last: from.prev() });
         let newest_ack = NewestAck::default();
         let why = tokio::select! {
-            () = self.take_acks(hello, stream, acks, slot, &newest_ack) => "it closed the stream".to_owned(),
+            () = self.receive_acks(hello, stream, acks, slot, &newest_ack) => "it closed the stream".to_owned(),
             sent = self.send_records(store, epoch, from, tx, &newest_ack) => match sent {
                 Ok(()) => "the stream is over".to_owned(),
                 Err(e) => e.to_string(),
@@ -174,7 +177,7 @@ impl Driver {
         self.note_progress(replica.node, stream, |p| p.connected = false);
     }
 
-    async fn take_acks(
+    async fn receive_acks(
         self: &Arc<Self>,
         hello: &Hello,
         stream: u64,
@@ -210,7 +213,7 @@ impl Driver {
     ) -> Result<()> {
         let mut reader = store.log().reader(from)?;
         let mut sent = from.prev();
-        let mut told = Lsn::ZERO;
+        let mut sent_commit = Lsn::ZERO;
         let mut older_ack = None;
         loop {
             if self.role.borrow().epoch != epoch {
@@ -230,7 +233,7 @@ impl Driver {
             }
             let newest_ack = newest_ack.get();
             let commit = store.committed().get();
-            told = told.max(commit);
+            sent_commit = sent_commit.max(commit);
             let sent_at_us = self.env.clock.wall().0;
             // The commit LSN is current if no other node could lead when the acknowledgement arrived.
             let is_current = |arrived| commit >= self.role.borrow().epoch_start && self.is_fresh(arrived);
@@ -249,7 +252,7 @@ impl Driver {
             let stopped = |_| Error::Stopped("the store has stopped".into());
             tokio::select! {
                 at = store.appended().reached(sent.next()) => { at.map_err(stopped)?; }
-                () = tell_commit(store, told) => {}
+                () = until_commit_is_due(store, sent_commit) => {}
                 () = tokio::time::sleep(2 * Times::SITE.heartbeat) => {}
                 () = tx.closed() => return Ok(()),
             }
@@ -274,8 +277,8 @@ impl NewestAck {
 
 /// Ends a moment after the commit LSN has moved past what the replica was told: long enough for the next records to carry
 /// it, short enough for fresh reads there.
-async fn tell_commit(store: &Store, told: Lsn) {
-    if store.committed().reached(told.next()).await.is_ok() {
+async fn until_commit_is_due(store: &Store, sent_commit: Lsn) {
+    if store.committed().reached(sent_commit.next()).await.is_ok() {
         tokio::time::sleep(COMMIT_DELAY).await;
     } else {
         std::future::pending::<()>().await;

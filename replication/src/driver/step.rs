@@ -140,7 +140,7 @@ impl Driver {
     /// Makes everything durable that the log contains, for a vote.
     pub(super) fn sync_log(self: &Arc<Self>, epoch: Epoch) {
         let last = {
-            let _gate = self.gate();
+            let _append_lock = self.append_lock();
             self.last()
         };
         let synced = self.store().map_or(Ok(()), |s| s.log().sync_to(last.lsn));
