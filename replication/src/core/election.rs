@@ -522,7 +522,7 @@ impl Core {
         self.promise.configuration = Some(configuration);
         self.save();
         let mut state = PrimaryState::new(epoch, in_force, destroyed, self.facts.now);
-        state.lag.failover = failover;
+        state.early_acks.failover = failover;
         self.role = Role::Primary(Box::new(state));
         self.pre_vote.reset();
         self.effects.push(Effect::StartEpoch { epoch, lossy });

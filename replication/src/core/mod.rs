@@ -7,9 +7,9 @@
 mod change;
 mod claim;
 mod distance;
+mod early_ack;
 mod election;
 mod format;
-mod lag;
 mod message;
 mod primary;
 mod silence;
@@ -27,8 +27,8 @@ use mainstay_engine::{Epoch, Lsn};
 
 pub use change::{Change, Refused};
 pub use claim::Claim;
+pub use early_ack::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use election::{Candidate, Force};
-pub use lag::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use message::{Envelope, LogEnd, Message, Peer, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
 pub use spare::{SPARE_AFTER, SPARE_AFTER_RANGE};

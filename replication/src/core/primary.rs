@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 
 use super::distance::RoundTrips;
-use super::lag::Lag;
+use super::early_ack::EarlyAcks;
 use super::{Core, Effect, Message, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
 use crate::rule::{DiskId, MemberKind, Rule, Set};
@@ -71,7 +71,7 @@ pub struct PrimaryState {
     /// Everything up to here is committed; zero until the first configuration is confirmed.
     pub(super) commit: Lsn,
     pub(super) durable: Lsn,
-    pub(super) lag: Lag,
+    pub(super) early_acks: EarlyAcks,
     pub(super) peers: BTreeMap<DiskId, PeerState>,
     /// The zones that the members report.
     pub(super) zones: BTreeMap<DiskId, String>,
@@ -106,7 +106,7 @@ impl PrimaryState {
             epoch_start: Lsn::ZERO,
             commit: Lsn::ZERO,
             durable: Lsn::ZERO,
-            lag: Lag::default(),
+            early_acks: EarlyAcks::default(),
             peers: BTreeMap::new(),
             zones: BTreeMap::new(),
             preferred_at: Duration::ZERO,
@@ -361,7 +361,7 @@ impl Core {
             && state.epoch == epoch
         {
             state.epoch_start = start;
-            state.lag.skipped_to = self.facts.last.lsn;
+            state.early_acks.skipped_to = self.facts.last.lsn;
             self.confirm_and_commit();
         }
     }
@@ -422,7 +422,8 @@ impl Core {
             let predecessors = if omits_predecessors { 1 } else { usize::MAX };
             let is_stored = configuration.active().take(predecessors).all(|r| r.is_majority(r.set(stores)));
             let acknowledged = if state.is_established { state.commit } else { state.epoch_start };
-            let acknowledged = if omits_early_records { acknowledged } else { acknowledged.max(state.lag.needed()) };
+            let acknowledged =
+                if omits_early_records { acknowledged } else { acknowledged.max(state.early_acks.needed()) };
             let rule = &configuration.rule;
             let holds = rule.commits(rule.set(|d| state.durable_on(d, me) >= acknowledged));
             is_confirmed = is_stored && (holds || omits_old_records);

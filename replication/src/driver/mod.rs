@@ -7,9 +7,9 @@ mod checkpoint;
 mod clocks;
 mod damaged;
 mod disk;
+mod early_ack;
 mod follow;
 mod freshness;
-mod lag;
 mod lost;
 mod outgoing;
 mod promise_file;
@@ -37,7 +37,7 @@ use tokio::sync::watch;
 
 pub use clocks::{ClockDifference, Sender};
 pub use damaged::{give_up_disk, readable_promise};
-pub use lag::FailoverLoss;
+pub use early_ack::FailoverLoss;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::NotDone;
@@ -106,7 +106,7 @@ pub struct Driver {
     ready: watch::Sender<bool>,
     role: watch::Sender<RoleView>,
     leadership: watch::Sender<Leadership>,
-    lag: lag::Published,
+    early_acks: early_ack::Published,
     peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
     clocks: Mutex<Clocks>,
     /// Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
@@ -178,7 +178,7 @@ impl Driver {
             ready: watch::Sender::new(false),
             role: watch::Sender::new(RoleView::default()),
             leadership: watch::Sender::new(Leadership::default()),
-            lag: lag::Published::default(),
+            early_acks: early_ack::Published::default(),
             peers: Mutex::default(),
             clocks: Mutex::default(),
             append_lock: Mutex::default(),

@@ -166,7 +166,7 @@ impl Driver {
             true
         });
         self.publish_leadership(inner);
-        self.publish_lag(core);
+        self.publish_early_acks(core);
         let (role, epoch_start, is_handing_over) = match core.role() {
             Role::Primary(state) if state.epoch_start() > Lsn::ZERO => {
                 (RoleName::Primary, state.epoch_start(), state.is_handing_over())

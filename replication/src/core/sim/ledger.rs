@@ -27,7 +27,7 @@ pub(super) struct Ledger {
     configured: BTreeMap<Number, Configured>,
     last: Option<(Number, bool)>,
     pub(super) reads: usize,
-    pub(super) early: super::lag::Early,
+    pub(super) early: super::bounded_loss::Early,
 }
 
 impl Ledger {

@@ -3,7 +3,7 @@
 //! `MAINSTAY_SEED=N` runs one seed, `MAINSTAY_TRACE=1` prints what happens, and `MAINSTAY_SIM_SECONDS=N` sets how long
 //! new seeds are tried.
 
-mod lag;
+mod bounded_loss;
 mod ledger;
 mod omissions;
 mod scenario;

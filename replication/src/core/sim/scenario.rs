@@ -249,7 +249,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             rejoin: false,
             mode: Some(mode),
             min_in_sync,
-            policy: super::lag::first_policy(mix, mode),
+            policy: super::bounded_loss::first_policy(mix, mode),
             seed: w.below(u64::MAX),
         };
         // Clocks may differ in speed by less than the part of a lease that a primary leaves unused.
@@ -388,7 +388,7 @@ pub(super) fn inject(w: &mut World, fault: Fault) {
         Fault::Promote => w.event(i, Event::Force(Force::default())),
         Fault::PrimaryGone => w.event(i, Event::PrimaryGone),
         Fault::ChangeMode | Fault::Remove | Fault::Join | Fault::HandOver => change(w, fault, i, &primaries),
-        Fault::Bound => super::lag::change_bound(w, &primaries),
+        Fault::Bound => super::bounded_loss::change_bound(w, &primaries),
         Fault::Reject | Fault::RestartOthers => leave_alone(w, fault, &primaries),
     }
 }

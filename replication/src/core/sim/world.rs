@@ -226,7 +226,7 @@ impl World {
         Facts {
             now: self.clock(i),
             last: disk.end(disk.records().len()),
-            log_bytes: disk.records().len() as u64 * super::lag::RECORD_BYTES,
+            log_bytes: disk.records().len() as u64 * super::bounded_loss::RECORD_BYTES,
             has_data: disk.log.is_some(),
             sync_age: self.now - began,
         }
@@ -406,7 +406,7 @@ impl World {
         let before = (self.prints && event != Event::Tick).then(|| format!("{event:?}"));
         let effects = process.core.step(facts, event);
         process.effects.extend(effects);
-        super::lag::acknowledge(self, i);
+        super::bounded_loss::acknowledge(self, i);
         if let Some(event) = before {
             self.trace(i, || format!("takes {event}"));
         }

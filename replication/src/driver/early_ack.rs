@@ -45,60 +45,64 @@ impl Driver {
     /// node stops leading.
     #[must_use]
     pub const fn acknowledged(&self) -> &Watermark {
-        &self.lag.acknowledged
+        &self.early_acks.acknowledged
     }
 
     /// Whether new writes have to wait, because the replicas are `max_lag` behind.
     #[must_use]
     pub fn holds_writes(&self) -> bool {
-        *self.lag.holds_writes.borrow()
+        *self.early_acks.holds_writes.borrow()
     }
 
     /// Waits until [`Driver::holds_writes`] is false.
     pub async fn until_writes_are_free(&self) {
         // The sender is never dropped before this.
-        let _ = self.lag.holds_writes.subscribe().wait_for(|holds| !holds).await;
+        let _ = self.early_acks.holds_writes.subscribe().wait_for(|holds| !holds).await;
     }
 
     /// On a primary: what the failover to it has lost, if it may have lost anything.
     #[must_use]
     pub fn failover_loss(&self) -> watch::Receiver<Option<FailoverLoss>> {
-        self.lag.loss.subscribe()
+        self.early_acks.loss.subscribe()
     }
 
     /// The newest records that this node has cut although they may have been acknowledged.
     #[must_use]
     pub fn lost_tail(&self) -> watch::Receiver<Option<CutTail>> {
-        self.lag.cut.subscribe()
+        self.early_acks.cut.subscribe()
     }
 
     /// Publishes how far the core has acknowledged writes. Runs after every event.
     pub(super) fn publish_acknowledged(&self, core: &Core) {
         let new = core.acknowledged();
-        let old = self.lag.acknowledged.get();
+        let old = self.early_acks.acknowledged.get();
         if new.lsn < old {
-            self.lag.acknowledged.reset_after_truncation(new.lsn);
+            self.early_acks.acknowledged.reset_after_truncation(new.lsn);
         } else if new.lsn > old {
-            self.lag.acknowledged.raise(new.lsn);
+            self.early_acks.acknowledged.raise(new.lsn);
         }
         if self.holds_writes() != new.holds_writes {
-            self.lag.holds_writes.send_replace(new.holds_writes);
+            self.early_acks.holds_writes.send_replace(new.holds_writes);
         }
     }
 
     /// Publishes what changes less often.
-    pub(super) fn publish_lag(&self, core: &Core) {
+    pub(super) fn publish_early_acks(&self, core: &Core) {
         if core.acknowledges_early() {
-            self.lag.may_be_acknowledged.store(true, Ordering::Relaxed);
+            self.early_acks.may_be_acknowledged.store(true, Ordering::Relaxed);
             if let Some(store) = self.store().filter(|_| core.leads().is_some()) {
                 let proved = core.leadership().proved.min(self.now());
-                let mut freshness = self.lag.freshness.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut freshness = self.early_acks.freshness.lock().unwrap_or_else(PoisonError::into_inner);
                 freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
             }
         }
         let loss = core.leads().zip(core.failover());
-        if self.lag.loss.borrow().map(|l| (l.epoch, l.failover)) != loss {
-            self.lag.loss.send_replace(loss.map(|(epoch, failover)| FailoverLoss { epoch, failover, records: None }));
+        if self.early_acks.loss.borrow().map(|l| (l.epoch, l.failover)) != loss {
+            self.early_acks.loss.send_replace(loss.map(|(epoch, failover)| FailoverLoss {
+                epoch,
+                failover,
+                records: None,
+            }));
         }
     }
 
@@ -107,12 +111,12 @@ impl Driver {
         if applied >= self.acknowledged().get() {
             return Duration::MAX;
         }
-        self.lag.freshness.lock().unwrap_or_else(PoisonError::into_inner).current_at(applied).unwrap_or_default()
+        self.early_acks.freshness.lock().unwrap_or_else(PoisonError::into_inner).current_at(applied).unwrap_or_default()
     }
 
     /// Counts the lost records if the former primary says hello. `epochs` are those of this log, with their first LSNs.
     pub(super) fn measure_loss(&self, hello: &Hello, epochs: &[(Epoch, Lsn)]) {
-        self.lag.loss.send_if_modified(|loss| {
+        self.early_acks.loss.send_if_modified(|loss| {
             let is_awaited = |l: &&mut FailoverLoss| l.failover.from == hello.from && l.epoch == hello.epoch;
             let Some(loss) = loss.as_mut().filter(is_awaited).filter(|l| l.records.is_none()) else { return false };
             let next = epochs.iter().find(|(epoch, _)| *epoch > hello.last.epoch);
@@ -123,17 +127,17 @@ impl Driver {
 
     /// Whether records at the end of the local log may have been acknowledged although they are not committed.
     pub(super) fn tail_may_be_acknowledged(&self) -> bool {
-        self.lag.may_be_acknowledged.load(Ordering::Relaxed)
+        self.early_acks.may_be_acknowledged.load(Ordering::Relaxed)
     }
 
     /// Notes that the local log is a part of the primary's. The mode in which it was written no longer matters.
     pub(super) fn note_log_matches_primary(&self) {
         let inner = self.inner();
-        self.lag.may_be_acknowledged.store(inner.core.acknowledges_early(), Ordering::Relaxed);
+        self.early_acks.may_be_acknowledged.store(inner.core.acknowledges_early(), Ordering::Relaxed);
     }
 
     /// Reports records that were cut although they may have been acknowledged.
     pub(super) fn report_lost_tail(&self, tail: CutTail) {
-        self.lag.cut.send_replace(Some(tail));
+        self.early_acks.cut.send_replace(Some(tail));
     }
 }

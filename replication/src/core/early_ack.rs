@@ -50,7 +50,7 @@ pub struct Failover {
 
 /// What a primary knows about the records that are not committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Lag {
+pub(super) struct EarlyAcks {
     acknowledged: Acknowledged,
     /// End of the LSNs that this primary has left unused.
     pub(super) skipped_to: Lsn,
@@ -59,7 +59,7 @@ pub(super) struct Lag {
     pub(super) failover: Option<Failover>,
 }
 
-impl Lag {
+impl EarlyAcks {
     /// The records that a configuration has to hold before it is confirmed, besides the committed ones (R8).
     pub(super) fn needed(&self) -> Lsn {
         self.acknowledged.lsn.max(self.skipped_to)
@@ -96,7 +96,7 @@ impl Core {
     #[must_use]
     pub const fn acknowledged(&self) -> Acknowledged {
         match &self.role {
-            Role::Primary(state) => state.lag.acknowledged,
+            Role::Primary(state) => state.early_acks.acknowledged,
             _ => Acknowledged { lsn: Lsn::ZERO, holds_writes: false },
         }
     }
@@ -105,7 +105,7 @@ impl Core {
     #[must_use]
     pub const fn failover(&self) -> Option<Failover> {
         match &self.role {
-            Role::Primary(state) => state.lag.failover,
+            Role::Primary(state) => state.early_acks.failover,
             _ => None,
         }
     }
@@ -127,19 +127,19 @@ impl Core {
             max_lag.is_some() && (now < self.leadership().read_lease_until || omits!(self, EarlyReadLease));
         let (omits_bound, omits_count) = (omits!(self, MaxLag), omits!(self, UncommittedMax));
         let Role::Primary(state) = &mut self.role else { return };
-        let lag = &mut state.lag;
+        let early_acks = &mut state.early_acks;
         let Some(max_lag) = max_lag else {
-            lag.marks.clear();
-            lag.acknowledged.holds_writes = false;
+            early_acks.marks.clear();
+            early_acks.acknowledged.holds_writes = false;
             return;
         };
-        lag.note(&self.facts, state.commit);
-        let by_size = if omits_bound { Lsn::MAX } else { lag.limit(max_lag, state.commit, now) };
+        early_acks.note(&self.facts, state.commit);
+        let by_size = if omits_bound { Lsn::MAX } else { early_acks.limit(max_lag, state.commit, now) };
         let by_count = if omits_count { Lsn::MAX } else { Lsn(state.commit.0.saturating_add(UNCOMMITTED_MAX)) };
         let limit = by_size.min(by_count);
-        lag.acknowledged.holds_writes = self.facts.last.lsn > limit;
+        early_acks.acknowledged.holds_writes = self.facts.last.lsn > limit;
         if is_confirmed && has_read_lease {
-            lag.acknowledged.lsn = lag.acknowledged.lsn.max(limit.min(state.durable));
+            early_acks.acknowledged.lsn = early_acks.acknowledged.lsn.max(limit.min(state.durable));
         }
     }
 
