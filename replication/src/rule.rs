@@ -87,9 +87,9 @@ impl FromStr for Mode {
 pub enum MemberKind {
     /// Votes, and holds the data.
     Voter,
-    /// Votes, and stores no data.
+    /// Votes, and stores no data (R28).
     Witness,
-    /// Receives the log, but neither votes nor counts for a commit.
+    /// Receives the log, but neither votes nor counts for a commit (R29).
     Learner,
     /// A learner that becomes a voter once it has caught up.
     Joining,
@@ -306,7 +306,7 @@ impl Rule {
     }
 
     /// Whether the other nodes could not commit anything among themselves. Then every committed record is on one of
-    /// `nodes`. `nodes` must leave out the voters that cannot vouch for their log.
+    /// `nodes` (R4). `nodes` must leave out the voters that cannot vouch for their log.
     #[must_use]
     pub fn is_blocked_by(&self, nodes: Set) -> bool {
         !self.commits(Set(!nodes.0))

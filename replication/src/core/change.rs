@@ -237,7 +237,7 @@ impl Core {
         }
     }
 
-    /// Lets learners that have caught up vote, and keeps the in-sync set true (R12 to R14).
+    /// Gives a vote to new members that have caught up (R14), and updates the in-sync set (R12, R13).
     pub(super) fn adjust_members(&mut self) {
         self.note_who_keeps_up();
         let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else { return };
@@ -365,7 +365,7 @@ impl Core {
         candidates.max_by_key(|m| (m.in_sync, goes_first(m), durable(m), std::cmp::Reverse(m.node))).map(|m| m.disk)
     }
 
-    /// Asks a replica to lead. From now on this node must not use its leases.
+    /// Asks a replica to lead. From now on this node must not use its read leases.
     pub(super) fn ask_to_take_over(&mut self, disk: DiskId) {
         let epoch = self.promise.epoch;
         let addr = self.rule().and_then(|r| r.member(disk)).map(|m| m.addr.clone()).unwrap_or_default();

@@ -1,4 +1,6 @@
 //! Whether this node may lead, as far as the server knows of other clusters with the same data.
+//!
+//! The server also uses this to keep an empty node from creating a cluster while it may belong to one (R0).
 
 use super::{Core, Role};
 

@@ -67,12 +67,12 @@ pub(super) struct PreVote {
 }
 
 impl PreVote {
-    /// There is a primary.
+    /// Forgets everything, because there is a primary.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// A vote was given: its candidate gets the time to win.
+    /// A vote was given: its candidate gets the time to win (R20).
     pub(super) fn postpone(&mut self, now: Duration, times: Times) {
         self.wait_until = now + 2 * times.lease;
     }
@@ -258,7 +258,7 @@ impl Core {
         }
     }
 
-    /// Stands if this node would win and is the best candidate, or if better ones have had their time (R18, R19).
+    /// Becomes a candidate if this node would win, and no better candidate still has its turn (R18, R19, R33).
     fn maybe_campaign(&mut self) {
         let times = self.times();
         let now = self.facts.now;
@@ -290,8 +290,8 @@ impl Core {
             able && m.kind == MemberKind::Voter && rank(m) < rank(me)
         };
         let better = configuration.rule.members.iter().filter(is_better).count();
-        // The lease of the old primary ends for all candidates at about the same time. Count from there, so that they do not
-        // all stand at once.
+        // The read lease of the old primary ends for all candidates at about the same time. Count from there, so that they
+        // do not all stand at once.
         let since = self.pre_vote.since.unwrap_or(now).max(self.read_lease_until).max(self.may_vote_from);
         // If the old primary only restarts, its acknowledged writes need not be lost (R27).
         let may_lose = self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime);
@@ -316,7 +316,7 @@ impl Core {
     pub(super) fn on_force(&mut self, force: Force) {
         let refuse = |core: &mut Self, why: String| core.effects.push(Effect::Refused(Refused(why)));
         if matches!(self.role, Role::Primary(_)) && self.claim == Claim::Disputed && force.accept_loss {
-            // The operator decides for this cluster. This node gives up its leases, so the voters need not wait for them.
+            // The operator decides for this cluster. This node gives up its read leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
         }
         if let (Claim::Denied(why), false) = (&self.claim, force.accept_loss) {

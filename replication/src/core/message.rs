@@ -59,7 +59,7 @@ pub enum Message {
     RequestVote {
         /// The epoch that it wants to lead.
         epoch: Epoch,
-        /// The epoch whose primary has given up its leases in favor of this candidate.
+        /// The epoch whose primary has given up its read leases in favor of this candidate.
         take_over: Option<Epoch>,
     },
     /// The answer to a candidate.
@@ -90,7 +90,7 @@ pub enum Message {
         sent: Duration,
         /// The configuration that the node has on disk.
         held: Option<(Number, bool)>,
-        /// Whether the voter granted a lease.
+        /// Whether the voter granted a read lease.
         lease: bool,
         /// Age of the oldest unfinished sync on this node.
         sync_age: Duration,

@@ -2,7 +2,8 @@
 //!
 //! It is a state machine without I/O: events go in, effects come out, and time is part of the input. The driver carries
 //! out the effects of one event, in order, before it passes the next event or appends a record. The simulation does the
-//! same with simulated disks and an in-memory network. The rules are numbered as in `docs/failover.md`.
+//! same with simulated disks and an in-memory network. The [crate's introduction](crate) explains the protocol, and
+//! `docs/failover.md` defines the numbered rules.
 
 mod change;
 mod claim;
@@ -70,7 +71,7 @@ impl Promise {
 /// What the core needs to know of its surroundings, as of one event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Facts {
-    /// A clock that never goes back and advances while the machine is suspended.
+    /// A clock that never goes back and advances while the machine is suspended (R24).
     pub now: Duration,
     /// End of the local log.
     pub last: LogEnd,
@@ -240,9 +241,9 @@ pub struct Core {
     role: Role,
     facts: Facts,
     effects: Vec<Effect>,
-    /// Until then this node votes for nobody but the primary that it follows (R22).
+    /// Until then this node votes for no candidate, unless the primary has given up its read leases (R22).
     read_lease_until: Duration,
-    /// A restarted voter does not remember its leases, so it votes only from then on (R23).
+    /// A restarted voter does not remember its read leases, so it votes only from then on (R23).
     may_vote_from: Duration,
     /// When the primary was last heard from.
     primary_heard_at: Option<Duration>,
@@ -250,9 +251,9 @@ pub struct Core {
     moved: BTreeMap<DiskId, (String, String)>,
     /// When this node tried to hand over to a preferred zone (R33).
     returns: Vec<Duration>,
-    /// A vote that waits for the lease to end.
+    /// A vote that waits for the read lease to end.
     deferred_vote: Option<voter::VoteRequest>,
-    /// The voter whose vote is stored and waits for the log to be synced.
+    /// A vote that is stored, and waits for the log to be synced.
     voting_for: Option<voter::VoteRequest>,
     pre_vote: election::PreVote,
     claim: Claim,
@@ -299,7 +300,7 @@ pub enum Omitted {
     MaxLag,
     /// R26: only a limited number of records is acknowledged before their commit.
     UncommittedMax,
-    /// R27: the primary acknowledges early only while it has leases.
+    /// R27: the primary acknowledges early only while it has read leases.
     EarlyReadLease,
     /// R27: only the policy allows a failover that may lose acknowledged writes.
     LossPolicy,
@@ -315,7 +316,7 @@ pub enum Omitted {
     SpareWaits,
     /// R30: a voter or a spare with a new disk keeps its part.
     KeptPart,
-    /// R22: a voter waits until its lease has ended.
+    /// R22: a voter waits until its read lease has ended.
     ReadLease,
     /// R23: a restarted voter waits.
     RestartWait,
@@ -329,11 +330,11 @@ pub enum Omitted {
     AllRoundTrips,
     /// R34: the times get shorter only clearly below the round trip at which they got longer.
     SteadyTimes,
-    /// R34: a restarted voter waits for the lease of its configuration.
+    /// R34: a restarted voter waits for the read lease of its configuration.
     RestartTimes,
-    /// R34: a lease is as long as the times of the configuration only if the voter holds these times.
+    /// R34: a read lease is as long as the times of the configuration only if the voter holds these times.
     HeldTimes,
-    /// R34: when the times change, the primary no longer counts on the long leases that it has.
+    /// R34: when the times change, the primary no longer counts on the long read leases that it has.
     OldReadLeases,
     /// Nobody writes what a member cannot read.
     Format,
@@ -526,6 +527,7 @@ impl Core {
     }
 
     fn on_envelope(&mut self, envelope: Envelope, reads: u32) {
+        // It may be meant for the disk that this node had before (R2).
         if envelope.to.is_some_and(|to| to != self.me.disk) && !omits!(self, DiskId) {
             return;
         }

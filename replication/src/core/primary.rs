@@ -28,9 +28,9 @@ pub struct PeerState {
     held: Option<(Number, bool)>,
     /// Send time of the newest heartbeat that the node answered.
     answered: Option<Duration>,
-    /// Send time of the newest heartbeat that was answered with a lease. Every lease lasts at least as long as the shortest.
+    /// Send time of the newest heartbeat that was answered with a read lease. Every lease lasts at least as long as the shortest.
     read_lease_from: Option<Duration>,
-    /// The same, for a lease by the times of the present configuration.
+    /// The same, for a read lease by the times of the present configuration.
     full_read_lease_from: Option<Duration>,
     pub(super) round_trips: RoundTrips,
     /// The newest format that the node reads, and since when it says so.
@@ -153,7 +153,7 @@ impl PrimaryState {
     }
 
     /// Notes that the configuration with this number has other times. A voter that stores it and restarts waits only for
-    /// the new lease, so the leases that it has granted before count as the shortest.
+    /// the new read lease, so the leases that it has granted before count as the shortest (R34).
     pub(super) fn change_times(&mut self, number: Number, keeps_read_leases: bool) {
         self.times_since = number;
         if !keeps_read_leases {
@@ -207,7 +207,7 @@ impl Core {
         let read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.read_lease_from);
         let full_read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.full_read_lease_from);
         let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.answered);
-        // Clocks may run at slightly different speeds.
+        // Clocks may run at slightly different speeds (R22).
         let end = |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.lease * 9 / 10));
         let read_lease_until =
             end(read_lease_from, Times::SITE).max(end(full_read_lease_from, self.times())).unwrap_or_default();
@@ -303,7 +303,7 @@ impl Core {
         })
     }
 
-    /// Sends a heartbeat to every member, with the configuration where it is not known yet.
+    /// Sends a heartbeat to every member, with the configuration where it is not known yet (R15).
     pub(super) fn send_heartbeats(&mut self) {
         let (Role::Primary(state), Some(configuration)) = (&self.role, &self.promise.configuration) else { return };
         let epoch = state.epoch;

@@ -1,7 +1,8 @@
 //! The times of the protocol. The configuration chooses one of three sets, by the distance between the voters.
 //!
-//! While the set changes, nodes hold different ones. A voter grants a lease, and waits after a restart, by the configuration on
-//! its disk. So a primary may count on a long lease only if the voter has no other set on its disk until the lease ends.
+//! While the set changes, nodes hold different ones. A voter grants a read lease, and waits after a restart, by the
+//! configuration on its disk. So a primary may count on a long lease only if the voter has no other set on its disk until the
+//! lease ends.
 
 use std::time::Duration;
 

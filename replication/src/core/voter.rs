@@ -1,4 +1,4 @@
-//! The voter's side: heartbeats of the primary, leases, and votes.
+//! The voter's side: heartbeats of the primary, read leases, and votes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(super) struct VoteRequest {
     candidate: Peer,
     addr: String,
     epoch: Epoch,
-    /// The primary of the current epoch has given up its leases.
+    /// The primary of the current epoch has given up its read leases.
     read_leases_given_up: bool,
 }
 
@@ -69,7 +69,7 @@ impl Core {
             self.primary_heard_at = Some(now);
             self.pre_vote.reset();
         }
-        // A voter that was asked for its vote lets its lease run out (R22).
+        // A voter that was asked for its vote lets its read lease run out (R22).
         let lease = self.deferred_vote.is_none();
         if lease {
             // By the configuration that the reply names.
@@ -112,7 +112,7 @@ impl Core {
         self.maybe_vote();
     }
 
-    /// Votes for the candidate that waits, once no lease stands against it (R1, R22, R23).
+    /// Votes for the candidate that waits, once no read lease stands against it (R1, R22, R23).
     pub(super) fn maybe_vote(&mut self) {
         let must_wait = !self.read_lease_has_ended();
         let Some(request) = self.deferred_vote.take_if(|r| r.read_leases_given_up || !must_wait) else { return };

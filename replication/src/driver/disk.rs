@@ -1,4 +1,4 @@
-//! Tests the disk of an idle node.
+//! Tests the disk of an idle node (R15).
 //!
 //! Under load, the log shows when the disk is stuck. Without this test, an idle primary would notice it only when a client
 //! writes, and the client would have to wait for the failover.

@@ -62,6 +62,7 @@ impl Driver {
             () = self.until_not_accepted(epoch, primary) => return Ok(None),
         };
         if matches!(end, StreamEnd::TryAgain) {
+            // If the process is gone, the election need not wait for the timeout (R16).
             if self.transport.is_refused(addr, self.times().lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }

@@ -150,6 +150,7 @@ impl Driver {
         staged_copy::clean(&env, &settings.dir)?;
         let has_data = Identity::read(&env, &settings.dir)?.is_some();
         if file.had_data && !has_data {
+            // Without the records that it has acknowledged, it is another member (R2).
             tracing::warn!("the data is gone; this node joins its cluster again with a new disk id");
             file = PromiseFile { starts: file.starts, ..Default::default() };
         }

@@ -237,7 +237,7 @@ impl Driver {
             let sent_at_us = self.env.clock.wall().0;
             // The commit LSN is current if no other node could lead when the acknowledgement arrived.
             let is_current = |arrived| commit >= self.role.borrow().epoch_start && self.is_fresh(arrived);
-            // Without a lease, only the next heartbeat proves that. Under load, there is a newer acknowledgement by then.
+            // Without a read lease, only the next heartbeat proves that. Under load, there is a newer acknowledgement by then.
             let proved =
                 [newest_ack, older_ack].into_iter().flatten().find(|(at, _, lsn)| commit >= *lsn && is_current(*at));
             older_ack = older_ack.filter(|_| proved.is_none()).or(newest_ack);

@@ -238,7 +238,7 @@ impl Driver {
     }
 
     /// Whether this node is a primary that can answer reads, and enough nodes have answered a heartbeat that is younger than
-    /// `age`. Leases do not count.
+    /// `age`. Read leases do not count.
     #[must_use]
     pub fn was_followed_within(&self, age: Duration) -> bool {
         let proved = self.leadership.borrow().proved;
@@ -250,7 +250,7 @@ impl Driver {
         self.settings.read_leases && self.env.clock.monotonic() < until
     }
 
-    /// Waits until [`Driver::is_fresh`] holds. With leases that is at once; without them it takes one round of messages.
+    /// Waits until [`Driver::is_fresh`] holds. With read leases that is at once; without them it takes one round of messages.
     pub async fn fresh(&self, arrived: Duration) {
         let mut leadership = self.leadership.subscribe();
         while !self.is_fresh(arrived) {

@@ -1,7 +1,7 @@
 //! The only way into the core: an event goes in, and its effects are carried out.
 //!
 //! Every effect is carried out in order while the core's lock is held, so no later event can rely on a promise that is not
-//! on disk yet.
+//! on disk yet (R1).
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
