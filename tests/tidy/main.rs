@@ -13,6 +13,7 @@ mod documents;
 mod functions;
 mod fuzzing;
 mod layers;
+mod rules;
 mod words;
 
 use std::path::{Path, PathBuf};
