@@ -265,7 +265,7 @@ impl Core {
         let since = state.since();
         let is_established = state.is_established;
         let (_, next, noted) = state.earlier_commit;
-        if now.saturating_sub(noted) >= times.lease {
+        if now.saturating_sub(noted) >= times.read_lease {
             state.earlier_commit = (next, state.commit, now);
         }
         let needed = state.earlier_commit.0.max(state.epoch_start);
@@ -355,7 +355,7 @@ impl Core {
         let durable = |m: &Member| state.peers.get(&m.disk).map_or(Lsn::ZERO, |p| p.durable);
         let is_here = |m: &Member| {
             let heard = state.peers.get(&m.disk).and_then(|p| p.heard);
-            heard.is_some_and(|at| now.saturating_sub(at) < times.lease)
+            heard.is_some_and(|at| now.saturating_sub(at) < times.read_lease)
         };
         let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node);
         let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != me && is_here(m);
@@ -380,7 +380,7 @@ impl Core {
         let Role::Primary(state) = &mut self.role else { return };
         let Some(hand_over) = &mut state.hand_over else { return };
         if let Some(sent) = hand_over.sent {
-            if now.saturating_sub(sent) > 2 * times.lease {
+            if now.saturating_sub(sent) > 2 * times.read_lease {
                 self.step_down();
             }
             return;

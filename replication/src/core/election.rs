@@ -74,7 +74,7 @@ impl PreVote {
 
     /// A vote was given: its candidate gets the time to win (R20).
     pub(super) fn postpone(&mut self, now: Duration, times: Times) {
-        self.wait_until = now + 2 * times.lease;
+        self.wait_until = now + 2 * times.read_lease;
     }
 
     /// For how long this node has had no primary.
@@ -84,7 +84,7 @@ impl PreVote {
 
     /// The answers of the last probes, by disk.
     fn recent_replies(&self, now: Duration, times: Times) -> BTreeMap<DiskId, &Report> {
-        let is_recent = |at: Duration| now.saturating_sub(at) < 2 * times.lease;
+        let is_recent = |at: Duration| now.saturating_sub(at) < 2 * times.read_lease;
         self.replies.iter().filter(|(_, (at, _))| is_recent(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
     }
 }
@@ -175,7 +175,7 @@ impl Core {
         let times = self.times();
         let now = self.facts.now;
         if let Role::Candidate(candidate) = &mut self.role {
-            if now.saturating_sub(candidate.since) > 2 * times.lease {
+            if now.saturating_sub(candidate.since) > 2 * times.read_lease {
                 self.abandon_candidacy("too few voters answered");
             } else if now >= candidate.ask_at {
                 candidate.ask_at = now + 2 * times.heartbeat;
@@ -192,7 +192,7 @@ impl Core {
         }
         // After a while without any primary, the nodes that are needed are down and there is no hurry.
         self.pre_vote.probe_at =
-            now + if now.saturating_sub(since) < 5 * times.timeout { times.heartbeat } else { Times::SITE.lease };
+            now + if now.saturating_sub(since) < 5 * times.timeout { times.heartbeat } else { Times::SITE.read_lease };
         let Some(configuration) = &self.promise.configuration else { return self.create_or_join_cluster() };
         if configuration.number == Number::default()
             && configuration.rule.primary == self.me.disk
@@ -298,7 +298,7 @@ impl Core {
         let since =
             if may_lose { since.max(self.read_lease_until.max(self.may_vote_from) + times.timeout) } else { since };
         let waited = now.saturating_sub(since);
-        if waited >= times.lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
+        if waited >= times.read_lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
             self.become_candidate(None, Force::default());
         }
     }
@@ -475,7 +475,7 @@ impl Core {
         }
         self.step_down();
         self.pre_vote.failures += 1;
-        let longest = (times.lease * (1 << self.pre_vote.failures.min(4))).min(times.timeout);
+        let longest = (times.read_lease * (1 << self.pre_vote.failures.min(4))).min(times.timeout);
         self.pre_vote.wait_until = self.facts.now + self.random_below(longest);
     }
 

@@ -91,7 +91,7 @@ pub enum Message {
         /// The configuration that the node has on disk.
         held: Option<(Number, bool)>,
         /// Whether the voter granted a read lease.
-        lease: bool,
+        read_lease: bool,
         /// Age of the oldest unfinished sync on this node.
         sync_age: Duration,
     },

@@ -366,7 +366,7 @@ impl Core {
             facts: Facts { now, ..Facts::default() },
             effects: Vec::new(),
             read_lease_until: Duration::ZERO,
-            may_vote_from: now + Times::of(promise.configuration.as_ref()).lease,
+            may_vote_from: now + Times::of(promise.configuration.as_ref()).read_lease,
             primary_heard_at: None,
             moved: BTreeMap::new(),
             returns: Vec::new(),
@@ -390,7 +390,7 @@ impl Core {
         if rule == Some(Omitted::RestartWait) {
             self.may_vote_from = Duration::ZERO;
         } else if rule == Some(Omitted::RestartTimes) {
-            self.may_vote_from = self.facts.now + Times::SITE.lease;
+            self.may_vote_from = self.facts.now + Times::SITE.read_lease;
         }
     }
 
@@ -552,8 +552,8 @@ impl Core {
             Message::Heartbeat { epoch, sent, configuration, sync_age } => {
                 self.on_heartbeat(from, from_addr, epoch, sent, configuration, sync_age);
             }
-            Message::HeartbeatReply { epoch, sent, held, lease, sync_age } => {
-                self.on_heartbeat_reply(from.disk, epoch, sent, held, lease, sync_age);
+            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age } => {
+                self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
             }
             Message::Stale { epoch } => {
                 if epoch > self.promise.epoch && matches!(self.role, Role::Primary(_)) {

@@ -208,7 +208,8 @@ impl Core {
         let full_read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.full_read_lease_from);
         let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.answered);
         // Clocks may run at slightly different speeds (R22).
-        let end = |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.lease * 9 / 10));
+        let end =
+            |sent: Option<Duration>, times: Times| sent.map(|sent| sent.saturating_add(times.read_lease * 9 / 10));
         let read_lease_until =
             end(read_lease_from, Times::SITE).max(end(full_read_lease_from, self.times())).unwrap_or_default();
         Leadership { read_lease_until, proved: proved.unwrap_or_default() }

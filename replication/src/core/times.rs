@@ -16,7 +16,7 @@ pub struct Times {
     /// Interval between the messages of an idle primary.
     pub heartbeat: Duration,
     /// How long a voter promises not to vote for another candidate; also the unit of waiting in elections.
-    pub lease: Duration,
+    pub read_lease: Duration,
     /// Time without messages after which a node counts as gone.
     pub timeout: Duration,
 }
@@ -29,10 +29,10 @@ impl Times {
     /// The longest times.
     pub const WORLD: Self = Self::millis(150, 1500, 3000);
 
-    const fn millis(heartbeat: u64, lease: u64, timeout: u64) -> Self {
+    const fn millis(heartbeat: u64, read_lease: u64, timeout: u64) -> Self {
         Self {
             heartbeat: Duration::from_millis(heartbeat),
-            lease: Duration::from_millis(lease),
+            read_lease: Duration::from_millis(read_lease),
             timeout: Duration::from_millis(timeout),
         }
     }

@@ -70,14 +70,14 @@ impl Core {
             self.pre_vote.reset();
         }
         // A voter that was asked for its vote lets its read lease run out (R22).
-        let lease = self.deferred_vote.is_none();
-        if lease {
+        let read_lease = self.deferred_vote.is_none();
+        if read_lease {
             // By the configuration that the reply names.
-            self.read_lease_until = now + self.times().lease;
+            self.read_lease_until = now + self.times().read_lease;
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        self.send(addr, Some(from.disk), Message::HeartbeatReply { epoch, sent, held, lease, sync_age });
+        self.send(addr, Some(from.disk), Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age });
     }
 
     /// The local log is on disk up to `lsn`.

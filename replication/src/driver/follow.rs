@@ -63,7 +63,7 @@ impl Driver {
         };
         if matches!(end, StreamEnd::TryAgain) {
             // If the process is gone, the election need not wait for the timeout (R16).
-            if self.transport.is_refused(addr, self.times().lease).await {
+            if self.transport.is_refused(addr, self.times().read_lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }
             tokio::time::sleep(RETRY).await;

@@ -40,8 +40,8 @@ pub use damaged::{give_up_disk, readable_promise};
 pub use early_ack::FailoverLoss;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
-pub use requests::NotDone;
-pub use run::Ended;
+pub use requests::RequestError;
+pub use run::ExitReason;
 pub use signs::Sign;
 pub use staged_copy::kept_data;
 pub use status::{ClusterView, PeerProgress, RoleName, RoleView};

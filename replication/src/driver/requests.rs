@@ -9,7 +9,7 @@ use crate::rule::NodeId;
 
 /// Why an operator's request was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotDone {
+pub enum RequestError {
     /// It was refused. Nothing has changed.
     #[error(transparent)]
     Refused(#[from] Refused),
@@ -29,7 +29,7 @@ impl Driver {
     ///
     /// # Errors
     /// Why it was refused, or that the outcome is not known.
-    pub async fn change(self: &Arc<Self>, change: Change) -> Result<(), NotDone> {
+    pub async fn change(self: &Arc<Self>, change: Change) -> Result<(), RequestError> {
         let times = self.times();
         self.step(Event::Change(change))?;
         let confirmed = async {
@@ -38,14 +38,14 @@ impl Driver {
             }
         };
         let waited = tokio::time::timeout(10 * times.timeout, confirmed).await;
-        waited.map_err(|_| NotDone::Unknown("too few nodes have stored the change; it may still come into force"))
+        waited.map_err(|_| RequestError::Unknown("too few nodes have stored the change; it may still come into force"))
     }
 
     /// Gives the primary's role to another node. Returns when that node leads.
     ///
     /// # Errors
     /// Why that did not happen.
-    pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, NotDone> {
+    pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, RequestError> {
         let times = self.times();
         let mut role = self.role();
         self.step(Event::HandOver { to })?;
@@ -60,7 +60,7 @@ impl Driver {
                 let why = "the other node did not catch up in time; this node goes on as primary";
                 Err(Refused(why.into()).into())
             }
-            Err(_) => Err(NotDone::Unknown("no other node took over yet; the cluster is electing a primary")),
+            Err(_) => Err(RequestError::Unknown("no other node took over yet; the cluster is electing a primary")),
         }
     }
 
@@ -68,7 +68,7 @@ impl Driver {
     ///
     /// # Errors
     /// Why it cannot lead, or that the outcome is not known.
-    pub async fn force(self: &Arc<Self>, force: Force) -> Result<(), NotDone> {
+    pub async fn force(self: &Arc<Self>, force: Force) -> Result<(), RequestError> {
         let times = self.times();
         let mut role = self.role();
         let end = tokio::time::Instant::now() + 2 * times.timeout;
@@ -82,7 +82,9 @@ impl Driver {
         let leads = tokio::time::timeout(5 * times.timeout, role.wait_for(|r| r.role == RoleName::Primary));
         match leads.await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(NotDone::Unknown("too few voters answered in time; the cluster goes on looking for a primary")),
+            _ => {
+                Err(RequestError::Unknown("too few voters answered in time; the cluster goes on looking for a primary"))
+            }
         }
     }
 }

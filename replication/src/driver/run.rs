@@ -22,7 +22,7 @@ const DAMAGE_GRACE: Duration = Duration::from_secs(3);
 
 /// Why [`Driver::run`] ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExitReason {
     /// It was told to.
     Stopped,
     /// A new copy of the data is complete and takes the place of the old data at the next start.
@@ -34,10 +34,10 @@ impl Driver {
     ///
     /// # Errors
     /// A local error after which the node must not continue.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<Ended> {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<ExitReason> {
         let ended = tokio::select! {
             ended = self.main_loop() => ended,
-            () = stop.cancelled() => Ok(Ended::Stopped),
+            () = stop.cancelled() => Ok(ExitReason::Stopped),
         };
         self.is_open.store(false, Ordering::Release);
         if let Some(store) = self.store() {
@@ -48,7 +48,7 @@ impl Driver {
         ended
     }
 
-    async fn main_loop(self: &Arc<Self>) -> Result<Ended> {
+    async fn main_loop(self: &Arc<Self>) -> Result<ExitReason> {
         let this = Arc::clone(self);
         let there = blocking(move || {
             let mut inner = this.inner();
@@ -99,7 +99,7 @@ impl Driver {
                         self.is_open.store(false, Ordering::Release);
                         let this = Arc::clone(self);
                         blocking(move || this.complete_copy(copy)).await?;
-                        return Ok(Ended::Replaced);
+                        return Ok(ExitReason::Replaced);
                     }
                 }
                 (None, Some((_, addr))) if !is_witness => self.fetch_first_data(&addr).await?,

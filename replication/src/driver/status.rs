@@ -251,7 +251,7 @@ impl Driver {
     }
 
     /// Waits until [`Driver::is_fresh`] holds. With read leases that is at once; without them it takes one round of messages.
-    pub async fn fresh(&self, arrived: Duration) {
+    pub async fn until_fresh(&self, arrived: Duration) {
         let mut leadership = self.leadership.subscribe();
         while !self.is_fresh(arrived) {
             if leadership.changed().await.is_err() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_engine::Epoch;
 use mainstay_proto::v1;
 use mainstay_replication::core::{Change, Force};
-use mainstay_replication::driver::{Driver, NotDone};
+use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
 use super::max_lag_of;
@@ -26,10 +26,10 @@ pub struct Forced {
     pub lossy: bool,
 }
 
-fn not_done(why: NotDone) -> Failure {
+fn failure(why: RequestError) -> Failure {
     let (code, class) = match why {
-        NotDone::Refused(_) => (Code::Refused, Class::NotExecuted),
-        NotDone::Unknown(_) => (Code::Indeterminate, Class::Indeterminate),
+        RequestError::Refused(_) => (Code::Refused, Class::NotExecuted),
+        RequestError::Unknown(_) => (Code::Indeterminate, Class::Indeterminate),
     };
     Failure::new(code, class, why.to_string())
 }
@@ -45,15 +45,11 @@ impl Cluster {
         let destroyed = destroyed.iter().map(|id| NodeId(*id)).collect();
         let done = self.0.force(Force { accept_loss, destroyed }).await;
         let lossy = self.0.store().map(|s| s.identity().timeline) != before;
-        if lossy || accept_loss && matches!(done, Err(NotDone::Unknown(_))) {
+        if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";
             events::emit(events::Kind::PromotedWithLoss, text);
         }
-        done.map_err(|why| {
-            let mut failure = not_done(why);
-            failure.code = Code::Refused;
-            failure
-        })?;
+        done.map_err(|why| Failure { code: Code::Refused, ..failure(why) })?;
         Ok(Forced { epoch: self.0.role().borrow().epoch, lossy })
     }
 
@@ -62,7 +58,7 @@ impl Cluster {
     /// # Errors
     /// The reason why no other node has taken over.
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
-        self.0.hand_over((to != 0).then_some(NodeId(to))).await.map_err(not_done)
+        self.0.hand_over((to != 0).then_some(NodeId(to))).await.map_err(failure)
     }
 
     /// Changes the commit mode. Returns when the new mode is in effect.
@@ -73,7 +69,7 @@ impl Cluster {
         let mode = mode.parse().map_err(|e: mainstay_replication::rule::UnknownMode| Failure::bad(e.to_string()))?;
         let min_in_sync =
             u8::try_from(min_in_sync).map_err(|_| Failure::bad("the minimum number of in-sync nodes is too high"))?;
-        self.0.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(not_done)
+        self.0.change(Change::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
     }
 
     /// Sets the zones in which the primary should run. Returns when the cluster has stored them.
@@ -84,7 +80,7 @@ impl Cluster {
         if zones.len() > MEMBERS_MAX {
             return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
         }
-        self.0.change(Change::PreferZones(zones)).await.map_err(not_done)
+        self.0.change(Change::PreferZones(zones)).await.map_err(failure)
     }
 
     /// Changes the commit mode to `async` with a bound. Returns when that is in effect.
@@ -95,7 +91,7 @@ impl Cluster {
         let max_lag = mode.max_lag.as_ref().and_then(max_lag_of);
         let max_lag = max_lag.ok_or_else(|| Failure::bad("max_lag must be either a time or a size"))?;
         let max_lag = check_max_lag(max_lag).map_err(Failure::bad)?;
-        self.0.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(not_done)
+        self.0.change(Change::Bounded { max_lag, accepts_loss: mode.automatic }).await.map_err(failure)
     }
 
     /// Makes a learner or a spare a voter.
@@ -103,7 +99,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn add_voter(&self, node: u64) -> Result<(), Failure> {
-        self.0.change(Change::AddVoter(NodeId(node))).await.map_err(not_done)
+        self.0.change(Change::AddVoter(NodeId(node))).await.map_err(failure)
     }
 
     /// Gives the vote of node `old` to node `new`. Returns when the old node can be stopped.
@@ -111,7 +107,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn replace(&self, old: u64, new: u64) -> Result<(), Failure> {
-        self.0.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(not_done)
+        self.0.change(Change::Replace { old: NodeId(old), new: NodeId(new) }).await.map_err(failure)
     }
 
     /// Sets how long a voter must be gone before a spare takes its vote.
@@ -119,7 +115,7 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn set_spare_after(&self, time: std::time::Duration) -> Result<(), Failure> {
-        self.0.change(Change::SpareAfter(time)).await.map_err(not_done)
+        self.0.change(Change::SpareAfter(time)).await.map_err(failure)
     }
 
     /// Removes a member. Returns when the node can be stopped.
@@ -127,6 +123,6 @@ impl Cluster {
     /// # Errors
     /// The reason why the cluster rejected the change.
     pub async fn remove(&self, node: u64) -> Result<(), Failure> {
-        self.0.change(Change::Remove(NodeId(node))).await.map_err(not_done)
+        self.0.change(Change::Remove(NodeId(node))).await.map_err(failure)
     }
 }

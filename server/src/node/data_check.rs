@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
-use mainstay_replication::driver::{Driver, Ended};
+use mainstay_replication::driver::{Driver, ExitReason};
 use mainstay_replication::rule::MemberKind;
 
 use super::addresses::Addresses;
@@ -124,12 +124,12 @@ impl DataCheck<'_> {
 
     /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
     /// node must restart to join a restored cluster.
-    pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<Ended> {
+    pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<ExitReason> {
         loop {
             match self.ask_others().await? {
                 Others::Silent => tokio::time::sleep(ASK_TIMEOUT).await,
                 Others::Agree => break,
-                Others::Restored => return Ok(Ended::Replaced),
+                Others::Restored => return Ok(ExitReason::Replaced),
             }
         }
         loop {

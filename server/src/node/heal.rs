@@ -12,7 +12,7 @@ use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
 use mainstay_replication::core::{Promise, Times};
-use mainstay_replication::driver::{Ended, give_up_disk, readable_promise};
+use mainstay_replication::driver::{ExitReason, give_up_disk, readable_promise};
 use mainstay_replication::rule::MemberKind;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// `error`, with advice if it is damage.
-pub(super) async fn after(error: anyhow::Error, config: &Config, stop: CancellationToken) -> anyhow::Result<Ended> {
+pub(super) async fn after(
+    error: anyhow::Error,
+    config: &Config,
+    stop: CancellationToken,
+) -> anyhow::Result<ExitReason> {
     let env = Env::real();
     let dir = &config.data;
     let identity = Identity::read(&env, dir);
@@ -61,7 +65,7 @@ pub(super) async fn after(error: anyhow::Error, config: &Config, stop: Cancellat
     };
     let found = tokio::select! {
         found = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own)) => found,
-        () = stop.cancelled() => return Ok(Ended::Stopped),
+        () = stop.cancelled() => return Ok(ExitReason::Stopped),
     };
     let Ok(primary) = found else {
         bail!(

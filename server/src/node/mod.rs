@@ -26,7 +26,7 @@ use anyhow::Context;
 use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Workers};
 use mainstay_replication::core::Start;
-use mainstay_replication::driver::{Driver, Ended, RoleName, Settings};
+use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::task::JoinHandle;
@@ -72,8 +72,8 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
         Err(error) => heal::after(error, &config, stop).await?,
     };
     match ended {
-        Ended::Stopped => Ok(()),
-        Ended::Replaced => {
+        ExitReason::Stopped => Ok(()),
+        ExitReason::Replaced => {
             tracing::info!("the data was replaced or promoted; restarting with it");
             Err(restart())
         }
@@ -126,7 +126,7 @@ impl Drop for PeersRuntime {
     }
 }
 
-async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<Ended> {
+async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<ExitReason> {
     let env = Env::real();
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
     let archive = Archive::new(config, tls.clone())?;
@@ -168,7 +168,7 @@ async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<En
         ended = data_check.repeat(&archive) => ended,
         ended = addresses.warn_if_unreachable(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
-        () = until_promoted(archive.standby()) => Ok(Ended::Replaced),
+        () = until_promoted(archive.standby()) => Ok(ExitReason::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
     };
     drop(ending);
@@ -213,7 +213,7 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &Cancell
     ]
 }
 
-async fn check_new_cluster(node: Option<NewCluster<'_>>) -> anyhow::Result<Ended> {
+async fn check_new_cluster(node: Option<NewCluster<'_>>) -> anyhow::Result<ExitReason> {
     match node {
         Some(node) => node.check().await,
         None => std::future::pending().await,
@@ -274,7 +274,7 @@ fn replication_start(config: &Config, listeners: &Listeners, env: &Env, is_stand
 }
 
 /// Keeps the data of this node aside, because its cluster was restored from a backup. The process must restart then.
-async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<Ended> {
+async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<ExitReason> {
     driver.set_data_aside()?;
     let text = format!(
         "the cluster was restored from a backup without this node; the old data moves to a directory replaced-* in {}, and \
@@ -284,13 +284,13 @@ async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<Ende
     Ok(report_set_aside(text).await)
 }
 
-async fn report_set_aside(text: String) -> Ended {
+async fn report_set_aside(text: String) -> ExitReason {
     events::emit(events::Kind::DataSetAside, text);
     // The process restarts, so store the event now.
     let end = CancellationToken::new();
     end.cancel();
     events::store(end).await;
-    Ended::Replaced
+    ExitReason::Replaced
 }
 
 /// The line on standard output that tells scripts and tests that the node is ready.
@@ -318,8 +318,8 @@ async fn run_driver(
     archive: &Archive,
     ready_line: ReadyLine<'_>,
     stop: CancellationToken,
-    driving: &mut JoinHandle<mainstay_engine::Result<Ended>>,
-) -> anyhow::Result<Ended> {
+    driving: &mut JoinHandle<mainstay_engine::Result<ExitReason>>,
+) -> anyhow::Result<ExitReason> {
     let mut ready = driver.ready();
     let mut workers: Option<(Workers, Option<LogRetention>)> = None;
     let mut role = driver.role();
@@ -349,7 +349,7 @@ async fn run_driver(
                 systemd::stopping();
                 hand_over(driver).await;
                 drop(workers);
-                return Ok(Ended::Stopped);
+                return Ok(ExitReason::Stopped);
             }
             is_ready = ready.wait_for(|r| *r), if workers.is_none() => {
                 is_ready.context("replication ended unexpectedly")?;

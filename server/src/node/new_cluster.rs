@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::bail;
 use mainstay_backup::{Error, Repository};
 use mainstay_replication::core::{Claim, Times};
-use mainstay_replication::driver::{Driver, Ended};
+use mainstay_replication::driver::{Driver, ExitReason};
 
 use crate::config::Config;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
-const LISTEN_TIME: Duration = Times::SITE.lease.saturating_mul(2);
+const LISTEN_TIME: Duration = Times::SITE.read_lease.saturating_mul(2);
 /// Pause before the repository is asked again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -45,7 +45,7 @@ impl<'a> NewCluster<'a> {
     ///
     /// # Errors
     /// The node belongs to a cluster and cannot find it. Says what the operator can do.
-    pub(super) async fn check(&self) -> anyhow::Result<Ended> {
+    pub(super) async fn check(&self) -> anyhow::Result<ExitReason> {
         tokio::select! {
             ended = self.check_empty() => ended,
             () = self.has_joined() => {
@@ -58,11 +58,11 @@ impl<'a> NewCluster<'a> {
     /// Waits until the node belongs to a cluster.
     async fn has_joined(&self) {
         while self.driver.cluster().configuration.is_none() {
-            tokio::time::sleep(Times::SITE.lease).await;
+            tokio::time::sleep(Times::SITE.read_lease).await;
         }
     }
 
-    async fn check_empty(&self) -> anyhow::Result<Ended> {
+    async fn check_empty(&self) -> anyhow::Result<ExitReason> {
         let listened = tokio::time::sleep(LISTEN_TIME);
         let is_owned = match self.repository {
             Some(repository) => self.is_owned(repository).await,

@@ -46,7 +46,7 @@ impl Peer for PeerApi {
             process: *super::PROCESS,
             timeline: identity.map_or(0, |i| i.timeline.0),
             disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
-            leads: is_primary && self.0.was_followed_within(2 * Times::SITE.lease),
+            leads: is_primary && self.0.was_followed_within(2 * Times::SITE.read_lease),
         }))
     }
 

@@ -195,7 +195,8 @@ impl Transport for GrpcTransport {
         tokio::spawn(async move {
             // Do not retry: the next message has newer information.
             let delivered =
-                tokio::time::timeout(2 * Times::SITE.lease, client.deliver(wire::from_letter(&letter, sender))).await;
+                tokio::time::timeout(2 * Times::SITE.read_lease, client.deliver(wire::from_letter(&letter, sender)))
+                    .await;
             if let Ok(delivered) = delivered {
                 if let Err(status) = &delivered {
                     check_connection(&channels, &addr, status);

@@ -142,15 +142,17 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
             configuration: from_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
-        Message::HeartbeatReply { epoch, sent, held, lease, sync_age } => Wire::HeartbeatReply(v1::HeartbeatReply {
-            epoch: epoch.0,
-            sent_ns: nanos(*sent),
-            held_epoch: held.map(|(number, _)| number.epoch.0),
-            held_version: held.map_or(0, |(number, _)| number.version),
-            held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
-            lease: *lease,
-            sync_age_ms: millis(*sync_age),
-        }),
+        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age } => {
+            Wire::HeartbeatReply(v1::HeartbeatReply {
+                epoch: epoch.0,
+                sent_ns: nanos(*sent),
+                held_epoch: held.map(|(number, _)| number.epoch.0),
+                held_version: held.map_or(0, |(number, _)| number.version),
+                held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
+                lease: *read_lease,
+                sync_age_ms: millis(*sync_age),
+            })
+        }
         Message::Stale { epoch } => Wire::Stale(v1::Stale { epoch: epoch.0 }),
         Message::SteppedDown { epoch } => Wire::SteppedDown(v1::SteppedDown { epoch: epoch.0 }),
         Message::TakeOver { epoch } => Wire::TakeOver(v1::TakeOver { epoch: epoch.0 }),
@@ -193,7 +195,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
             held: h.held_epoch.map(|e| (Number { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
-            lease: h.lease,
+            read_lease: h.lease,
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },

@@ -69,7 +69,7 @@ impl Service {
 
     /// Waits until the other nodes have confirmed that this one is still the primary. Never ends if it is not.
     pub async fn until_confirmed(&self) {
-        self.driver.fresh(self.driver.now()).await;
+        self.driver.until_fresh(self.driver.now()).await;
     }
 
     /// Returns when the first epoch of the timeline started, or the time of the last record as an error if that epoch is not

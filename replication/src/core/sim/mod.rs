@@ -17,7 +17,7 @@ use std::time::Duration;
 use mainstay_engine::clock::{Clock, OsClock};
 use mainstay_engine::rng::{OsRng, Rng};
 
-use scenario::{ANYTHING, Outcome, run};
+use scenario::{ANYTHING, RunStats, run};
 
 /// Seeds that failed once.
 const FAILED: &[u64] = &[15_282_930_755_792, 7_612_258_847_167, 5_167_340_518_027, 1_945_578_721_312];
@@ -41,7 +41,7 @@ fn clusters_lose_nothing_and_recover() {
     let began = clock.monotonic();
     let first = OsRng.next_u64() >> 20;
     let (seconds, most) = number("MAINSTAY_SIM_SECONDS").map_or((15, 300), |s| (s, u64::MAX));
-    let mut total = Outcome::default();
+    let mut total = RunStats::default();
     let mut stuck = 0;
     let mut runs = 0;
     while runs < most && clock.monotonic() - began < Duration::from_secs(seconds) {

@@ -103,7 +103,7 @@ pub(super) const ANYTHING: Mix = Mix {
 
 /// What a run has seen.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct RunStats {
     pub(super) acknowledged: usize,
     pub(super) reads: usize,
     pub(super) epochs: usize,
@@ -112,14 +112,14 @@ pub(super) struct Outcome {
 }
 
 /// Runs the scenario of this seed. Returns the first violation.
-pub(super) fn run(seed: u64, mix: &Mix, omitted: Option<Omitted>) -> Result<Outcome, String> {
+pub(super) fn run(seed: u64, mix: &Mix, omitted: Option<Omitted>) -> Result<RunStats, String> {
     let mut w = World::new(seed, omitted);
     create(&mut w, mix);
     go_through(w, *mix)
 }
 
 /// Lets a cluster go through faults, and checks that it recovers.
-pub(super) fn go_through(mut w: World, mix: Mix) -> Result<Outcome, String> {
+pub(super) fn go_through(mut w: World, mix: Mix) -> Result<RunStats, String> {
     let omitted = w.omitted;
     clients(&mut w);
     if !w.run(ms(5000), |w| w.ledger.acknowledged() > 5)? {
@@ -131,7 +131,7 @@ pub(super) fn go_through(mut w: World, mix: Mix) -> Result<Outcome, String> {
     w.run(duration, |_| false)?;
     // Without a rule, only wrong answers count, not the lack of any.
     let is_stuck = omitted.is_some() || heal(&mut w)?;
-    let outcome = |w: &World| Outcome {
+    let outcome = |w: &World| RunStats {
         acknowledged: w.ledger.acknowledged(),
         reads: w.ledger.reads,
         epochs: w.ledger.epochs(),

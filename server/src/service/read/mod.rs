@@ -147,7 +147,7 @@ impl Service {
             // A client that did not learn the outcome of a write asks for this, because the write must not appear later.
             let floor = start.max(if at.settled { store.log().last().lsn } else { committed });
             let current = async {
-                let ((), applied) = tokio::join!(self.driver.fresh(arrived), store.applied().reached(floor));
+                let ((), applied) = tokio::join!(self.driver.until_fresh(arrived), store.applied().reached(floor));
                 applied.is_ok()
             };
             let confirmed = tokio::select! {
