@@ -4,7 +4,7 @@
 //! the transfer. The message that arrived fastest is the best measurement.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::CommitTs;
@@ -105,7 +105,7 @@ impl Driver {
         let own = self.env.clock.wall();
         let now = self.now();
         let median = {
-            let mut clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut clocks = self.clocks.lock();
             clocks.note(from.node, sender.wall, own, now);
             clocks.median(self.me(), now)
         };
@@ -123,7 +123,7 @@ impl Driver {
     /// Learns the time of the cluster from a primary whose release does not name it. Such a primary gives records the time of
     /// its wall clock, which also comes with the records.
     pub(super) fn follow_silent_clock(&self, store: &Store, primary: Peer, sent_at_us: u64) {
-        let is_silent = !self.clocks.lock().unwrap_or_else(PoisonError::into_inner).0.contains_key(&primary.node);
+        let is_silent = !self.clocks.lock().0.contains_key(&primary.node);
         if is_silent && sent_at_us > 0 {
             store.set_time(CommitTs(sent_at_us).max(store.log().last().ts));
         }
@@ -133,7 +133,7 @@ impl Driver {
     /// hears from all.
     #[must_use]
     pub fn clock_difference(&self) -> Option<ClockDifference> {
-        let all = self.clocks.lock().unwrap_or_else(PoisonError::into_inner).differences(self.me(), self.now());
+        let all = self.clocks.lock().differences(self.me(), self.now());
         let behind = all.first()?;
         let ahead = all.last()?;
         let difference = Duration::from_micros(ahead.0.abs_diff(behind.0));

@@ -3,7 +3,7 @@
 //! Under load, the log shows when the disk is stuck. Without this test, an idle primary would notice it only when a client
 //! writes, and the client would have to wait for the failover.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
@@ -18,11 +18,11 @@ const NAME: &str = "DISKTEST";
 impl Driver {
     /// Since when a test of the disk has been running.
     pub(super) fn disk_tested_since(&self) -> Option<Duration> {
-        *self.disk_tested_since.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.disk_tested_since.lock()
     }
 
     fn set_disk_tested_since(&self, since: Option<Duration>) {
-        *self.disk_tested_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        *self.disk_tested_since.lock() = since;
     }
 
     /// Replaces an empty file whenever the log has not grown for a while.

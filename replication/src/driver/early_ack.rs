@@ -4,12 +4,12 @@
 //! says where its log ends.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::log::CutTail;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::freshness::Freshness;
@@ -92,7 +92,7 @@ impl Driver {
             self.early_acks.may_be_acknowledged.store(true, Ordering::Relaxed);
             if let Some(store) = self.store().filter(|_| core.leads().is_some()) {
                 let proved = core.leadership().proved.min(self.now());
-                let mut freshness = self.early_acks.freshness.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut freshness = self.early_acks.freshness.lock();
                 freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
             }
         }
@@ -111,7 +111,7 @@ impl Driver {
         if applied >= self.acknowledged().get() {
             return Duration::MAX;
         }
-        self.early_acks.freshness.lock().unwrap_or_else(PoisonError::into_inner).current_at(applied).unwrap_or_default()
+        self.early_acks.freshness.lock().current_at(applied).unwrap_or_default()
     }
 
     /// Counts the lost records if the former primary says hello. `epochs` are those of this log, with their first LSNs.

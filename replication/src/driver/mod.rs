@@ -3,6 +3,8 @@
 //! `step` is the only way into the core, and `run` the loop that feeds it. A primary sends its log in `ship`, a replica
 //! receives it in `follow`, and a node that cannot continue its own log copies all data in `checkpoint`.
 
+use parking_lot::{Mutex, MutexGuard};
+
 mod checkpoint;
 mod clocks;
 mod damaged;
@@ -27,7 +29,7 @@ mod transport;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
@@ -200,7 +202,7 @@ impl Driver {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // A panic inside the core aborts the release binary; in tests the state is still whole.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// The store, once the node has data.
@@ -239,7 +241,7 @@ impl Driver {
     }
 
     fn append_lock(&self) -> MutexGuard<'_, ()> {
-        self.append_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.append_lock.lock()
     }
 
     fn last(&self) -> Position {

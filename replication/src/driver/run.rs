@@ -1,7 +1,7 @@
 //! The loop of a node: it opens or receives the data, lets time pass for the core, and follows the primary.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::space::Room;
@@ -146,7 +146,7 @@ impl Driver {
         })
         .await?;
         let history = store.log().slot("history", store.log().oldest().prev());
-        *self.history.lock().unwrap_or_else(PoisonError::into_inner) = Some(history);
+        *self.history.lock() = Some(history);
         let _ = self.store.set(store);
         self.set_trouble(None);
         self.publish(&self.inner());

@@ -4,12 +4,13 @@
 //! the round trip with the remote sync. The primary never waits for a slow replica: beyond the retained bytes it has to
 //! fetch a checkpoint.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::status::PeerProgress;
@@ -132,7 +133,7 @@ impl Driver {
 
     /// Notes that a replica has opened a stream. Returns the number of the stream.
     fn stream_opened(&self, node: NodeId) -> u64 {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         let streams = peers.entry(node).or_default();
         streams.opened += 1;
         // The replica may have replaced what it had on disk earlier.
@@ -143,7 +144,7 @@ impl Driver {
     /// Changes what is known about a replica, unless it has opened a newer stream. After a cut, the old stream can end long
     /// after the new one has begun.
     fn note_progress(&self, node: NodeId, stream: u64, change: impl FnOnce(&mut PeerProgress)) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         if let Some(streams) = peers.get_mut(&node).filter(|s| s.opened == stream) {
             change(&mut streams.progress);
         }
@@ -267,11 +268,11 @@ struct NewestAck(Mutex<Option<(Duration, Duration, Lsn)>>);
 
 impl NewestAck {
     fn set(&self, arrived: Duration, time: Duration, acknowledged: Lsn) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((arrived, time, acknowledged));
+        *self.0.lock() = Some((arrived, time, acknowledged));
     }
 
     fn get(&self) -> Option<(Duration, Duration, Lsn)> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

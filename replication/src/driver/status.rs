@@ -1,7 +1,7 @@
 //! What a node is and knows, for clients, `status` and the metrics. Reading it never waits for the disk.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
@@ -125,7 +125,7 @@ impl Driver {
     /// What a primary knows about its replicas.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<NodeId, PeerProgress> {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         peers.iter().map(|(node, streams)| (*node, streams.progress.clone())).collect()
     }
 
@@ -289,6 +289,6 @@ impl Driver {
     }
 
     pub(super) fn freshness<T>(&self, f: impl FnOnce(&mut Freshness) -> T) -> T {
-        f(&mut self.freshness.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.freshness.lock())
     }
 }

@@ -4,8 +4,8 @@
 //! on disk yet (R1).
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
@@ -189,7 +189,7 @@ impl Driver {
     /// Keeps the log from `from` on for a replica, also while it is away, up to the retained bytes.
     pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
         let slot = Arc::new(store.log().slot(&format!("replica-{disk}"), from.prev()));
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner).insert(disk, Arc::clone(&slot));
+        self.slots.lock().insert(disk, Arc::clone(&slot));
         slot
     }
 
@@ -201,7 +201,7 @@ impl Driver {
     }
 
     pub(super) fn release_history(&self) {
-        *self.history.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.history.lock() = None;
     }
 }
 
