@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 mod check;
 mod hook;
-mod lag;
+mod loss_bound;
 mod origin;
 mod schedule;
 mod schema;
@@ -14,7 +14,7 @@ mod sources;
 pub use check::{Backups, Config, loopback_only};
 pub(crate) use check::{parse_bytes, parse_timeline};
 pub use hook::{Chosen, Hook};
-pub(crate) use lag::{check_bound, check_max_lag, parse_loss, parse_max_lag};
+pub(crate) use loss_bound::{check_bound, check_max_lag, parse_loss, parse_max_lag};
 pub use origin::Origin;
 pub use schedule::Schedule;
 pub use schema::{Flag, KEYS, Key, OBSOLETE, Obsolete};
