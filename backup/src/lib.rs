@@ -12,6 +12,7 @@ pub mod catalog;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;
 pub mod destination;
+pub mod duration;
 pub mod error;
 pub mod follow;
 pub mod history;

@@ -8,11 +8,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::Timestamp;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use ulid::Ulid;
 
 use crate::catalog::Catalog;
+use crate::duration;
 use crate::error::Result;
 use crate::history::{TimelineRange, bases, history};
 use crate::repository::documents::PointDoc;
@@ -73,17 +74,6 @@ impl fmt::Display for Policy {
     }
 }
 
-/// Parses a time such as `30s`, `15m`, `6h` or `7d`. It must not be zero.
-///
-/// # Errors
-/// Returns the accepted forms.
-pub fn parse_time(text: &str) -> std::result::Result<Duration, String> {
-    let span: Option<Span> = text.trim().parse().ok();
-    let time = span.and_then(|s| Duration::try_from(s.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?).ok());
-    time.filter(|t| !t.is_zero())
-        .ok_or_else(|| format!("{text:?} is not understood; write a time such as 30s, 15m, 6h or 7d"))
-}
-
 impl FromStr for Policy {
     type Err = String;
 
@@ -103,7 +93,7 @@ impl FromStr for Policy {
                 policy.rules.push(rule);
                 continue;
             }
-            let time = parse_time(part).map_err(|_| expected(part))?;
+            let time = duration::parse(part).filter(|time| !time.is_zero()).ok_or_else(|| expected(part))?;
             if !policy.any_moment.is_zero() {
                 return Err(format!("{part:?}: only one time is possible"));
             }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use mainstay_backup::retention::{Policy, parse_time};
+use mainstay_backup::retention::Policy;
 use mainstay_engine::TimelineId;
 use mainstay_engine::limits::{BATCH_BYTES_MAX, Options, SEGMENT_BYTES_MAX};
 use mainstay_replication::policy::MaxLag;
@@ -16,6 +16,7 @@ use mainstay_replication::rule::{MemberKind, Mode};
 
 use super::hook::HIDDEN;
 use super::{Chosen, ConfigError, Hook, Layers, Origin, Schedule, check_bound, parse_loss, parse_max_lag};
+use crate::format::time::parse_duration;
 use crate::net::TlsFiles;
 
 /// The checked configuration of a node.
@@ -428,6 +429,11 @@ fn backups(l: &Layers) -> Result<Backups, ConfigError> {
         enforce_rpo,
         rto: objective(l, "recovery.rto")?,
     })
+}
+
+/// Parses a duration, with examples that fit a setting in the error.
+pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
+    parse_duration(text).map_err(|_| format!("{text:?} is not understood; write a time such as 30s, 15m, 6h or 7d"))
 }
 
 /// Formats a time as the configuration contains it, such as `1h 30m`.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mainstay_backup::retention::parse_time;
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
 
 use super::parse_bytes;
+use crate::format::time::parse_duration;
 
 /// The smallest and the largest time. A primary looks at its clock every 10 ms.
 const TIMES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3600));
@@ -19,7 +19,7 @@ pub(crate) fn parse_max_lag(text: &str) -> Result<MaxLag, String> {
     let max_lag = if text.ends_with('B') {
         parse_bytes(text).map(MaxLag::Bytes)
     } else {
-        parse_time(text).ok().filter(|_| !text.ends_with('M')).map(MaxLag::Time)
+        parse_duration(text).ok().filter(|_| !text.ends_with('M')).map(MaxLag::Time)
     };
     check_max_lag(max_lag.ok_or("expected a time such as 5s, or a size such as 16MiB")?)
 }

@@ -8,7 +8,8 @@ use croner::Cron;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use mainstay_backup::retention::parse_time;
+
+use super::check::parse_time;
 
 /// Shortest time between two base backups.
 const EVERY_MIN: Duration = Duration::from_secs(60);

@@ -203,11 +203,11 @@ pub(crate) fn now_us() -> u64 {
 /// # Errors
 /// Returns the accepted forms.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a duration such as 500ms, 10s, 5m or 1h 30m".to_owned();
-    let span: Span = text.trim().parse().map_err(|_| expected())?;
-    let d = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| expected())?;
-    let d = Duration::try_from(d).map_err(|_| expected())?;
-    if d.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(d) }
+    match mainstay_backup::duration::parse(text) {
+        Some(Duration::ZERO) => Err("must be greater than zero".to_owned()),
+        Some(duration) => Ok(duration),
+        None => Err("expected a duration such as 500ms, 10s, 5m or 1h 30m".to_owned()),
+    }
 }
 
 #[cfg(test)]

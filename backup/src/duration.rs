@@ -1,0 +1,54 @@
+//! The syntax of durations in retention policies, settings, flags and requests. It is in this crate because a retention
+//! policy is the lowest code that reads a duration.
+
+use std::time::Duration;
+
+use jiff::{Span, SpanRelativeTo};
+
+/// Parses a duration such as `500ms`, `1h 30m`, `7d` or `PT10S`. A day has 24 hours.
+///
+/// Returns `None` for a negative duration, and for months and years, which vary in length.
+#[must_use]
+pub fn parse(text: &str) -> Option<Duration> {
+    let span: Span = text.trim().parse().ok()?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::SignedDuration;
+
+    use super::*;
+
+    #[test]
+    fn hours_and_smaller_units_mean_the_same_as_in_jiff() {
+        for (millis, texts) in [
+            (0, &["0s", "PT0S"][..]),
+            (500, &["500ms", "0.5s", "0,5s", "500 millis", "500000us", "500000µs", "500000000ns", "PT0.5S"]),
+            (10_000, &["10s", "+10s", "010s", "10 s", "10sec", "10 seconds", "00:00:10", "PT10S", "pt10s"]),
+            (90_250, &["1m30.25s", "1m 30s 250ms", "1 minute, 30 secs, 250 msec", "00:01:30.25", "PT1M30.25S"]),
+            (5_400_000, &["90m", "1h30m", "1h 30m", "1.5h", "1 hr 30 mins", "5400s", "01:30:00", "PT1.5H"]),
+            (360_000_000, &["100h", "100:00:00", "6000m", "PT100H"]),
+        ] {
+            let expected = Duration::from_millis(millis);
+            for text in texts {
+                assert_eq!(parse(text), Some(expected), "{text}");
+                assert_eq!(text.parse::<SignedDuration>().unwrap().unsigned_abs(), expected, "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_day_has_24_hours() {
+        for (text, hours) in [("1d", 24), (" 7d ", 168), ("7 days", 168), ("1w", 168), ("1d 12h", 36), ("P1DT1H", 25)] {
+            assert_eq!(parse(text), Some(Duration::from_secs(hours * 3600)), "{text}");
+        }
+    }
+
+    #[test]
+    fn other_texts_are_rejected() {
+        for text in ["", "10", "soon", "-5s", "5s ago", "1mo", "1y", "30s 1m", "9223372036854775807h"] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}
