@@ -5,9 +5,9 @@ fn read(path: &str) -> String {
 }
 
 /// Returns all configuration keys, as `section.key`.
-fn config_keys(schema: &str) -> Vec<String> {
-    let table = schema.split("const KEYS").nth(1).unwrap_or_default().split("];").next().unwrap_or_default();
-    let paths = table.split("key(").skip(1).filter_map(|k| k.split('"').nth(1));
+fn config_keys(source: &str) -> Vec<String> {
+    let table = source.split("\nsettings! {").nth(1).unwrap_or_default().split("\n}").next().unwrap_or_default();
+    let paths = table.lines().filter_map(|l| l.trim_start().strip_prefix('"')?.split('"').next());
     paths.map(str::to_owned).collect()
 }
 
@@ -22,7 +22,7 @@ fn subcommands(source: &str, name: &str) -> Vec<String> {
 
 #[test]
 fn every_configuration_key_is_documented() {
-    let keys = config_keys(&read("server/src/config/schema.rs"));
+    let keys = config_keys(&read("server/src/config/settings.rs"));
     let page = read("docs/configuration.md");
     assert!(keys.len() > 10, "found only {keys:?}");
     let missing: Vec<_> = keys.iter().filter(|k| !page.contains(&format!("`{k}`"))).collect();

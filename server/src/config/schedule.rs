@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-use super::check::parse_time;
+use super::syntax::parse_time;
 
 /// Shortest time between two base backups.
 const EVERY_MIN: Duration = Duration::from_secs(60);

@@ -1,5 +1,6 @@
-//! The list of all configuration keys, with their defaults, help texts and flags. To add a key, add it to [`KEYS`], and
-//! read it in `check`.
+//! Describes a configuration key and its flag, and finds keys by name. The keys themselves are in `settings.rs`.
+
+use super::KEYS;
 
 /// One configuration key.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +25,25 @@ pub struct Flag {
 }
 
 impl Key {
+    pub(super) const fn new(path: &'static str, help: &'static str) -> Self {
+        Self { path, default: None, help, flag: None }
+    }
+
+    /// Adds a default value.
+    pub(super) const fn default(self, text: &'static str) -> Self {
+        Self { default: Some(text), ..self }
+    }
+
+    /// Adds a flag with a value.
+    pub(super) const fn flag(self, name: &'static str, value: &'static str) -> Self {
+        Self { flag: Some(Flag { name, value: Some(value) }), ..self }
+    }
+
+    /// Adds a flag without a value.
+    pub(super) const fn switch(self, name: &'static str) -> Self {
+        Self { flag: Some(Flag { name, value: None }), ..self }
+    }
+
     /// The section.
     #[must_use]
     pub fn section(&self) -> &'static str {
@@ -45,136 +65,6 @@ impl Key {
 
 /// Prefix of the environment variables that set configuration keys.
 pub(super) const VARIABLE_PREFIX: &str = "MAINSTAY__";
-
-const fn key(path: &'static str, default: Option<&'static str>, help: &'static str) -> Key {
-    Key { path, default, help, flag: None }
-}
-
-impl Key {
-    /// Adds a flag with a value.
-    const fn flag(self, name: &'static str, value: &'static str) -> Self {
-        Self { flag: Some(Flag { name, value: Some(value) }), ..self }
-    }
-
-    /// Adds a flag without a value.
-    const fn switch(self, name: &'static str) -> Self {
-        Self { flag: Some(Flag { name, value: None }), ..self }
-    }
-}
-
-/// All keys, by section.
-pub const KEYS: &[Key] = &[
-    key("node.id", Some("1"), "ID of this node, unique in the cluster, greater than 0").flag("node-id", "N"),
-    key("node.data", None, "data directory").flag("data", "DIR"),
-    key("node.peers", None, "peer addresses of all nodes of a new cluster, including this one: 1=HOST:PORT,2=HOST:PORT").flag("peers", "LIST"),
-    key("node.join", None, "peer addresses of an existing cluster to join: HOST:PORT,HOST:PORT").flag("join", "LIST"),
-    key("node.rejoin", Some("false"), "if this node was removed from its cluster before this start, join again and keep the data").switch("rejoin"),
-    key(
-        "node.part",
-        Some("voter"),
-        "voter, witness (votes, stores no data), learner (stores data, never leads) or spare (a learner that replaces a lost voter)",
-    ).flag("part", "PART"),
-    key("node.zone", None, "building or region that this node shares with others, like eu-west-1b").flag("zone", "ZONE"),
-    key("node.moved", Some("false"), "the data directory was moved here, and the original no longer exists").switch("moved"),
-    key(
-        "node.replace_data",
-        None,
-        "timeline of a restored cluster: this node may set its own data aside to join it; no effect with other timelines",
-    ).flag("replace-data", "TIMELINE"),
-    key("listen.client", Some("127.0.0.1:7400"), "address for clients, IP:PORT; port 0 picks a free port").flag("listen", "IP:PORT"),
-    key("listen.peer", Some("127.0.0.1:7401"), "address for the other nodes, IP:PORT; port 0 picks a free port").flag("peer-listen", "IP:PORT"),
-    key(
-        "listen.http",
-        None,
-        "address for the console, metrics and health checks, IP:PORT; default 127.0.0.1:7402, or a free port if that is in use",
-    ).flag("http-listen", "IP:PORT"),
-    key("listen.etcd", None, "address for clients of etcd, IP:PORT, or only IP for port 2379; off by default").flag("etcd-listen", "IP:PORT"),
-    key("listen.advertise", None, "host name or IP that others use to reach this node, if it listens on 0.0.0.0").flag("advertise", "HOST"),
-    key("listen.insecure", Some("false"), "allow listening beyond loopback without TLS or authentication").switch("insecure"),
-    key("tls.cert", None, "certificate of this node (PEM); turns on TLS for all ports and the check of users"),
-    key("tls.key", None, "private key of the certificate; default: the same path with the ending .key"),
-    key("tls.ca", None, "certificate of the CA; default: ca.crt in the directory of the certificate"),
-    key(
-        "replication.mode",
-        None,
-        "commit mode of a new cluster: sync, quorum, semi-sync:K or async; default quorum, sync for two data nodes with a witness",
-    ).flag("mode", "MODE"),
-    key(
-        "replication.min_in_sync",
-        Some("1"),
-        "minimum number of copies of an acknowledged write, for mode sync in a new cluster",
-    ).flag("min-in-sync", "N"),
-    key(
-        "replication.max_lag",
-        None,
-        "limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB, for mode async in a new cluster",
-    ).flag("max-lag", "BOUND"),
-    key(
-        "replication.loss",
-        None,
-        "auto: fail over without an operator and lose up to max_lag, for mode async in a new cluster; default never",
-    ).flag("loss", "POLICY"),
-    key(
-        "replication.read_leases",
-        Some("true"),
-        "answer reads without asking other nodes; turn it off if machines are suspended and continue with their old clocks",
-    ),
-    key("replication.copy_rate", Some("0"), "maximum rate at which the primary copies its data to other nodes, in bytes per second; 0 means no limit"),
-    key("archive.repository", None, "URL of the repository: file:///path, s3://bucket/prefix, gs://…, az://…").flag("repository", "URL"),
-    key("archive.key_file", None, "file with the key of the repository; a new repository is then encrypted").flag("key-file", "FILE"),
-    key("archive.standby", Some("false"), "follow the repository of another cluster until this node is promoted").switch("standby"),
-    key("archive.timeline", None, "timeline that a standby follows, if two clusters continue the same data; default: the newest")
-        .flag("timeline", "TIMELINE"),
-    key("archive.interval_ms", Some("1000"), "maximum time before a committed record is archived, in milliseconds").flag("archive-interval-ms", "MS"),
-    key(
-        "archive.test_restore_interval_s",
-        Some("86400"),
-        "time between two test restores of the newest backup, in seconds; 0 turns them off",
-    ),
-    key("archive.object_bytes", Some("4MiB"), "maximum size of an archive object in bytes; up to four times as much while the archive is behind"),
-    key(
-        "backup.schedule",
-        Some("every 24h"),
-        "when the primary takes a base backup: \"every 6h\", or a cron expression in UTC such as \"0 3 * * *\"",
-    ),
-    key(
-        "backup.keep",
-        None,
-        "backups to keep, such as \"7d, 30 daily, 12 monthly\"; by default, nothing is ever deleted",
-    ),
-    key("backup.upload_rate", Some("0"), "maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit"),
-    key("recovery.rpo", None, "objective: maximum age of writes that the loss of all nodes may lose, such as 10s"),
-    key("recovery.enforce_rpo", Some("false"), "slow down writes, and stop them if necessary, before recovery.rpo is violated"),
-    key("recovery.rto", None, "objective: maximum time to restore from the repository, such as 15m"),
-    key("events.hook", None, "command to run, or http:// or https:// URL to call, for each chosen event"),
-    key("events.hook_on", Some("role_changed,warning"), "events for the hook: names, and levels such as warning, which includes error"),
-    key("link.rpo", Some("60s"), "objective: maximum age of writes that a linked cluster may lack"),
-    key(
-        "storage.memory_limit",
-        Some("256MiB"),
-        "memory limit for memtables, log tail, table indexes and block cache, in bytes",
-    ),
-    key(
-        "storage.memtable_bytes",
-        None,
-        "size at which a memtable is flushed, in bytes; default 1/12 of the memory limit",
-    ),
-    key("storage.segment_bytes", Some("24MiB"), "size of a log segment, in bytes"),
-    key(
-        "storage.retained_log_bytes",
-        Some("1GiB"),
-        "log kept on disk for replicas, archive and watches that are behind, in bytes",
-    ),
-    key("storage.compaction_rate", Some("0"), "maximum compaction throughput in bytes per second; 0 means no limit"),
-    key(
-        "storage.disk_reserve",
-        None,
-        "disk space in bytes that writes may not use, so that the node can still clean up; default 1/12 of the memory limit",
-    ),
-    key("storage.scrub_rate", Some("4MiB"), "read rate of the check for damage in bytes per second; 0 turns it off"),
-    key("storage.scrub_interval_s", Some("86400"), "time between the starts of two checks for damage, in seconds"),
-    key("storage.history_window_s", Some("600"), "how long old versions stay readable, in seconds"),
-];
 
 /// A key of an earlier release that has no effect anymore.
 #[derive(Clone, Copy, Debug)]

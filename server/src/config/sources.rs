@@ -1,11 +1,13 @@
 //! Reads configuration values from defaults, a file, the environment and flags. Later layers
-//! override earlier ones. `check` interprets the values.
+//! override earlier ones. `settings.rs` interprets the values.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::schema::{KEYS, OBSOLETE, VARIABLE_PREFIX, find, nearest};
-use super::{ConfigError, Origin};
+use super::hook::HIDDEN;
+use super::schema::{OBSOLETE, VARIABLE_PREFIX, find, nearest};
+use super::syntax::without_secrets;
+use super::{ConfigError, KEYS, Origin};
 
 /// A value as text, and where it came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +48,28 @@ impl Layers {
     #[must_use]
     pub fn get(&self, path: &str) -> Option<&Value> {
         self.values.get(path)
+    }
+
+    /// Returns the trimmed text of a key, which is empty if no layer has one.
+    pub(super) fn text(&self, path: &str) -> &str {
+        self.get(path).map_or("", |value| value.text.trim())
+    }
+
+    /// Whether a key has a value. An empty text removes the value of an earlier layer.
+    pub(super) fn is_set(&self, path: &str) -> bool {
+        !self.text(path).is_empty()
+    }
+
+    /// Returns the error for the value of a key. It names the origin and shows no secrets.
+    pub(super) fn invalid(&self, path: &str, what: impl Into<String>) -> ConfigError {
+        let value = self.get(path);
+        let shown = |value: &Value| if path == "events.hook" { HIDDEN.into() } else { without_secrets(&value.text) };
+        ConfigError::Invalid {
+            key: path.to_owned(),
+            text: value.map(shown).unwrap_or_default(),
+            origin: value.map_or(Origin::Default, |v| v.origin.clone()),
+            what: what.into(),
+        }
     }
 
     /// Sets one key.
