@@ -7,7 +7,7 @@ mod backup;
 mod cluster;
 mod connect;
 mod data;
-pub mod drill;
+mod drill;
 mod failure;
 mod inspect;
 mod link;
@@ -143,7 +143,7 @@ pub enum Command {
     #[command(subcommand, after_help = "Examples:\n  mainstay drill run all\n  mainstay drill list")]
     Drill(drill::DrillCommand),
     /// Measure throughput, latency and lost writes of a running cluster
-    Bench(drill::own::bench::BenchArgs),
+    Bench(drill::bench::BenchArgs),
     /// List, add, remove and promote nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -214,7 +214,7 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         // These handle Ctrl-C themselves, to stop cleanly.
         Command::Server(args) => server::run(&global, *args).await,
         Command::Import(args) => import::run(&global, args).await,
-        Command::Bench(args) => drill::own::bench::run(&global, args).await,
+        Command::Bench(args) => drill::bench::run(&global, args).await,
         Command::Drill(command) if command.is_chaos() => drill::run(&global, command).await,
         command => tokio::select! {
             biased;

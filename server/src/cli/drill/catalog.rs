@@ -1,52 +1,54 @@
-//! The list of scenarios. To add one, add it to [`Scenario`] and [`Scenario::about`], and call its steps in
-//! `scenario::run_once`.
+//! The list of scenarios. To add one, add it to [`Scenario`], [`Scenario::ALL`] and [`Scenario::about`], and call its
+//! steps in `scenario::run_once`.
 
-use std::sync::LazyLock;
-
-use clap::ValueEnum;
-use clap::builder::PossibleValue;
-
+use super::network::CAN_CUT;
+use super::strategies::STRATEGIES;
 use super::volume::FileSystem;
 
-/// A scenario on a scratch cluster. Its name on the command line comes from the variant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Scenario {
-    /// The primary is killed under load; another node takes over
+/// A scenario on a scratch cluster. [`Scenario::about`] describes each one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scenario {
     PrimaryCrash,
-    /// The primary is paused, and resumes after another node has taken over
     PrimaryPause,
-    /// The primary is disconnected from the other nodes, but not from its clients
     Partition,
-    /// Each node in turn is restarted under load
     RollingRestart,
-    /// A tenth of the data is deleted by mistake; the state before it is restored exactly
     FatFinger,
-    /// All nodes and disks are lost; the cluster is restored from the bucket
     RegionLoss,
-    /// As region-loss, but a stopped standby is started and promoted
     PilotLight,
-    /// As region-loss, but a running standby is promoted
     WarmStandby,
-    /// One of three zones is lost, with the primary; try --nodes 5
     ZoneLoss,
-    /// The bucket is deleted; the nodes are restarted with a new one
     BucketLoss,
-    /// The disk of the primary is full for a while; needs root or user namespaces
     DiskFull,
-    /// The disk of the primary is slow, and then stops; needs root
     SlowDisk,
 }
 
 /// The description of a scenario.
-pub(super) struct About {
-    pub(super) name: &'static str,
-    pub(super) fault: &'static str,
-    pub(super) must_hold: &'static str,
+pub(crate) struct About {
+    pub(crate) name: &'static str,
+    /// The line in `--help`.
+    pub(crate) help: &'static str,
+    pub(crate) fault: &'static str,
+    pub(crate) must_hold: &'static str,
 }
 
 impl Scenario {
+    pub(crate) const ALL: [Scenario; 12] = [
+        Scenario::PrimaryCrash,
+        Scenario::PrimaryPause,
+        Scenario::Partition,
+        Scenario::RollingRestart,
+        Scenario::FatFinger,
+        Scenario::RegionLoss,
+        Scenario::PilotLight,
+        Scenario::WarmStandby,
+        Scenario::ZoneLoss,
+        Scenario::BucketLoss,
+        Scenario::DiskFull,
+        Scenario::SlowDisk,
+    ];
+
     /// The scenarios of `all`. They need no privilege, and take about a minute together.
-    pub(super) const QUICK: [Scenario; 6] = [
+    pub(crate) const QUICK: [Scenario; 6] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -55,8 +57,8 @@ impl Scenario {
         Scenario::RegionLoss,
     ];
 
-    pub(super) const fn about(self) -> About {
-        let [name, fault, must_hold] = match self {
+    pub(crate) const fn about(self) -> About {
+        let [name, help, fault, must_hold] = match self {
             Scenario::PrimaryCrash => PRIMARY_CRASH,
             Scenario::PrimaryPause => PRIMARY_PAUSE,
             Scenario::Partition => PARTITION,
@@ -70,15 +72,15 @@ impl Scenario {
             Scenario::DiskFull => DISK_FULL,
             Scenario::SlowDisk => SLOW_DISK,
         };
-        About { name, fault, must_hold }
+        About { name, help, fault, must_hold }
     }
 
-    pub(super) const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         self.about().name
     }
 
     /// Whether the same cluster can be used for another fault.
-    pub(super) const fn keeps_cluster(self) -> bool {
+    pub(crate) const fn keeps_cluster(self) -> bool {
         !matches!(self, Scenario::FatFinger | Scenario::ZoneLoss | Scenario::BucketLoss)
             && !self.loses_region()
             && self.file_system().is_none()
@@ -90,7 +92,7 @@ impl Scenario {
     }
 
     /// Returns the file system that the scenario has to mount.
-    pub(super) const fn file_system(self) -> Option<FileSystem> {
+    pub(crate) const fn file_system(self) -> Option<FileSystem> {
         match self {
             Scenario::DiskFull => Some(FileSystem::Tmpfs),
             Scenario::SlowDisk => Some(FileSystem::Ext4),
@@ -99,64 +101,82 @@ impl Scenario {
     }
 }
 
-const PRIMARY_CRASH: [&str; 3] = [
+const PRIMARY_CRASH: [&str; 4] = [
     "primary-crash",
+    "The primary is killed under load; another node takes over",
     "SIGKILL to the primary under load",
     "another node takes over and no acknowledged write is lost (async: the primary restarts)",
 ];
-const PRIMARY_PAUSE: [&str; 3] = [
+const PRIMARY_PAUSE: [&str; 4] = [
     "primary-pause",
+    "The primary is paused, and resumes after another node has taken over",
     "SIGSTOP to the primary under load, SIGCONT after another node has taken over",
     "the old primary serves no stale read, its writes are not lost, and it rejoins",
 ];
-const PARTITION: [&str; 3] = [
+const PARTITION: [&str; 4] = [
     "partition",
+    "The primary is disconnected from the other nodes, but not from its clients",
     "the primary is cut off from the other nodes in one or both directions, but not from its clients",
     "the old primary serves no stale read, its writes are not lost, and it rejoins",
 ];
-const ROLLING_RESTART: [&str; 3] =
-    ["rolling-restart", "SIGTERM to each node in turn under load, and its restart", "no acknowledged write is lost"];
-const FAT_FINGER: [&str; 3] =
-    ["fat-finger", "a range delete of a tenth of the data", "the state before it is restored exactly, to the LSN"];
-const REGION_LOSS: [&str; 3] = [
+const ROLLING_RESTART: [&str; 4] = [
+    "rolling-restart",
+    "Each node in turn is restarted under load",
+    "SIGTERM to each node in turn under load, and its restart",
+    "no acknowledged write is lost",
+];
+const FAT_FINGER: [&str; 4] = [
+    "fat-finger",
+    "A tenth of the data is deleted by mistake; the state before it is restored exactly",
+    "a range delete of a tenth of the data",
+    "the state before it is restored exactly, to the LSN",
+];
+const REGION_LOSS: [&str; 4] = [
     "region-loss",
+    "All nodes and disks are lost; the cluster is restored from the bucket",
     "all nodes and their disks are gone",
     "the cluster is restored from the bucket, except for writes not yet archived",
 ];
-const PILOT_LIGHT: [&str; 3] = [
+const PILOT_LIGHT: [&str; 4] = [
     "pilot-light",
+    "As region-loss, but a stopped standby is started and promoted",
     "all nodes and their disks are gone; a stopped standby has an old copy",
     "it starts, catches up and takes over, except for writes not yet archived",
 ];
-const WARM_STANDBY: [&str; 3] = [
+const WARM_STANDBY: [&str; 4] = [
     "warm-standby",
+    "As region-loss, but a running standby is promoted",
     "all nodes and their disks are gone; a standby follows the bucket",
     "it takes over, except for writes not yet archived",
 ];
-const ZONE_LOSS: [&str; 3] = [
+const ZONE_LOSS: [&str; 4] = [
     "zone-loss",
+    "One of three zones is lost, with the primary; try --nodes 5",
     "SIGSTOP to all nodes in the primary's zone, one of three",
     "the status promises to survive it, another zone takes over, and no acknowledged write is lost",
 ];
-const BUCKET_LOSS: [&str; 3] = [
+const BUCKET_LOSS: [&str; 4] = [
     "bucket-loss",
+    "The bucket is deleted; the nodes are restarted with a new one",
     "the bucket is deleted under load",
     "writes continue, the status shows the loss, and a new bucket gets all data",
 ];
-const DISK_FULL: [&str; 3] = [
+const DISK_FULL: [&str; 4] = [
     "disk-full",
+    "The disk of the primary is full for a while; needs root or user namespaces",
     "the primary's file system is filled (needs root or user namespaces)",
     "the status shows it, another node takes over, and the node catches up when there is space",
 ];
-const SLOW_DISK: [&str; 3] = [
+const SLOW_DISK: [&str; 4] = [
     "slow-disk",
+    "The disk of the primary is slow, and then stops; needs root",
     "the primary's file system stalls again and again, and then stops (needs root)",
     "writes continue, another node takes over from the stopped disk, and nothing is lost",
 ];
 
 /// What `drill run` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub(crate) enum Choice {
     /// One or all of the scenarios with linked clusters.
     Linked(Option<super::linked::Fault>),
     /// A single scenario.
@@ -169,42 +189,14 @@ pub enum Choice {
     Chaos,
 }
 
-impl ValueEnum for Choice {
-    fn value_variants<'a>() -> &'a [Self] {
-        static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
-            Scenario::value_variants()
-                .iter()
-                .copied()
-                .map(Choice::One)
-                .chain(super::linked::choices())
-                .chain([Choice::All, Choice::Strategies, Choice::Chaos])
-                .collect()
-        });
-        &ALL
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
+impl Choice {
+    /// Returns the chosen scenarios that run on a single scratch cluster.
+    pub(crate) fn scenarios(self) -> Vec<Scenario> {
         match self {
-            Choice::Linked(fault) => Some(super::linked::possible_value(*fault)),
-            Choice::One(scenario) => scenario.to_possible_value(),
-            Choice::All => Some(PossibleValue::new("all").help("The first six scenarios, one after the other")),
-            Choice::Strategies => {
-                Some(PossibleValue::new("strategies").help("Compare four ways to survive a lost region"))
-            }
-            Choice::Chaos => Some(PossibleValue::new("chaos").help("Random faults on your own cluster at --endpoints")),
+            Choice::One(scenario) => vec![scenario],
+            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
+            Choice::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
+            Choice::Linked(_) | Choice::Chaos => Vec::new(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reports_name_a_scenario_as_the_command_line_does() {
-        for scenario in Scenario::value_variants() {
-            assert_eq!(scenario.to_possible_value().unwrap().get_name(), scenario.as_str());
-        }
-        assert_eq!(Scenario::QUICK, Scenario::value_variants()[..6]);
     }
 }

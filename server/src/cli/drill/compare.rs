@@ -33,13 +33,13 @@ pub(super) struct Expected {
 
 /// Number of keys and writes in each class.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Counts {
+pub(crate) struct Counts {
     /// Acknowledged writes that are visible and complete.
     pub(super) present: u64,
     /// Acknowledged writes that later writes have replaced.
     pub(super) superseded: u64,
     /// Acknowledged writes that are missing.
-    pub(super) lost: u64,
+    pub(crate) lost: u64,
     /// Keys that exist although their delete was acknowledged.
     pub(super) resurrected: u64,
     /// Keys that nobody wrote, or whose write was refused or came after the target.
@@ -323,10 +323,10 @@ fn names(a: &Attempt) -> String {
 
 /// The loss in writes, seconds and bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct Rpo {
-    pub(super) writes: u64,
+pub(crate) struct Rpo {
+    pub(crate) writes: u64,
     /// Time from the acknowledgement of the first lost write to the next fault; 0 if nothing is lost.
-    pub(super) seconds: f64,
+    pub(crate) seconds: f64,
     pub(super) bytes: u64,
     pub(super) first_lost_lsn: Option<u64>,
     pub(super) last_lost_lsn: Option<u64>,

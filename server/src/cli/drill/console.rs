@@ -11,7 +11,6 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 pub(super) enum Console {
     Spinner(ProgressBar),
     Lines,
-    Hidden,
 }
 
 impl Console {
@@ -32,7 +31,6 @@ impl Console {
             }
             // A closed stderr must not stop the drill.
             Self::Lines => drop(writeln!(std::io::stderr(), "{text}")),
-            Self::Hidden => {}
         }
     }
 }

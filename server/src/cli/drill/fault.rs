@@ -11,14 +11,11 @@ use mainstay_client::Client;
 use super::cluster::Cluster;
 
 /// Ways to make a drill fail, which show that it can detect a loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Sabotage {
-    /// Some writes are not recorded in the ledger
+pub(crate) enum Sabotage {
     SkipLedgerWrites,
-    /// A log object is deleted from the bucket before the restore
     DropArchiveObject,
-    /// After the recovery, an acknowledged key is deleted without a record in the ledger
     LoseAcked,
 }
 

@@ -15,14 +15,14 @@ const SERIES_STEP_US: u64 = 250_000;
 
 /// The drill's clock: microseconds since the drill began, monotonic.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock(Instant);
+pub(crate) struct Clock(Instant);
 
 impl Clock {
     pub(super) fn start() -> Self {
         Self(Instant::now())
     }
 
-    pub(super) fn us(self) -> u64 {
+    pub(crate) fn us(self) -> u64 {
         self.us_at(Instant::now())
     }
 
@@ -33,7 +33,7 @@ impl Clock {
 
 /// The kind of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Read,
     Write,
     /// A write that was skipped, because too many were in flight.
@@ -42,16 +42,16 @@ pub(super) enum Kind {
 
 /// A call, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sample {
-    pub(super) kind: Kind,
+pub(crate) struct Sample {
+    pub(crate) kind: Kind,
     /// When the call was due. Latency is measured from here.
-    pub(super) intended_us: u64,
-    pub(super) sent_us: u64,
-    pub(super) done_us: u64,
+    pub(crate) intended_us: u64,
+    pub(crate) sent_us: u64,
+    pub(crate) done_us: u64,
     /// The part of the time that the call waited for the ledger.
-    pub(super) ledger_us: u64,
+    pub(crate) ledger_us: u64,
     /// Epoch of a successful write, or 0 for a successful read; `None` if the call failed.
-    pub(super) epoch: Option<u64>,
+    pub(crate) epoch: Option<u64>,
 }
 
 impl Sample {
@@ -61,7 +61,7 @@ impl Sample {
 }
 
 /// Returns the acknowledged writes per second between two times.
-pub(super) fn rate(samples: &[Sample], from_us: u64, to_us: u64) -> f64 {
+pub(crate) fn rate(samples: &[Sample], from_us: u64, to_us: u64) -> f64 {
     let acked = samples.iter().filter(|s| s.kind == Kind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
     acked.count() as f64 / (to_us.saturating_sub(from_us).max(1) as f64 / 1e6)
 }
@@ -125,14 +125,14 @@ fn consecutive_successes(calls: &[&Sample], from: u64) -> Option<(u64, u64)> {
 
 /// Latency of acknowledged writes since they were due, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct Latency {
-    pub(super) p50_ms: f64,
+pub(crate) struct Latency {
+    pub(crate) p50_ms: f64,
     pub(super) p99_ms: f64,
     pub(super) max_ms: f64,
 }
 
 /// Returns the latency of acknowledged writes that were due between two times.
-pub(super) fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+pub(crate) fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
     let due = samples.iter().filter(|s| s.kind == Kind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
     let mut us: Vec<u64> = due.map(|s| s.done_us.saturating_sub(s.intended_us)).collect();
     us.sort_unstable();

@@ -1,46 +1,52 @@
-//! `mainstay drill`: breaks a scratch cluster, lets it recover, and measures what was lost and how
-//! long recovery took. A drill observes the cluster only from outside: through the client library,
-//! signals and the command line. It trusts only its own ledger, and only `own` touches a live cluster.
+//! The arguments and the output of `mainstay drill`, `mainstay bench` and `mainstay demo`.
 
+pub(super) mod bench;
 mod catalog;
+mod chaos;
 mod cluster;
 mod compare;
 mod console;
-pub mod demo;
+pub(super) mod demo;
 mod fault;
 mod ledger;
 mod linked;
 mod measure;
 mod network;
-pub mod own;
+mod own;
 mod report;
+mod runner;
 mod scenario;
+mod signals;
 mod strategies;
+mod table;
 mod verdict;
 mod volume;
 mod workload;
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::bail;
+use clap::builder::PossibleValue;
 use clap::{Args, Subcommand, ValueEnum};
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use super::failure::usage;
 use super::{Global, output};
 use crate::codes::Exit;
-
-pub use catalog::{Choice, Scenario};
-pub use fault::Sabotage;
-pub use linked::Fault as LinkedFault;
-pub use own::chaos::ChaosArgs;
-pub use report::DrillOutcome;
-pub use verdict::Verdict;
+use catalog::{Choice, Scenario};
+use chaos::ChaosArgs;
+use console::Console;
+use fault::Sabotage;
+use network::CAN_CUT;
+use runner::{Options, Progress, run_scenarios};
+use signals::signaled;
+use verdict::Verdict;
 
 /// Break a scratch cluster and measure RPO and RTO
 #[derive(Debug, Subcommand)]
@@ -56,9 +62,6 @@ pub enum DrillCommand {
     #[command(after_help = "Examples:\n  mainstay drill list\n  mainstay drill list -o json")]
     List,
 }
-
-/// Whether the network can be cut. The proxies need Linux to find out which node connects.
-const CAN_CUT: bool = cfg!(target_os = "linux");
 
 /// Run scenarios on a scratch cluster on this machine, or chaos on your own cluster
 #[derive(Clone, Debug, Args)]
@@ -77,58 +80,103 @@ Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check faile
 pub struct DrillArgs {
     /// Scenario to run
     #[arg(value_enum)]
-    pub scenario: Choice,
+    scenario: Choice,
     /// Replication modes, separated by commas: sync, quorum, semi-sync:K, async
     #[arg(long, default_value = "quorum", value_delimiter = ',', value_name = "MODE")]
-    pub mode: Vec<String>,
+    mode: Vec<String>,
     /// primary-crash in mode async: fail over without an operator, and check this bound for the loss, such as 100ms or 16KiB
     #[arg(long, value_parser = crate::config::parse_max_lag, value_name = "BOUND")]
-    pub max_lag: Option<MaxLag>,
+    max_lag: Option<MaxLag>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9), value_name = "N")]
-    pub nodes: u32,
+    nodes: u32,
     /// Number of clients that write
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256), value_name = "N")]
-    pub clients: u32,
+    clients: u32,
     /// Writes per second of all clients together
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=100_000), value_name = "N")]
-    pub writes_per_second: u32,
+    writes_per_second: u32,
     /// Time under load of one run, half of it before the fault; recovery time is added
     #[arg(long, default_value = "5s", value_parser = duration, value_name = "DURATION")]
-    pub duration: Duration,
+    duration: Duration,
     /// Number of records loaded before the run, of about 500 bytes each
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(100..=10_000_000), value_name = "N")]
-    pub records: u64,
+    records: u64,
     /// Seed for keys, values and the mix of writes; repeated runs use the next seeds
     #[arg(long, default_value_t = 1, value_name = "N")]
-    pub seed: u64,
+    seed: u64,
     /// Number of times each fault is injected. Crashes, pauses and cuts repeat on one cluster, others on a new one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
-    pub repeat: u32,
+    repeat: u32,
     /// Write report.json into this directory
     #[arg(long, value_name = "DIR")]
-    pub report: Option<PathBuf>,
+    report: Option<PathBuf>,
     /// Parent of the scratch directory [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
-    pub dir: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// Keep the scratch directory
     #[arg(long)]
-    pub keep: bool,
+    keep: bool,
     /// Objective for scenarios that may lose data: maximum age of lost acknowledged writes
     #[arg(long, default_value_t = 5.0, value_parser = seconds, value_name = "SECONDS")]
-    pub rpo_seconds: f64,
+    rpo_seconds: f64,
     /// Objective: maximum time until service is back
     #[arg(long, default_value_t = 60.0, value_parser = seconds, value_name = "SECONDS")]
-    pub rto_seconds: f64,
+    rto_seconds: f64,
     /// Maximum time before a committed record is archived
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..=600_000), value_name = "MS")]
-    pub archive_interval_ms: u64,
+    archive_interval_ms: u64,
     /// Negative control: make the run fail in a known way
     #[arg(long, value_enum, hide = true, value_name = "WAY")]
-    pub sabotage: Option<Sabotage>,
+    sabotage: Option<Sabotage>,
     /// Options of `chaos`.
     #[command(flatten)]
-    pub chaos: ChaosArgs,
+    chaos: ChaosArgs,
+}
+
+impl ValueEnum for Choice {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
+            let linked = linked::FAULTS.map(|fault| Choice::Linked(Some(fault)));
+            let groups = [Choice::Linked(None), Choice::All, Choice::Strategies, Choice::Chaos];
+            Scenario::ALL.map(Choice::One).into_iter().chain(linked).chain(groups).collect()
+        });
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let (name, help) = match *self {
+            Choice::One(scenario) => (scenario.as_str(), scenario.about().help),
+            Choice::Linked(Some(fault)) => {
+                let [name, help, _] = linked::LIST[fault as usize];
+                (name, help)
+            }
+            Choice::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
+            Choice::All => ("all", "The first six scenarios, one after the other"),
+            Choice::Strategies => ("strategies", "Compare four ways to survive a lost region"),
+            Choice::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
+        };
+        Some(PossibleValue::new(name).help(help))
+    }
+}
+
+impl ValueEnum for Sabotage {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[Self::SkipLedgerWrites, Self::DropArchiveObject, Self::LoseAcked]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let (name, help) = match self {
+            Self::SkipLedgerWrites => ("skip-ledger-writes", "Some writes are not recorded in the ledger"),
+            Self::DropArchiveObject => {
+                ("drop-archive-object", "A log object is deleted from the bucket before the restore")
+            }
+            Self::LoseAcked => {
+                ("lose-acked", "After the recovery, an acknowledged key is deleted without a record in the ledger")
+            }
+        };
+        Some(PossibleValue::new(name).help(help))
+    }
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -143,19 +191,30 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 impl DrillArgs {
-    fn scenarios(&self) -> Vec<Scenario> {
-        match self.scenario {
-            Choice::Linked(_) => Vec::new(),
-            Choice::One(scenario) => vec![scenario],
-            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
-            Choice::Strategies => strategies::STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
-            Choice::Chaos => Vec::new(),
+    fn into_options(self) -> Options {
+        Options {
+            mode: self.mode,
+            max_lag: self.max_lag,
+            nodes: self.nodes,
+            clients: self.clients,
+            writes_per_second: self.writes_per_second,
+            duration: self.duration,
+            records: self.records,
+            seed: self.seed,
+            repeat: self.repeat,
+            report: self.report,
+            dir: self.dir,
+            keep: self.keep,
+            rpo_seconds: self.rpo_seconds,
+            rto_seconds: self.rto_seconds,
+            archive_interval_ms: self.archive_interval_ms,
+            sabotage: self.sabotage,
         }
     }
 
     /// Rejects flags that would make the run fail later, or prove nothing.
     fn check(&self) -> anyhow::Result<()> {
-        let scenarios = self.scenarios();
+        let scenarios = self.scenario.scenarios();
         if self.scenario == Choice::Chaos {
             if self.sabotage.is_some() || self.mode != ["quorum"] || self.nodes != 3 {
                 return Err(usage("chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"));
@@ -208,12 +267,8 @@ fn list() -> Vec<[&'static str; 3]> {
         "switchovers and your own commands, on your own cluster",
         "no acknowledged write is lost, no read is stale, and all nodes return",
     ];
-    Scenario::value_variants()
-        .iter()
-        .map(|s| s.about())
-        .map(|s| [s.name, s.fault, s.must_hold])
-        .chain([chaos])
-        .collect()
+    let scenarios = Scenario::ALL.map(Scenario::about).map(|s| [s.name, s.fault, s.must_hold]);
+    scenarios.into_iter().chain([chaos]).chain(linked::LIST).collect()
 }
 
 impl DrillCommand {
@@ -224,14 +279,14 @@ impl DrillCommand {
     }
 }
 
-/// Runs the command and prints its outcome.
+/// Runs the command and prints its report.
 ///
 /// # Errors
-/// The errors of [`drill`].
-pub async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit> {
+/// Fails if the flags are invalid, or if the drill cannot do its work.
+pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit> {
     let format = global.output;
     let DrillCommand::Run(args) = command else {
-        let rows = [list(), linked::LIST.into()].concat();
+        let rows = list();
         let body: Vec<_> = rows
             .iter()
             .map(|[name, fault, holds]| json!({ "name": name, "fault": fault, "must_hold": holds }))
@@ -242,86 +297,22 @@ pub async fn run(global: &Global, command: DrillCommand) -> anyhow::Result<Exit>
         })?;
         return Ok(Exit::Ok);
     };
-    if args.scenario == Choice::Chaos {
-        args.check()?;
-        return own::chaos::run(global, &args).await;
-    }
-    let outcome = drill(*args).await?;
-    output::print(format, &outcome, || outcome.table())?;
-    Ok(outcome.verdict.exit())
-}
-
-/// Runs the scenarios that the flags select.
-///
-/// # Errors
-/// Fails if the flags are invalid, if a cluster fails before the fault, or if the observer itself fails.
-pub async fn drill(args: DrillArgs) -> anyhow::Result<DrillOutcome> {
     args.check()?;
-    let begun = Timestamp::now().to_string();
-    let console = console::Console::new();
-    let mut runs = Vec::new();
-    let mut skipped = Vec::new();
-    for scenario in args.scenarios() {
-        if let Some(file_system) = scenario.file_system()
-            && let Some(why) = file_system.obstacle(&args.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
-        {
-            skipped.push(report::Skipped { scenario: scenario.as_str(), why });
-            continue;
-        }
-        for mode in &args.mode {
-            let runs_of_this = if scenario.keeps_cluster() { 1 } else { args.repeat };
-            for n in 0..u64::from(runs_of_this) {
-                let seed = args.seed.wrapping_add(n);
-                let one = scenario::run_once(&args, scenario, mode, seed, &console);
-                tokio::select! {
-                    run = one => runs.push(run?),
-                    // Dropping the run kills its nodes. Otherwise they would outlive this process.
-                    () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
-                }
-            }
-        }
+    let choice = args.scenario;
+    if choice == Choice::Chaos {
+        return chaos::run(global, &args).await;
     }
-    let linked_runs = tokio::select! {
-        runs = linked::run_all(&args, &console) => runs?,
+    let options = args.into_options();
+    let console = Console::new();
+    let progress = |text| console.line(text);
+    let report = tokio::select! {
+        report = run_scenarios(choice, &options, &progress) => report?,
+        // Dropping the run kills its nodes. Otherwise they would outlive this process.
         () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
     };
     drop(console);
-    let mut outcome = DrillOutcome {
-        verdict: runs
-            .iter()
-            .map(|r| r.verdict)
-            .chain(linked_runs.iter().map(|r| r.verdict))
-            .chain(skipped.iter().map(|_| Verdict::Partial))
-            .max()
-            .unwrap_or(Verdict::Partial),
-        version: env!("CARGO_PKG_VERSION"),
-        begun,
-        host: report::Host {
-            os: std::env::consts::OS,
-            architecture: std::env::consts::ARCH,
-            cpus: std::thread::available_parallelism().map_or(1, usize::from),
-            debug_build: cfg!(debug_assertions),
-            note: "all nodes, clients, ledger and bucket share one machine, its disk and its loopback",
-        },
-        summary: report::summary(&runs),
-        skipped,
-        strategies: if args.scenario == Choice::Strategies { strategies::compare(&runs) } else { Vec::new() },
-        runs,
-        linked_runs,
-        report: None,
-    };
-    if let Some(dir) = &args.report {
-        outcome.report = Some(report::write_json(dir, &outcome)?);
-    }
-    Ok(outcome)
-}
-
-/// Waits for a signal. From now on, it no longer ends the process by itself.
-async fn signaled(kind: SignalKind) {
-    match signal(kind) {
-        Ok(mut signals) => drop(signals.recv().await),
-        Err(_) => std::future::pending().await,
-    }
+    output::print(format, &report, || table::text(&report))?;
+    Ok(report.verdict.exit())
 }
 
 #[cfg(test)]
@@ -343,9 +334,20 @@ mod tests {
     }
 
     #[test]
+    fn the_command_line_names_scenarios_and_sabotage_as_reports_do() {
+        for scenario in Scenario::ALL {
+            assert_eq!(Choice::from_str(scenario.as_str(), false), Ok(Choice::One(scenario)));
+        }
+        assert_eq!(Scenario::QUICK, Scenario::ALL[..6]);
+        for way in Sabotage::value_variants() {
+            assert_eq!(json!(way), way.to_possible_value().unwrap().get_name());
+        }
+    }
+
+    #[test]
     fn invalid_flags_are_rejected() {
         let all = parse(&["all", "--mode", "quorum,async,semi-sync:1", "--duration", "4s"]).unwrap();
-        assert_eq!((all.mode.len(), all.scenarios().contains(&Scenario::PrimaryCrash)), (3, true));
+        assert_eq!((all.mode.len(), all.scenario.scenarios().contains(&Scenario::PrimaryCrash)), (3, true));
         for bad in [
             &["all", "--mode", "eventual"][..],
             &["primary-crash", "--nodes", "2"],

@@ -18,6 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+/// Whether the network can be cut. The proxies need Linux to find out which node connects.
+pub(crate) const CAN_CUT: bool = cfg!(target_os = "linux");
 /// Buffer size for one direction of a connection, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 

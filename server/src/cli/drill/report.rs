@@ -1,5 +1,4 @@
-//! The result of a drill: a table for people, and `report.json` for programs. A value that was not
-//! measured is `null`.
+//! The result of a drill, and its file `report.json`. A value that was not measured is `null`.
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer with a report of its own")]
 
@@ -7,44 +6,41 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use comfy_table::{Table, presets};
 use serde::Serialize;
 
 use super::compare::{Counts, Rpo};
 use super::fault::Sabotage;
 use super::measure::{Latency, Step};
-use super::strategies::{self, Strategy};
+use super::strategies::Strategy;
 use super::verdict::{Objectives, Verdict};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
 const SCHEMA: u32 = 1;
-/// The table shows a second interruption if it lasts at least this many seconds.
-const NOTABLE_GAP_S: f64 = 1.0;
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]
-pub struct DrillOutcome {
+pub(crate) struct DrillOutcome {
     /// The worst verdict of all runs.
-    pub verdict: Verdict,
+    pub(crate) verdict: Verdict,
     /// Version of this binary, which also runs the nodes.
-    pub version: &'static str,
+    pub(crate) version: &'static str,
     /// When the drill began, in UTC.
-    pub begun: String,
+    pub(crate) begun: String,
     pub(super) host: Host,
-    pub(super) runs: Vec<RunReport>,
+    pub(crate) runs: Vec<RunReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) linked_runs: Vec<super::linked::LinkedReport>,
+    pub(crate) linked_runs: Vec<super::linked::report::LinkedReport>,
     /// Runs and losses for each scenario and mode.
-    pub(super) summary: Vec<Summary>,
+    pub(crate) summary: Vec<Summary>,
     /// Scenarios that this machine cannot run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) skipped: Vec<Skipped>,
+    pub(crate) skipped: Vec<Skipped>,
     /// The comparison of `strategies`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) strategies: Vec<Strategy>,
+    pub(crate) strategies: Vec<Strategy>,
     /// Where the report was written.
     #[serde(skip)]
-    pub report: Option<PathBuf>,
+    pub(crate) report: Option<PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -57,19 +53,19 @@ pub(super) struct Host {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Skipped {
-    pub(super) scenario: &'static str,
-    pub(super) why: String,
+pub(crate) struct Skipped {
+    pub(crate) scenario: &'static str,
+    pub(crate) why: String,
 }
 
 /// The copies of the data right before a region or zone is lost. The bucket counts as one.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Copies {
-    pub(super) all: usize,
+pub(crate) struct Copies {
+    pub(crate) all: usize,
     /// Those outside that region or zone.
-    pub(super) elsewhere: usize,
+    pub(crate) elsewhere: usize,
     /// Those of them that belong to a running node.
-    pub(super) running_elsewhere: usize,
+    pub(crate) running_elsewhere: usize,
 }
 
 /// An event, with the time on the drill's clock.
@@ -81,14 +77,14 @@ pub(super) struct Event {
 
 /// Recovery times in seconds since the fault, and the time of each phase.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Rto {
-    pub(super) first_read_s: Option<f64>,
-    pub(super) first_write_s: Option<f64>,
-    pub(super) sustained_s: Option<f64>,
-    pub(super) reprotected_s: Option<f64>,
+pub(crate) struct Rto {
+    pub(crate) first_read_s: Option<f64>,
+    pub(crate) first_write_s: Option<f64>,
+    pub(crate) sustained_s: Option<f64>,
+    pub(crate) reprotected_s: Option<f64>,
     /// Longest time without an acknowledged write between sustained service and the end of the
     /// load. Returning nodes must not interrupt service.
-    pub(super) longest_gap_after_s: Option<f64>,
+    pub(crate) longest_gap_after_s: Option<f64>,
     pub(super) phases: BTreeMap<&'static str, f64>,
     /// Start of the times, if it is not the fault itself.
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -162,22 +158,22 @@ pub(super) struct LedgerReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct RunReport {
-    pub(super) scenario: &'static str,
-    pub(super) mode: String,
+pub(crate) struct RunReport {
+    pub(crate) scenario: &'static str,
+    pub(crate) mode: String,
     pub(super) nodes: u32,
-    pub(super) seed: u64,
-    pub(super) verdict: Verdict,
-    pub(super) reasons: Vec<String>,
+    pub(crate) seed: u64,
+    pub(crate) verdict: Verdict,
+    pub(crate) reasons: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) sabotage: Option<Sabotage>,
+    pub(crate) sabotage: Option<Sabotage>,
     pub(super) objectives: Objectives,
     pub(super) attempted: u64,
-    pub(super) acked: u64,
+    pub(crate) acked: u64,
     pub(super) refused: u64,
     pub(super) unknown: u64,
-    pub(super) rpo: Rpo,
-    pub(super) rto: Rto,
+    pub(crate) rpo: Rpo,
+    pub(crate) rto: Rto,
     /// All faults, if there are several. `rto` then has the longest times.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) recoveries: Vec<Recovery>,
@@ -195,7 +191,7 @@ pub(super) struct RunReport {
     pub(super) notes: Vec<String>,
     /// Measurements that only this scenario has.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) results: Vec<String>,
+    pub(crate) results: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) copies: Option<Copies>,
     pub(super) series: Vec<Step>,
@@ -210,16 +206,16 @@ impl RunReport {
 
 /// Summary of all runs of a scenario and mode.
 #[derive(Debug, Serialize)]
-pub(super) struct Summary {
-    pub(super) scenario: &'static str,
-    pub(super) mode: String,
-    pub(super) runs: usize,
-    pub(super) faults: usize,
-    pub(super) runs_with_loss: usize,
+pub(crate) struct Summary {
+    pub(crate) scenario: &'static str,
+    pub(crate) mode: String,
+    pub(crate) runs: usize,
+    pub(crate) faults: usize,
+    pub(crate) runs_with_loss: usize,
     /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` if data was lost.
-    pub(super) loss_rate_at_most: Option<f64>,
-    pub(super) first_write_median_s: Option<f64>,
-    pub(super) first_write_max_s: Option<f64>,
+    pub(crate) loss_rate_at_most: Option<f64>,
+    pub(crate) first_write_median_s: Option<f64>,
+    pub(crate) first_write_max_s: Option<f64>,
 }
 
 /// Summarizes the runs of each scenario and mode.
@@ -247,98 +243,8 @@ pub(super) fn summary(runs: &[RunReport]) -> Vec<Summary> {
     groups.into_iter().map(sum).collect()
 }
 
-impl DrillOutcome {
-    /// Returns a row for each run.
-    fn runs_table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(presets::NOTHING);
-        let head = [
-            "scenario",
-            "mode",
-            "seed",
-            "acked",
-            "lost",
-            "rpo s",
-            "first read",
-            "first write",
-            "sustained",
-            "re-protected",
-            "verdict",
-        ];
-        table.set_header(head.map(str::to_uppercase));
-        let seconds = |s: Option<f64>| s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"));
-        for r in &self.runs {
-            table.add_row(vec![
-                r.scenario.to_owned(),
-                r.mode.clone(),
-                r.seed.to_string(),
-                r.acked.to_string(),
-                r.rpo.writes.to_string(),
-                format!("{:.2}", r.rpo.seconds),
-                seconds(r.rto.first_read_s),
-                seconds(r.rto.first_write_s),
-                seconds(r.rto.sustained_s),
-                seconds(r.rto.reprotected_s),
-                r.verdict.as_str().to_owned(),
-            ]);
-        }
-        table
-    }
-
-    /// Returns the table and the reasons as text.
-    #[must_use]
-    pub fn table(&self) -> String {
-        let mut out: Vec<String> = Vec::new();
-        if !self.linked_runs.is_empty() {
-            out = super::linked::table(&self.linked_runs);
-        } else if !self.strategies.is_empty() {
-            out.push(strategies::table(&self.strategies));
-        } else if !self.runs.is_empty() {
-            out.extend(self.runs_table().lines().map(|l| l.trim_end().trim_start_matches(' ').to_owned()));
-        }
-        out.extend(self.skipped.iter().map(|s| format!("{} is skipped: {}", s.scenario, s.why)));
-        for r in &self.runs {
-            if let Some(gap) = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S) {
-                let when = "after service was back, while nodes returned";
-                out.push(format!(
-                    "{} {} seed {}: no write was acknowledged for {gap:.2} s {when}",
-                    r.scenario, r.mode, r.seed
-                ));
-            }
-            let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
-            for why in r.results.iter().chain(&r.reasons).cloned().chain(sabotage) {
-                out.push(format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed));
-            }
-        }
-        for s in &self.summary {
-            if s.faults < 2 {
-                continue;
-            }
-            if let (Some(median), Some(max)) = (s.first_write_median_s, s.first_write_max_s) {
-                let name = s.scenario;
-                let mode = &s.mode;
-                let faults = s.faults;
-                out.push(format!(
-                    "{name} {mode}: {faults} faults, first write after {median:.2} s (median), {max:.2} s (maximum)"
-                ));
-            }
-            if let Some(most) = s.loss_rate_at_most.filter(|most| *most < 1.0) {
-                let share = most * 100.0;
-                out.push(format!(
-                    "{} {}: no loss in {} faults, so at most {share:.0} % of such faults lose data (95 % confidence)",
-                    s.scenario, s.mode, s.faults
-                ));
-            }
-        }
-        if let Some(path) = &self.report {
-            out.push(format!("report: {}", path.display()));
-        }
-        out.join("\n")
-    }
-}
-
 /// Writes `report.json` into a directory, and creates the directory if necessary. Returns the path of the file.
-pub(super) fn write_json(dir: &Path, body: &impl Serialize) -> anyhow::Result<PathBuf> {
+pub(crate) fn write_json(dir: &Path, body: &impl Serialize) -> anyhow::Result<PathBuf> {
     #[derive(Serialize)]
     struct Versioned<T> {
         schema: u32,

@@ -6,7 +6,7 @@ mod bucket_loss;
 mod disk;
 mod failover;
 mod fat_finger;
-pub(super) mod live;
+pub(crate) mod live;
 mod region_loss;
 mod standby;
 mod zone_loss;
@@ -20,28 +20,27 @@ use serde_json::Value;
 
 use super::cluster::{Cluster, ClusterOptions, Node, POLL_EVERY, Scratch, wait_for};
 use super::compare::{Contents, Expected, Found, compare, rpo};
-use super::console::Console;
 use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{self, Entry, Ledger, Recorded, Reply};
 use super::measure::{Clock, Kind, latency, longest_gap, rate, series, sustained};
 use super::report::{Copies, Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
-use super::{DrillArgs, Scenario};
+use super::{Options, Progress, Scenario};
 
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a run.
 struct Run<'a> {
-    args: &'a DrillArgs,
+    args: &'a Options,
     scenario: Scenario,
     mode: String,
     scratch: Scratch,
     repository: String,
     clock: Clock,
     work: Arc<Workload>,
-    console: &'a Console,
+    progress: Progress<'a>,
     timeline: Vec<Event>,
     notes: Vec<String>,
     /// Measurements that only this scenario has.
@@ -75,13 +74,13 @@ struct ReadBack {
 /// # Errors
 /// Fails if something went wrong before the fault, or if the drill itself failed.
 pub(super) async fn run_once(
-    args: &DrillArgs,
+    args: &Options,
     scenario: Scenario,
     mode: &str,
     seed: u64,
-    console: &Console,
+    progress: Progress<'_>,
 ) -> anyhow::Result<RunReport> {
-    let mut run = Run::new(args, scenario, mode, seed, console)?;
+    let mut run = Run::new(args, scenario, mode, seed, progress)?;
     if args.keep {
         run.note(format!("kept: {}", run.scratch.path().display()));
     }
@@ -113,11 +112,11 @@ pub(super) async fn run_once(
 impl<'a> Run<'a> {
     /// Creates the scratch directory and the ledger.
     fn new(
-        args: &'a DrillArgs,
+        args: &'a Options,
         scenario: Scenario,
         mode: &str,
         seed: u64,
-        console: &'a Console,
+        progress: Progress<'a>,
     ) -> anyhow::Result<Self> {
         let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
         let scratch = Scratch::new(&parent, args.keep)?;
@@ -131,7 +130,7 @@ impl<'a> Run<'a> {
             scratch,
             clock,
             work: Workload::new(clock, ledger, seed, args.records),
-            console,
+            progress,
             timeline: Vec::new(),
             notes: Vec::new(),
             results: Vec::new(),
@@ -155,13 +154,13 @@ impl Run<'_> {
         let at_us = self.clock.us();
         let event = text.into();
         let at_s = at_us as f64 / 1e6;
-        self.console.line(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode));
+        (self.progress)(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode));
         self.timeline.push(Event { at_s, event });
         at_us
     }
 
     fn note(&mut self, text: String) {
-        self.console.line(format!("{} {}: {text}", self.scenario.as_str(), self.mode));
+        (self.progress)(format!("{} {}: {text}", self.scenario.as_str(), self.mode));
         self.notes.push(text);
     }
 

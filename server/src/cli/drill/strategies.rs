@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use super::report::{Copies, RunReport};
 use super::{Scenario, Verdict};
-use crate::cli::output;
 
 /// The strategies from the cheapest to the fastest, and the scenarios that measure them.
 pub(super) const STRATEGIES: [(&str, Scenario); 4] = [
@@ -16,17 +15,17 @@ pub(super) const STRATEGIES: [(&str, Scenario); 4] = [
 
 /// The worst results of all runs of a strategy.
 #[derive(Debug, Serialize)]
-pub(super) struct Strategy {
-    strategy: &'static str,
-    scenario: &'static str,
-    runs: usize,
-    lost_writes: u64,
-    lost_s: f64,
+pub(crate) struct Strategy {
+    pub(crate) strategy: &'static str,
+    pub(crate) scenario: &'static str,
+    pub(crate) runs: usize,
+    pub(crate) lost_writes: u64,
+    pub(crate) lost_s: f64,
     /// `None` if service did not come back in one of the runs.
-    first_write_s: Option<f64>,
-    sustained_s: Option<f64>,
-    copies: Option<Copies>,
-    verdict: Verdict,
+    pub(crate) first_write_s: Option<f64>,
+    pub(crate) sustained_s: Option<f64>,
+    pub(crate) copies: Option<Copies>,
+    pub(crate) verdict: Verdict,
 }
 
 pub(super) fn compare(runs: &[RunReport]) -> Vec<Strategy> {
@@ -47,30 +46,4 @@ pub(super) fn compare(runs: &[RunReport]) -> Vec<Strategy> {
         })
     };
     STRATEGIES.into_iter().filter_map(row).collect()
-}
-
-pub(super) fn table(strategies: &[Strategy]) -> String {
-    let head =
-        ["strategy", "runs", "lost", "rpo s", "first write", "sustained", "copies", "elsewhere", "running", "verdict"];
-    let seconds = |s: Option<f64>| s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"));
-    let row = |s: &Strategy| {
-        let copies = |count: fn(Copies) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
-        vec![
-            s.strategy.to_owned(),
-            s.runs.to_string(),
-            s.lost_writes.to_string(),
-            format!("{:.2}", s.lost_s),
-            seconds(s.first_write_s),
-            seconds(s.sustained_s),
-            copies(|c| c.all),
-            copies(|c| c.elsewhere),
-            copies(|c| c.running_elsewhere),
-            s.verdict.as_str().to_owned(),
-        ]
-    };
-    format!(
-        "{}\nThe worst run of each. COPIES counts disks and the bucket, ELSEWHERE those outside the lost region, RUNNING the \
-         nodes there.\nAll regions are on this machine. Add the time to decide, to get machines, and to cross your network.",
-        output::table(&head, strategies.iter().map(row))
-    )
 }

@@ -9,7 +9,7 @@ use crate::codes::Exit;
 /// The result of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Everything was checked, and all checks passed.
     Pass,
     /// All checks passed, but something could not be checked.
@@ -21,7 +21,7 @@ pub enum Verdict {
 impl Verdict {
     /// Returns the name used in tables and JSON.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Verdict::Pass => "pass",
             Verdict::Partial => "partial",
@@ -29,7 +29,7 @@ impl Verdict {
         }
     }
 
-    pub(super) const fn exit(self) -> Exit {
+    pub(crate) const fn exit(self) -> Exit {
         match self {
             Verdict::Pass => Exit::Ok,
             Verdict::Partial => Exit::Warnings,

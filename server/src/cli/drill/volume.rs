@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kind of file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileSystem {
+pub(crate) enum FileSystem {
     /// It can be filled, and a user namespace is enough to mount it.
     Tmpfs,
     /// It can be stalled, and only root can mount it.

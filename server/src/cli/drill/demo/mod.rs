@@ -11,9 +11,9 @@ use clap::Args;
 use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 
-use super::console::Console;
-use super::scenario::live::{Accident, Live, Outcome};
-use super::{CAN_CUT, ChaosArgs, Choice, DrillArgs, Scenario, signaled};
+use super::signals::signaled;
+use crate::cli::drill::scenario::live::{Accident, Live, Outcome};
+use crate::cli::drill::{CAN_CUT, Options};
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
@@ -43,9 +43,8 @@ struct Report<'a> {
     accidents: &'a [Outcome],
 }
 
-fn settings() -> DrillArgs {
-    DrillArgs {
-        scenario: Choice::One(Scenario::PrimaryCrash),
+fn settings() -> Options {
+    Options {
         mode: vec!["quorum".to_owned()],
         max_lag: None,
         nodes: 3,
@@ -62,7 +61,6 @@ fn settings() -> DrillArgs {
         rto_seconds: 60.0,
         archive_interval_ms: 1000,
         sabotage: None,
-        chaos: ChaosArgs::default(),
     }
 }
 
@@ -70,7 +68,7 @@ fn settings() -> DrillArgs {
 ///
 /// # Errors
 /// Fails if the cluster does not start or does not recover.
-pub async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
+pub(crate) async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
     let outcomes = tokio::select! {
         // Handle signals before the first node starts.
         biased;
@@ -89,9 +87,8 @@ pub async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
 
 async fn show(format: Format) -> anyhow::Result<Vec<Outcome>> {
     let settings = settings();
-    let console = Console::Hidden;
     output::eprint("starting three nodes, a bucket and some load…");
-    let mut live = Live::start(&settings, &console).await?;
+    let mut live = Live::start(&settings, &drop).await?;
     if format == Format::Table && terminal::is_interactive() {
         interact(&mut live).await
     } else {

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::{Accident, Live, Outcome, WRITES_PER_SECOND};
 use crate::cli::drill::measure::{Clock, Kind, Sample, latency, rate};
+use crate::cli::drill::table::seconds;
 use crate::cli::output;
 use crate::cli::terminal::{Line, Tone};
 use crate::overview::{self, Answer, Overview};
@@ -211,7 +212,6 @@ fn load(samples: &[Sample], from_us: u64, now_us: u64) -> [Line; 2] {
 
 /// Returns a table with one row per accident.
 fn rows(outcomes: &[Outcome]) -> String {
-    let seconds = |s: Option<f64>| s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"));
     let rows = outcomes.iter().map(|o| {
         vec![
             o.accident.clone(),

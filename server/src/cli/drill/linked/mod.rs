@@ -4,7 +4,7 @@
 //! data, and that must fit the ledger.
 
 mod line;
-mod report;
+pub(crate) mod report;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -12,16 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clap::builder::PossibleValue;
 use mainstay_client::{Client, Side, Switching};
 
 use super::cluster::{Cluster, ClusterOptions, Node, Scratch, primary, run_json, wait_for, wait_for_full_recovery};
-use super::console::Console;
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
-use super::{Choice, DrillArgs, Verdict};
+use super::{Choice, Options, Progress, Verdict};
 use line::Line;
-pub(super) use report::{LinkedReport, table};
+use report::LinkedReport;
 use writes::{Attempt, Data, Ledger, Outcome};
 
 const NAMES: [&str; 2] = ["eu", "us"];
@@ -34,7 +32,7 @@ const FINDINGS_MAX: usize = 10;
 
 /// What happens to `eu`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// Its nodes are killed, and started again.
     RegionLoss,
     /// It is cut off from `us`.
@@ -44,7 +42,7 @@ pub enum Fault {
 }
 
 /// The scenarios: name, fault, and what must hold.
-pub(super) const LIST: [[&str; 3]; 3] = [
+pub(crate) const LIST: [[&str; 3]; 3] = [
     [
         "linked-region-loss",
         "SIGKILL to all nodes of one of two linked clusters, and their restart",
@@ -62,33 +60,26 @@ pub(super) const LIST: [[&str; 3]; 3] = [
     ],
 ];
 
-const FAULTS: [Fault; 3] = [Fault::RegionLoss, Fault::Cut, Fault::Restore];
+pub(crate) const FAULTS: [Fault; 3] = [Fault::RegionLoss, Fault::Cut, Fault::Restore];
 
-/// Returns the choices of the command line: each scenario, and all of them.
-pub(super) fn choices() -> impl Iterator<Item = Choice> {
-    FAULTS.into_iter().map(Some).chain([None]).map(Choice::Linked)
-}
-
-pub(super) fn possible_value(fault: Option<Fault>) -> PossibleValue {
-    let all = ["linked", "The three scenarios with linked clusters, one after the other", ""];
-    let [name, help, _] = fault.map_or(all, |fault| LIST[fault as usize]);
-    PossibleValue::new(name).help(help)
-}
-
-/// Runs the scenarios with linked clusters that the flags select.
+/// Runs the scenarios with linked clusters that `choice` selects.
 ///
 /// # Errors
 /// Fails if something went wrong before a fault.
-pub(super) async fn run_all(args: &DrillArgs, console: &Console) -> anyhow::Result<Vec<LinkedReport>> {
+pub(super) async fn run_all(
+    choice: Choice,
+    args: &Options,
+    progress: Progress<'_>,
+) -> anyhow::Result<Vec<LinkedReport>> {
     let mut reports = Vec::new();
-    let is_chosen = |fault: &&Fault| [Choice::Linked(None), Choice::Linked(Some(**fault))].contains(&args.scenario);
+    let is_chosen = |fault: &&Fault| [Choice::Linked(None), Choice::Linked(Some(**fault))].contains(&choice);
     for fault in FAULTS.iter().filter(is_chosen) {
         ensure!(args.clients >= 2, "linked clusters need at least 2 clients, one in each region");
         ensure!(args.sabotage.is_none_or(|way| way == Sabotage::LoseAcked), "only --sabotage lose-acked works here");
         for (mode, n) in args.mode.iter().flat_map(|mode| (0..args.repeat).map(move |n| (mode, n))) {
             let report = LinkedReport::new(LIST[*fault as usize][0], mode, args.seed.wrapping_add(n.into()));
             let what = format!("drill {} {mode} failed before the fault", report.scenario);
-            reports.push(Box::pin(run_once(args, *fault, report, console)).await.context(what)?);
+            reports.push(Box::pin(run_once(args, *fault, report, progress)).await.context(what)?);
         }
     }
     Ok(reports)
@@ -96,8 +87,8 @@ pub(super) async fn run_all(args: &DrillArgs, console: &Console) -> anyhow::Resu
 
 /// The state of a run.
 struct Run<'a> {
-    args: &'a DrillArgs,
-    console: &'a Console,
+    args: &'a Options,
+    progress: Progress<'a>,
     clock: Clock,
     clusters: [Cluster; 2],
     /// The drill's own clients, each for one cluster.
@@ -110,12 +101,12 @@ struct Run<'a> {
 }
 
 async fn run_once(
-    args: &DrillArgs,
+    args: &Options,
     fault: Fault,
     report: LinkedReport,
-    console: &Console,
+    progress: Progress<'_>,
 ) -> anyhow::Result<LinkedReport> {
-    let mut run = Run::new(args, report, console)?;
+    let mut run = Run::new(args, report, progress)?;
     run.link().await?;
     let [eu, us] = run.clusters.each_ref().map(Cluster::endpoints);
     // The clients return sooner than by default, so that a short run includes that.
@@ -149,7 +140,7 @@ async fn run_once(
 }
 
 impl<'a> Run<'a> {
-    fn new(args: &'a DrillArgs, report: LinkedReport, console: &'a Console) -> anyhow::Result<Self> {
+    fn new(args: &'a Options, report: LinkedReport, progress: Progress<'a>) -> anyhow::Result<Self> {
         let scratch = Scratch::new(&args.dir.clone().unwrap_or_else(std::env::temp_dir), args.keep)?;
         let cluster = |name: &str, repository| {
             let options = ClusterOptions {
@@ -166,13 +157,13 @@ impl<'a> Run<'a> {
         let clients = [Client::connect(clusters[0].endpoints())?, Client::connect(clusters[1].endpoints())?];
         let clock = Clock::start();
         let ledger = Ledger::new(clock);
-        Ok(Self { args, console, clock, clusters, clients, line: Line::default(), ledger, report, scratch })
+        Ok(Self { args, progress, clock, clusters, clients, line: Line::default(), ledger, report, scratch })
     }
 
     fn mark(&self, event: impl AsRef<str>) -> u64 {
         let at_us = self.clock.us();
         let LinkedReport { scenario, mode, .. } = &self.report;
-        self.console.line(format!("{scenario} {mode}: {:>6.2} s  {}", at_us as f64 / 1e6, event.as_ref()));
+        (self.progress)(format!("{scenario} {mode}: {:>6.2} s  {}", at_us as f64 / 1e6, event.as_ref()));
         at_us
     }
 

@@ -4,37 +4,36 @@ use serde::Serialize;
 
 use super::writes::{Attempt, Outcome};
 use crate::cli::drill::Verdict;
-use crate::cli::output;
 
 /// The last writes of a cluster.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Tail {
-    seconds: f64,
-    writes: u64,
+pub(crate) struct Tail {
+    pub(crate) seconds: f64,
+    pub(crate) writes: u64,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(in crate::cli::drill) struct LinkedReport {
-    pub(super) scenario: &'static str,
-    pub(super) mode: String,
-    pub(super) seed: u64,
-    pub(in crate::cli::drill) verdict: Verdict,
-    pub(super) reasons: Vec<String>,
-    acked: usize,
-    unknown: usize,
+pub(crate) struct LinkedReport {
+    pub(crate) scenario: &'static str,
+    pub(crate) mode: String,
+    pub(crate) seed: u64,
+    pub(crate) verdict: Verdict,
+    pub(crate) reasons: Vec<String>,
+    pub(crate) acked: usize,
+    pub(crate) unknown: usize,
     /// What `us` would miss, according to the status of `eu`.
-    promised: Option<Tail>,
+    pub(crate) promised: Option<Tail>,
     /// What it missed of the writes that were acknowledged before this status.
-    missed: Option<Tail>,
+    pub(crate) missed: Option<Tail>,
     /// Writes that it also missed, but that were acknowledged after the status.
-    missed_after_status: usize,
+    pub(crate) missed_after_status: usize,
     /// Acknowledged writes that neither cluster has at the end.
-    pub(super) lost: Option<usize>,
-    pub(super) conflicts: usize,
+    pub(crate) lost: Option<usize>,
+    pub(crate) conflicts: usize,
     /// Time from the fault until a client of `eu` has written to `us`.
-    pub(super) first_write_s: Option<f64>,
+    pub(crate) first_write_s: Option<f64>,
     /// Time from the end of the fault until both clusters have all earlier writes.
-    pub(super) converged_s: Option<f64>,
+    pub(crate) converged_s: Option<f64>,
 }
 
 impl LinkedReport {
@@ -81,46 +80,6 @@ impl LinkedReport {
             self.reasons.push("nothing was acknowledged, so nothing could be lost".to_owned());
         }
     }
-}
-
-/// Returns the lines of a table with a row for each run, and the reasons.
-pub(in crate::cli::drill) fn table(runs: &[LinkedReport]) -> Vec<String> {
-    let dash = || "-".to_owned();
-    let seconds = |s: Option<f64>| s.map_or_else(dash, |s| format!("{s:.2} s"));
-    let tail = |t: Option<Tail>| t.map_or_else(dash, |t| format!("{:.2} s, {}", t.seconds, t.writes));
-    let row = |r: &LinkedReport| {
-        vec![
-            r.scenario.to_owned(),
-            r.mode.clone(),
-            r.seed.to_string(),
-            r.acked.to_string(),
-            tail(r.promised),
-            format!("{} (+{})", tail(r.missed), r.missed_after_status),
-            r.lost.map_or_else(dash, |n| n.to_string()),
-            r.conflicts.to_string(),
-            seconds(r.first_write_s),
-            seconds(r.converged_s),
-            r.verdict.as_str().to_owned(),
-        ]
-    };
-    let head = [
-        "scenario",
-        "mode",
-        "seed",
-        "acked",
-        "promised",
-        "missed",
-        "lost",
-        "conflicts",
-        "first write",
-        "converged",
-        "verdict",
-    ];
-    let mut out = vec![output::table(&head, runs.iter().map(row))];
-    for r in runs {
-        out.extend(r.reasons.iter().map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)));
-    }
-    out
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `mainstay drill run chaos`: random faults on the user's own cluster, under load.
+//! Random faults on the user's own cluster, under load.
 //!
 //! A fault begins only when all members are up, the primary says that the cluster survives it, and all writes before the
 //! last fault have been found again. A fault that has begun is always ended, also after an error or a signal.
@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clap::Args;
 use futures::future::join_all;
 use mainstay_client::{Client, StatusResponse};
 use mainstay_engine::rng::{Rng, SeededRng};
@@ -19,60 +18,52 @@ use tokio_util::sync::CancellationToken;
 
 use super::command::{self, Template};
 use super::health::{self, Healthy, LOOK_EVERY};
-use super::rounds::{Ended, Options, Rounds};
+use super::judge;
+use super::rounds::{Ended, Rounds};
 use super::tally::Measured;
-use super::{PREFIX, exit, interruptible, judge, verdict_text};
-use crate::cli::drill::console::Console;
-use crate::cli::drill::report::write_json;
-use crate::cli::drill::{DrillArgs, Verdict};
-use crate::cli::failure::usage;
-use crate::cli::{Global, connect, output};
-use crate::codes::Exit;
-use crate::format::{size, time};
+use crate::cli::drill::{Progress, Verdict};
+use crate::format::time;
 use crate::overview;
 
-/// The default of `--recovery-timeout`.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// A node that takes this long to answer has been hit by the fault.
 const SILENCE: Duration = Duration::from_secs(1);
 /// The report lists this many of the last faults.
 const LISTED_MAX: usize = 1000;
 
-/// Options of `chaos`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Options of chaos")]
-pub struct ChaosArgs {
-    /// Begin new faults for this long [default: until each kind of fault has run --repeat times]
-    #[arg(long = "for", value_parser = time::parse_duration, value_name = "DURATION")]
-    time: Option<Duration>,
-    /// Shell command that breaks a node; {node} is its host, {id} its number. Repeat the option for more kinds of faults
-    #[arg(long, value_name = "COMMAND")]
-    faults: Vec<Template>,
-    /// Shell command that brings the node back, half of --duration after each fault
-    #[arg(long, value_name = "COMMAND", requires = "faults")]
-    heal: Option<Template>,
-    /// Maximum number of nodes that one fault hits; the cluster must survive it [default: 1]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4), value_name = "N", requires = "faults")]
-    max_down: Option<u32>,
-    /// Maximum time for a command, and for all nodes to be back after it [default: 5m]
-    #[arg(long, value_parser = time::parse_duration, value_name = "DURATION")]
-    recovery_timeout: Option<Duration>,
-    /// Start of all keys; the run adds a random name to it [default: mainstay-bench/]
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<String>,
-    /// Do not ask for confirmation
-    #[arg(long)]
-    yes: bool,
+/// Which faults are injected, and for how long.
+pub(crate) struct Options {
+    /// Time in which new faults begin. If it is `None`, each kind of fault is injected `repeat` times.
+    pub(crate) time: Option<Duration>,
+    pub(crate) repeat: u32,
+    pub(crate) faults: Vec<Template>,
+    pub(crate) heal: Option<Template>,
+    /// Number of node failures that the cluster must survive.
+    pub(crate) max_down: u32,
+    /// Time before each fault, and between a fault and the command that heals it.
+    pub(crate) pause: Duration,
+    /// Maximum time for a command, and for all nodes to be back after it.
+    pub(crate) recovery_timeout: Duration,
+    pub(crate) rto_seconds: f64,
+    pub(crate) seed: u64,
 }
 
-impl ChaosArgs {
-    /// Returns the number of node failures that the cluster must survive.
-    fn max_down(&self) -> u32 {
-        if self.faults.is_empty() { 0 } else { self.max_down.unwrap_or(1) }
-    }
-
-    fn timeout(&self) -> Duration {
-        self.recovery_timeout.unwrap_or(RECOVERY_TIMEOUT)
+impl Options {
+    /// Checks that the faults fit the cluster.
+    pub(crate) fn check(&self, primary: &StatusResponse) -> anyhow::Result<()> {
+        let voters = count(primary, &["voter", "witness"]);
+        let max_down = self.max_down;
+        if 2 * usize::try_from(max_down)? >= voters {
+            bail!("a cluster of {voters} voters does not survive the failure of {max_down} of them");
+        }
+        if self.faults.is_empty() && !can_switch_over(primary) {
+            bail!("a switchover needs two voters with data, and there are no --faults");
+        }
+        for template in self.faults.iter().chain(&self.heal) {
+            for member in &primary.members {
+                template.fill(member, &primary.members)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -95,97 +86,46 @@ struct Fault {
 
 /// The sums for one kind of fault.
 #[derive(Debug, Default, Serialize)]
-struct Kind {
-    fault: String,
-    times: u64,
-    on_primary: u64,
-    had_effect: u64,
-    longest_gap_s: f64,
-    longest_reprotected_s: f64,
-    lost: u64,
+pub(crate) struct Kind {
+    pub(crate) fault: String,
+    pub(crate) times: u64,
+    pub(crate) on_primary: u64,
+    pub(crate) had_effect: u64,
+    pub(crate) longest_gap_s: f64,
+    pub(crate) longest_reprotected_s: f64,
+    pub(crate) lost: u64,
 }
 
 #[derive(Serialize)]
-struct Report {
-    verdict: Verdict,
-    reasons: Vec<String>,
+pub(crate) struct Report {
+    pub(crate) verdict: Verdict,
+    pub(crate) reasons: Vec<String>,
     scenario: &'static str,
     cluster: String,
     mode: String,
     seed: u64,
     /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` unless the run passed.
-    loss_rate_at_most: Option<f64>,
-    summary: Vec<Kind>,
+    pub(crate) loss_rate_at_most: Option<f64>,
+    pub(crate) summary: Vec<Kind>,
     faults: VecDeque<Fault>,
     #[serde(flatten)]
-    measured: Measured,
-}
-
-impl Report {
-    fn text(&self) -> String {
-        let head = ["fault", "times", "on primary", "with effect", "longest pause", "re-protected", "lost"];
-        let row = |k: &Kind| {
-            let counts = [k.times, k.on_primary, k.had_effect].map(|n| n.to_string());
-            let times = [k.longest_gap_s, k.longest_reprotected_s].map(|s| format!("{s:.2} s"));
-            [k.fault.clone()].into_iter().chain(counts).chain(times).chain([k.lost.to_string()]).collect()
-        };
-        let table = output::table(&head, self.summary.iter().map(row));
-        let bound = self
-            .loss_rate_at_most
-            .filter(|most| *most < 1.0)
-            .map(|most| format!("\n  at most {:.1} % of such faults lose data (95 % confidence)", most * 100.0));
-        let verdict = verdict_text(self.verdict, &self.reasons);
-        format!("{table}\n\n{}\n{verdict}{}", self.measured.text(), bound.unwrap_or_default())
-    }
-}
-
-/// Asks for confirmation, injects the faults, and prints what was measured.
-///
-/// # Errors
-/// Fails before the first fault if the cluster is not healthy, or would not survive the faults.
-pub(in crate::cli::drill) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exit> {
-    let client = connect::client(global)?;
-    let primary = check_cluster(&client, &args.chaos, global.timeout).await?;
-    if !output::confirm(&question(&primary, args), args.chaos.yes)? {
-        output::eprint("nothing was done");
-        return Ok(Exit::Failed);
-    }
-    let console = Console::new();
-    let stop = CancellationToken::new();
-    let options = Options {
-        prefix: args.chaos.prefix.clone().unwrap_or_else(|| PREFIX.to_owned()),
-        clients: args.clients,
-        writes_per_second: args.writes_per_second,
-        records: args.records,
-        seed: args.seed,
-        dir: args.dir.clone(),
-        keep: args.keep,
-        ends_at_loss: true,
-    };
-    let work = async {
-        let mut rounds = Rounds::start(global, options, &console, stop.clone()).await?;
-        let mut chaos = Chaos::new(args, &client, &console, &stop, rounds.dir().to_owned(), &primary);
-        chaos.inject_all(&mut rounds).await;
-        anyhow::Ok(chaos.report(rounds.finish().await, &primary))
-    };
-    let Some((report, is_interrupted)) = interruptible(&stop, work).await else {
-        output::eprint("a node may still be down, and keys may be left; see `mainstay status`");
-        return Ok(Exit::Interrupted);
-    };
-    drop(console);
-    let report = report?;
-    let written = args.report.as_ref().map(|dir| write_json(dir, &report));
-    output::print(global.output, &report, || report.text())?;
-    written.transpose()?;
-    Ok(exit(report.verdict, is_interrupted))
+    pub(crate) measured: Measured,
 }
 
 fn count(primary: &StatusResponse, parts: &[&str]) -> usize {
     primary.members.iter().filter(|m| parts.contains(&m.part.as_str())).count()
 }
 
-/// Checks that the faults fit the cluster. Returns the status of the primary.
-async fn check_cluster(client: &Client, args: &ChaosArgs, timeout: Duration) -> anyhow::Result<StatusResponse> {
+pub(crate) fn can_switch_over(primary: &StatusResponse) -> bool {
+    count(primary, &["voter"]) > 1
+}
+
+/// Waits until the cluster is healthy and survives the failure of `max_down` nodes. Returns the status of the primary.
+pub(crate) async fn wait_until_ready(
+    client: &Client,
+    max_down: u32,
+    timeout: Duration,
+) -> anyhow::Result<StatusResponse> {
     let mut answers = client.status_all().await;
     if answers.iter().all(|(_, answer)| answer.is_err())
         && let Some((_, Err(e))) = answers.pop()
@@ -193,38 +133,7 @@ async fn check_cluster(client: &Client, args: &ChaosArgs, timeout: Duration) -> 
         return Err(e).context("cannot get the status of the cluster");
     }
     let not_ready = |why| anyhow::anyhow!("the cluster is not ready for faults: {why}");
-    let primary = health::wait(client, 0, timeout).await.map_err(not_ready)?.primary;
-    let voters = count(&primary, &["voter", "witness"]);
-    let max_down = args.max_down();
-    if 2 * usize::try_from(max_down)? >= voters {
-        return Err(usage(format!("a cluster of {voters} voters does not survive the failure of {max_down} of them")));
-    }
-    if args.faults.is_empty() && count(&primary, &["voter"]) < 2 {
-        return Err(usage("a switchover needs two voters with data, and there are no --faults"));
-    }
-    for template in args.faults.iter().chain(&args.heal) {
-        for member in &primary.members {
-            template.fill(member, &primary.members).map_err(|e| usage(e.to_string()))?;
-        }
-    }
     Ok(health::wait(client, max_down, timeout).await.map_err(not_ready)?.primary)
-}
-
-fn question(primary: &StatusResponse, args: &DrillArgs) -> String {
-    let chaos = &args.chaos;
-    let nodes: Vec<_> = primary.members.iter().map(|m| format!("{} at {}", m.node_id, m.client_addr)).collect();
-    let at_once =
-        if chaos.max_down() > 1 { format!("up to {} nodes", chaos.max_down()) } else { "one node".to_owned() };
-    let mut lines = vec![format!("cluster  {}: nodes {}", primary.cluster_id, nodes.join(", "))];
-    lines.extend((count(primary, &["voter"]) > 1).then(|| "fault    switchover".to_owned()));
-    lines.extend(chaos.faults.iter().map(|command| format!("fault    {command}   (on {at_once} at a time)")));
-    lines.extend(chaos.heal.iter().map(|command| format!("heal     {command}")));
-    let limit = match (chaos.time, args.repeat) {
-        (Some(time), _) => format!("for {}", size::millis(time.as_millis().try_into().unwrap_or(u64::MAX))),
-        (None, 1) => "once with each fault".to_owned(),
-        (None, times) => format!("{times} times with each fault"),
-    };
-    format!("This breaks a live cluster {limit}.\n{}\nContinue?", lines.join("\n"))
 }
 
 /// Why no further fault may follow.
@@ -235,10 +144,10 @@ enum Halt {
     Unchecked(String),
 }
 
-struct Chaos<'a> {
-    args: &'a DrillArgs,
+pub(crate) struct Chaos<'a> {
+    args: &'a Options,
     client: &'a Client,
-    console: &'a Console,
+    progress: Progress<'a>,
     stop: &'a CancellationToken,
     /// Directory for the output of commands.
     dir: PathBuf,
@@ -250,22 +159,22 @@ struct Chaos<'a> {
 }
 
 impl<'a> Chaos<'a> {
-    fn new(
-        args: &'a DrillArgs,
+    pub(crate) fn new(
+        args: &'a Options,
         client: &'a Client,
-        console: &'a Console,
+        progress: Progress<'a>,
         stop: &'a CancellationToken,
         dir: PathBuf,
         primary: &StatusResponse,
     ) -> Self {
-        let switchover = (count(primary, &["voter"]) > 1).then_some(None);
+        let switchover = can_switch_over(primary).then_some(None);
         let kind = |command: Option<&'a Template>| {
             let fault = command.map_or_else(|| "switchover".to_owned(), Template::to_string);
             (command, Kind { fault, ..Kind::default() })
         };
-        let kinds = switchover.into_iter().chain(args.chaos.faults.iter().map(Some)).map(kind).collect();
+        let kinds = switchover.into_iter().chain(args.faults.iter().map(Some)).map(kind).collect();
         let random = SeededRng::new(args.seed);
-        Self { args, client, console, stop, dir, random, kinds, faults: VecDeque::new(), halts: Vec::new() }
+        Self { args, client, progress, stop, dir, random, kinds, faults: VecDeque::new(), halts: Vec::new() }
     }
 
     /// Removes a random element.
@@ -274,16 +183,16 @@ impl<'a> Chaos<'a> {
         (at < from.len()).then(|| from.swap_remove(at))
     }
 
-    /// Waits for half of `--duration`, unless the run is stopped.
+    /// Waits for the time of a pause, unless the run is stopped.
     async fn pause(&self) {
-        let _ = tokio::time::timeout(self.args.duration / 2, self.stop.cancelled()).await;
+        let _ = tokio::time::timeout(self.args.pause, self.stop.cancelled()).await;
     }
 
     /// Injects each kind of fault once in random order, and then again.
-    async fn inject_all(&mut self, rounds: &mut Rounds<'_>) {
+    pub(crate) async fn inject_all(&mut self, rounds: &mut Rounds<'_>) {
         let begun = Instant::now();
         for pass in 0.. {
-            if self.args.chaos.time.is_none() && pass == self.args.repeat {
+            if self.args.time.is_none() && pass == self.args.repeat {
                 return;
             }
             let mut left: Vec<usize> = (0..self.kinds.len()).collect();
@@ -302,13 +211,13 @@ impl<'a> Chaos<'a> {
 
     /// Injects a fault when the cluster is ready for it, and waits for the recovery. Returns `None` if the run has ended.
     async fn inject_next(&mut self, kind: usize, begun: Instant) -> Option<Fault> {
-        let chaos = &self.args.chaos;
+        let Options { max_down, recovery_timeout, .. } = *self.args;
         self.pause().await;
-        let ready = self.stop.run_until_cancelled(health::wait(self.client, chaos.max_down(), chaos.timeout())).await?;
+        let ready = self.stop.run_until_cancelled(health::wait(self.client, max_down, recovery_timeout)).await?;
         let before = ready
             .map_err(|why| self.halts.push(Halt::Failed(format!("the cluster did not stay healthy: {why}"))))
             .ok()?;
-        if self.stop.is_cancelled() || chaos.time.is_some_and(|time| begun.elapsed() >= time) {
+        if self.stop.is_cancelled() || self.args.time.is_some_and(|time| begun.elapsed() >= time) {
             return None;
         }
         let (command, name, times) = self.kinds.get(kind).map(|(command, k)| (*command, k.fault.clone(), k.times))?;
@@ -317,7 +226,7 @@ impl<'a> Chaos<'a> {
         let victims = if command.is_some() { self.victims(&before, times.is_multiple_of(2)) } else { Vec::new() };
         let nodes = if command.is_some() { victims.iter().map(|m| m.node_id).collect() } else { vec![primary] };
         let at = time::utc_seconds(time::now_us());
-        self.console.line(format!("{at}  {name} on node {nodes:?}; the primary is node {primary}"));
+        (self.progress)(format!("{at}  {name} on node {nodes:?}; the primary is node {primary}"));
 
         let injected = Instant::now();
         let mut had_effect = false;
@@ -334,7 +243,7 @@ impl<'a> Chaos<'a> {
         self.halts.extend(acted.err().map(|e| Halt::Unchecked(format!("stopped early: {e:#}"))));
         let mut reprotected_s = None;
         had_effect |= self.shows_effect().await;
-        match health::wait(self.client, chaos.max_down(), chaos.timeout()).await {
+        match health::wait(self.client, max_down, recovery_timeout).await {
             Ok(after) => {
                 had_effect |= !after.is_same(&before);
                 reprotected_s = Some(injected.elapsed().as_secs_f64());
@@ -349,7 +258,7 @@ impl<'a> Chaos<'a> {
     fn victims(&self, cluster: &Healthy, with_primary: bool) -> Vec<Member> {
         let (mut victims, mut others): (Vec<_>, Vec<_>) =
             cluster.primary.members.iter().cloned().partition(|m| m.node_id == cluster.primary.node_id);
-        let count = 1 + self.random.below(self.args.chaos.max_down().into());
+        let count = 1 + self.random.below(self.args.max_down.into());
         if !with_primary {
             victims.clear();
         }
@@ -365,7 +274,7 @@ impl<'a> Chaos<'a> {
         match self.client.switch_over(0).await {
             Err(e) if matches!(e.code(), "PERMISSION_DENIED" | "UNAUTHENTICATED") => bail!("cannot switch over: {e}"),
             // The fault then counts as one without effect, unless the primary has changed nevertheless.
-            Err(e) => self.console.line(format!("the switchover failed: {e}")),
+            Err(e) => (self.progress)(format!("the switchover failed: {e}")),
             Ok(_) => {}
         }
         Ok(())
@@ -375,7 +284,7 @@ impl<'a> Chaos<'a> {
         let fill = |template: &Template| victims.iter().map(|m| template.fill(m, all)).collect::<Result<Vec<_>, _>>();
         // Break nothing unless the commands that heal it are valid, too.
         let breaking = fill(command)?;
-        let healing = self.args.chaos.heal.as_ref().map(fill).transpose()?.unwrap_or_default();
+        let healing = self.args.heal.as_ref().map(fill).transpose()?.unwrap_or_default();
         let broken = self.run_all(&breaking).await;
         if broken.is_ok() {
             // This also gives a command that returns early, such as `reboot`, the time to take effect.
@@ -391,7 +300,7 @@ impl<'a> Chaos<'a> {
     /// Runs commands at the same time, and waits for all of them.
     async fn run_all(&self, commands: &[String]) -> anyhow::Result<()> {
         let running = commands.iter().enumerate().map(|(n, text)| async move {
-            command::run(text, &self.dir.join(format!("command-{n}.log")), self.args.chaos.timeout()).await
+            command::run(text, &self.dir.join(format!("command-{n}.log")), self.args.recovery_timeout).await
         });
         join_all(running).await.into_iter().collect()
     }
@@ -415,7 +324,7 @@ impl<'a> Chaos<'a> {
         let Fault { had_effect, longest_gap_s, reprotected_s, lost, .. } = fault;
         let effect = if had_effect { "" } else { "no effect was seen; " };
         let back = reprotected_s.map_or_else(|| "not recovered".to_owned(), |s| format!("re-protected after {s:.2} s"));
-        self.console.line(format!("  {effect}writes paused for {longest_gap_s:.2} s, {back}, {lost} lost"));
+        (self.progress)(format!("  {effect}writes paused for {longest_gap_s:.2} s, {back}, {lost} lost"));
         if let Some((_, sum)) = self.kinds.get_mut(kind) {
             sum.times += 1;
             sum.on_primary += u64::from(fault.hit_primary);
@@ -430,7 +339,7 @@ impl<'a> Chaos<'a> {
         self.faults.push_back(fault);
     }
 
-    fn report(self, ended: Ended, primary: &StatusResponse) -> Report {
+    pub(crate) fn report(self, ended: Ended, primary: &StatusResponse) -> Report {
         let Ended { measured, mut failed, mut unchecked } = ended;
         for halt in self.halts {
             match halt {

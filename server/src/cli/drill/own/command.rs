@@ -17,7 +17,7 @@ const OUTPUT_BYTES: u64 = 400;
 
 /// A shell command with `{node}` or `{id}` in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Template(String);
+pub(crate) struct Template(String);
 
 impl std::str::FromStr for Template {
     type Err = String;

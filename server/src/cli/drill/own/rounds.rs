@@ -17,14 +17,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::tally::{Measured, Tally};
+use crate::cli::drill::Progress;
 use crate::cli::drill::cluster::Scratch;
 use crate::cli::drill::compare::{Comparison, Contents, Expected, Found, compare};
-use crate::cli::drill::console::Console;
 use crate::cli::drill::ledger::{self, Ledger};
 use crate::cli::drill::measure::Clock;
 use crate::cli::drill::workload::{Load, Prefixes, Workload};
-use crate::cli::failure::usage;
-use crate::cli::{Global, connect};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
 const ROUND_TIME: Duration = Duration::from_secs(10);
@@ -36,27 +34,26 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ledgers that are kept because their check failed.
 const EVIDENCE_MAX: usize = 10;
-const PREFIX_BYTES_MAX: usize = 200;
 
-pub(super) struct Options {
-    pub(super) prefix: String,
-    pub(super) clients: u32,
-    pub(super) writes_per_second: u32,
-    pub(super) records: u64,
-    pub(super) seed: u64,
-    pub(super) dir: Option<PathBuf>,
+pub(crate) struct Options {
+    pub(crate) prefix: String,
+    pub(crate) clients: u32,
+    pub(crate) writes_per_second: u32,
+    pub(crate) records: u64,
+    pub(crate) seed: u64,
+    pub(crate) dir: Option<PathBuf>,
     /// Whether to keep the directory with the last ledgers.
-    pub(super) keep: bool,
+    pub(crate) keep: bool,
     /// Whether the first failed check ends the run.
-    pub(super) ends_at_loss: bool,
+    pub(crate) ends_at_loss: bool,
 }
 
 /// The result of a load.
-pub(super) struct Ended {
-    pub(super) measured: Measured,
-    pub(super) failed: Vec<String>,
+pub(crate) struct Ended {
+    pub(crate) measured: Measured,
+    pub(crate) failed: Vec<String>,
     /// What could not be checked or cleaned up.
-    pub(super) unchecked: Vec<String>,
+    pub(crate) unchecked: Vec<String>,
 }
 
 /// Keys whose writes have all ended.
@@ -73,9 +70,9 @@ struct Running {
 }
 
 /// A running load. Call [`Rounds::finish`], or its keys stay in the cluster.
-pub(super) struct Rounds<'a> {
+pub(crate) struct Rounds<'a> {
     options: Options,
-    console: &'a Console,
+    progress: Progress<'a>,
     /// Canceled when the run cannot or must not continue.
     stop: CancellationToken,
     client: Client,
@@ -97,33 +94,30 @@ pub(super) struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    /// Writes the records that stay, and starts the load.
+    /// Writes the records that stay, and starts the load. `connect` returns a new client for each call.
     ///
     /// # Errors
     /// Fails if the cluster does not answer, or rejects reads, writes or deletes under the prefix.
-    pub(super) async fn start(
-        global: &Global,
+    pub(crate) async fn start(
+        connect: impl Fn() -> anyhow::Result<Client>,
         options: Options,
-        console: &'a Console,
+        progress: Progress<'a>,
         stop: CancellationToken,
     ) -> anyhow::Result<Self> {
-        if options.prefix.len() > PREFIX_BYTES_MAX {
-            return Err(usage(format!("--prefix has more than {PREFIX_BYTES_MAX} bytes")));
-        }
         let prefix = format!("{}{:016x}/", options.prefix, OsRng.next_u64());
-        let client = connect::client(global)?;
-        let writers = (0..options.clients).map(|_| connect::client(global)).collect::<Result<_, _>>()?;
+        let client = connect()?;
+        let writers = (0..options.clients).map(|_| connect()).collect::<Result<_, _>>()?;
         let scratch = Scratch::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
         if !read(&client, &prefix).await.with_context(|| format!("cannot read keys under {prefix}"))?.is_empty() {
             bail!("there are keys under {prefix} already; run the command again");
         }
         // Write nothing that could not be deleted at the end.
         client.write(delete(&prefix)).await.with_context(|| format!("cannot write keys under {prefix}"))?;
-        console.line(format!("writing {} times a second under {prefix}", options.writes_per_second));
+        progress(format!("writing {} times a second under {prefix}", options.writes_per_second));
         let tally = Tally::new(&prefix, options.clients, options.writes_per_second)?;
         let mut rounds = Self {
             options,
-            console,
+            progress,
             stop,
             client,
             writers,
@@ -158,7 +152,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Returns a directory for other files of the run.
-    pub(super) fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.scratch.path()
     }
 
@@ -191,7 +185,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Waits for `work`, and checks the rounds that end meanwhile.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let done = CancellationToken::new();
         let working = async {
             let result = work.await;
@@ -227,8 +221,8 @@ impl<'a> Rounds<'a> {
         if self.options.ends_at_loss && self.tally.has_failed() {
             self.stop.cancel();
         }
-        if let Some(progress) = self.tally.progress() {
-            self.console.line(progress);
+        if let Some(line) = self.tally.progress() {
+            (self.progress)(line);
         }
     }
 
@@ -312,7 +306,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Stops the load, checks the last writes, and deletes all keys.
-    pub(super) async fn finish(mut self) -> Ended {
+    pub(crate) async fn finish(mut self) -> Ended {
         if let Some(last) = self.running.take()
             && let Err(e) = self.end_round(last).await
         {
@@ -323,7 +317,7 @@ impl<'a> Rounds<'a> {
         if !failed.is_empty() && self.scratch.is_kept() {
             failed.push(format!("the ledgers are in {}", self.scratch.path().display()));
         } else if self.scratch.is_kept() {
-            self.console.line(format!("kept: {}", self.scratch.path().display()));
+            (self.progress)(format!("kept: {}", self.scratch.path().display()));
         }
         let measured = self.tally.end();
         let nothing = (measured.acked == 0).then(|| "no write was acknowledged, so none could be lost".to_owned());

@@ -25,11 +25,11 @@ const PROGRESS_EVERY_US: u64 = 9_000_000;
 
 /// Latency of successful calls since they were due, without the time for the ledger.
 #[derive(Debug, Serialize)]
-struct Latency {
-    p50_ms: f64,
-    p99_ms: f64,
-    p999_ms: f64,
-    max_ms: f64,
+pub(crate) struct Latency {
+    pub(crate) p50_ms: f64,
+    pub(crate) p99_ms: f64,
+    pub(crate) p999_ms: f64,
+    pub(crate) max_ms: f64,
 }
 
 impl Latency {
@@ -37,96 +37,56 @@ impl Latency {
         let at = |share| us.value_at_quantile(share) as f64 / 1e3;
         (!us.is_empty()).then(|| Self { p50_ms: at(0.5), p99_ms: at(0.99), p999_ms: at(0.999), max_ms: at(1.0) })
     }
-
-    fn text(latency: Option<&Self>) -> String {
-        let Some(Self { p50_ms, p99_ms, p999_ms, max_ms }) = latency else { return "-".to_owned() };
-        format!("median {p50_ms:.1} ms, 99 % {p99_ms:.1} ms, 99.9 % {p999_ms:.1} ms, maximum {max_ms:.1} ms")
-    }
 }
 
 /// A time without an acknowledged write.
 #[derive(Debug, PartialEq, Serialize)]
-struct Interruption {
+pub(crate) struct Interruption {
     /// Its start in UTC.
-    at: String,
-    seconds: f64,
+    pub(crate) at: String,
+    pub(crate) seconds: f64,
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Interruptions {
+pub(crate) struct Interruptions {
     /// Shorter times without an acknowledged write do not count.
-    threshold_s: f64,
-    count: u64,
-    total_s: f64,
+    pub(crate) threshold_s: f64,
+    pub(crate) count: u64,
+    pub(crate) total_s: f64,
     /// The longest ones, in descending order.
-    longest: Vec<Interruption>,
+    pub(crate) longest: Vec<Interruption>,
 }
 
 /// What a load has measured.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Measured {
+pub(crate) struct Measured {
     prefix: String,
     begun: String,
-    seconds: f64,
+    pub(crate) seconds: f64,
     clients: u32,
-    writes_per_second: u32,
-    pub(super) acked: u64,
-    acked_per_second: f64,
+    pub(crate) writes_per_second: u32,
+    pub(crate) acked: u64,
+    pub(crate) acked_per_second: f64,
     /// Writes that were refused, or whose outcome is unknown.
-    failed: u64,
+    pub(crate) failed: u64,
     /// Their number for each error code.
-    errors: BTreeMap<String, u64>,
+    pub(crate) errors: BTreeMap<String, u64>,
     /// Writes that were not sent, because too many were in flight.
-    shed: u64,
-    write_latency: Option<Latency>,
+    pub(crate) shed: u64,
+    pub(crate) write_latency: Option<Latency>,
     /// Longest time that a write waited for the ledger. It can look like an interruption.
-    ledger_max_ms: f64,
-    reads: u64,
-    reads_failed: u64,
-    stale_reads: u64,
-    read_latency: Option<Latency>,
+    pub(crate) ledger_max_ms: f64,
+    pub(crate) reads: u64,
+    pub(crate) reads_failed: u64,
+    pub(crate) stale_reads: u64,
+    pub(crate) read_latency: Option<Latency>,
     /// Longest time without an acknowledged write.
     pub(super) longest_gap_s: f64,
-    interruptions: Interruptions,
+    pub(crate) interruptions: Interruptions,
     /// How often writes were acknowledged in a new epoch.
-    new_epochs: u64,
-    counts: Counts,
-    findings: Vec<String>,
-}
-
-impl Measured {
-    pub(super) fn text(&self) -> String {
-        let Self { acked, seconds, acked_per_second, writes_per_second, failed, shed, reads, reads_failed, .. } = self;
-        let mut lines = vec![format!(
-            "writes         {acked} acknowledged in {seconds:.1} s: {acked_per_second:.0} a second of {writes_per_second} \
-             planned"
-        )];
-        if *failed > 0 {
-            let codes: Vec<_> = self.errors.iter().map(|(code, n)| format!("{n} {code}")).collect();
-            lines.push(format!("failed writes  {failed} ({})", codes.join(", ")));
-        }
-        if *shed > 0 {
-            lines.push(format!("not sent       {shed}, because too many writes were in flight"));
-        }
-        lines.push(format!("write latency  {}", Latency::text(self.write_latency.as_ref())));
-        lines.push(format!("reads          {reads} answered, {reads_failed} failed, {} stale", self.stale_reads));
-        lines.push(format!("read latency   {}", Latency::text(self.read_latency.as_ref())));
-        let Interruptions { threshold_s, count, total_s, longest } = &self.interruptions;
-        lines.push(match longest.first() {
-            Some(Interruption { at, seconds }) => {
-                format!("interruptions  {count}, together {total_s:.2} s; the longest took {seconds:.2} s at {at}")
-            }
-            None => format!("interruptions  none of {threshold_s:.1} s or more"),
-        });
-        if self.ledger_max_ms / 1e3 >= *threshold_s {
-            let seconds = self.ledger_max_ms / 1e3;
-            lines.push(format!("               the ledger on this machine held up writes for up to {seconds:.2} s"));
-        }
-        lines.push(format!("new primaries  {}", self.new_epochs));
-        lines.push(format!("lost writes    {}", self.counts.lost));
-        lines.extend(self.findings.iter().take(3).map(|finding| format!("               {finding}")));
-        lines.join("\n")
-    }
+    pub(crate) new_epochs: u64,
+    pub(crate) counts: Counts,
+    pub(crate) findings: Vec<String>,
 }
 
 /// The sums so far. Times are microseconds since the load began.

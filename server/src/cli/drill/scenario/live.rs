@@ -11,12 +11,11 @@ use super::failover::{Fault, recover};
 use super::{Run, read_all};
 use crate::cli::drill::cluster::Cluster;
 use crate::cli::drill::compare::{Expected, compare, key_of};
-use crate::cli::drill::console::Console;
 use crate::cli::drill::measure::{Clock, Sample};
 use crate::cli::drill::network::Direction;
 use crate::cli::drill::report::Rto;
 use crate::cli::drill::workload::{Load, Plan, preload_key};
-use crate::cli::drill::{CAN_CUT, DrillArgs, Scenario, ledger};
+use crate::cli::drill::{CAN_CUT, Options, Progress, Scenario, ledger};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
 const RECORDS_LEFT: u64 = 100;
@@ -25,7 +24,7 @@ const BATCH: usize = 100;
 
 /// What can happen to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli::drill) enum Accident {
+pub(crate) enum Accident {
     /// The primary is killed. It starts again after another node has taken over.
     Kill,
     /// The primary is disconnected from the other nodes until another node has taken over.
@@ -36,23 +35,23 @@ pub(in crate::cli::drill) enum Accident {
 
 /// How the cluster survived an accident.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(in crate::cli::drill) struct Outcome {
-    pub(in crate::cli::drill) accident: String,
+pub(crate) struct Outcome {
+    pub(crate) accident: String,
     /// Seconds until writes succeeded again, or until all deleted records were back.
-    pub(in crate::cli::drill) back_after_s: Option<f64>,
+    pub(crate) back_after_s: Option<f64>,
     /// Seconds until all nodes had all data again.
-    pub(in crate::cli::drill) reprotected_after_s: Option<f64>,
+    pub(crate) reprotected_after_s: Option<f64>,
     /// Number of records that were deleted and written back.
-    pub(in crate::cli::drill) restored_records: Option<u64>,
+    pub(crate) restored_records: Option<u64>,
     /// Writes that were acknowledged since the start.
-    pub(in crate::cli::drill) acked_writes: u64,
+    pub(crate) acked_writes: u64,
     /// Acknowledged writes that are missing now.
-    pub(in crate::cli::drill) lost_writes: u64,
-    pub(in crate::cli::drill) problems: Vec<String>,
+    pub(crate) lost_writes: u64,
+    pub(crate) problems: Vec<String>,
 }
 
 /// A running cluster under load.
-pub(in crate::cli::drill) struct Live<'a> {
+pub(crate) struct Live<'a> {
     // Fields are dropped in this order: the directory of the nodes, which belongs to the run, must be last.
     _load: Load,
     cluster: Cluster,
@@ -65,38 +64,38 @@ impl<'a> Live<'a> {
     ///
     /// # Errors
     /// Fails if the nodes do not start, or do not accept the load.
-    pub(in crate::cli::drill) async fn start(args: &'a DrillArgs, console: &'a Console) -> anyhow::Result<Self> {
+    pub(crate) async fn start(args: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
         // The network can be cut only in this scenario.
         let scenario = if CAN_CUT { Scenario::Partition } else { Scenario::PrimaryCrash };
-        let mut run = Run::new(args, scenario, "quorum", args.seed, console)?;
+        let mut run = Run::new(args, scenario, "quorum", args.seed, progress)?;
         let (cluster, client) = run.build().await?;
         let load = run.steady(&cluster.endpoints(), args.duration).await?;
         Ok(Self { _load: load, cluster, client, run })
     }
 
     /// Returns the client addresses of the nodes.
-    pub(in crate::cli::drill) fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.cluster.endpoints()
     }
 
     /// Returns their addresses for clients of etcd.
-    pub(in crate::cli::drill) fn etcd_endpoints(&self) -> Vec<String> {
+    pub(crate) fn etcd_endpoints(&self) -> Vec<String> {
         self.cluster.nodes.iter().map(|n| n.etcd.clone()).collect()
     }
 
     /// Returns the address of a node's console.
-    pub(in crate::cli::drill) fn console(&self) -> Option<String> {
+    pub(crate) fn console(&self) -> Option<String> {
         self.cluster.nodes.first().and_then(|n| n.http.clone())
     }
 
     /// Returns a function that reads the newest samples of the load while an accident happens.
-    pub(in crate::cli::drill) fn samples(&self) -> impl Fn(u64) -> Vec<Sample> + use<> {
+    pub(crate) fn samples(&self) -> impl Fn(u64) -> Vec<Sample> + use<> {
         let work = std::sync::Arc::clone(&self.run.work);
         move |since_us| work.samples_since(since_us)
     }
 
     /// Returns the clock of the samples.
-    pub(in crate::cli::drill) const fn clock(&self) -> Clock {
+    pub(crate) const fn clock(&self) -> Clock {
         self.run.clock
     }
 
@@ -104,7 +103,7 @@ impl<'a> Live<'a> {
     ///
     /// # Errors
     /// Fails if the cluster is not usable, or if the measurement itself failed.
-    pub(in crate::cli::drill) async fn cause(&mut self, accident: Accident) -> anyhow::Result<Outcome> {
+    pub(crate) async fn cause(&mut self, accident: Accident) -> anyhow::Result<Outcome> {
         self.run.faults_us.clear();
         let mut outcome = match accident {
             Accident::Kill => self.fail(Fault::Kill).await?,
