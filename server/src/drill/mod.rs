@@ -1,3 +1,28 @@
 //! Drills: breaks a cluster, lets it recover, and measures what was lost and how long recovery took.
+//!
+//! A drill observes the cluster only from outside: through the client library, signals and the command line. It trusts
+//! only its own ledger, and only `own` touches a live cluster.
 
+mod catalog;
+mod cluster;
+mod compare;
+mod fault;
+mod ledger;
+pub(crate) mod linked;
+pub(crate) mod measure;
+mod network;
+pub(crate) mod own;
 pub mod ports;
+pub(crate) mod report;
+mod runner;
+pub(crate) mod scenario;
+pub(crate) mod strategies;
+mod verdict;
+mod volume;
+mod workload;
+
+pub(crate) use catalog::{Choice, Scenario};
+pub(crate) use fault::Sabotage;
+pub(crate) use network::CAN_CUT;
+pub(crate) use runner::{Options, Progress, run_scenarios};
+pub(crate) use verdict::Verdict;

@@ -9,13 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::console::Console;
 use super::signals::{exit, interruptible};
-use crate::cli::drill::own::judge;
-use crate::cli::drill::own::rounds::{Ended, Options, Rounds};
-use crate::cli::drill::own::tally::{Interruption, Interruptions, Latency, Measured};
-use crate::cli::drill::{Progress, Verdict};
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
+use crate::drill::own::judge;
+use crate::drill::own::rounds::{Ended, Options, Rounds};
+use crate::drill::own::tally::{Interruption, Interruptions, Latency, Measured};
+use crate::drill::{Progress, Verdict};
 use crate::format::time;
 
 /// The default of `--prefix`.

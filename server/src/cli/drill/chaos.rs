@@ -10,13 +10,13 @@ use super::DrillArgs;
 use super::bench::{PREFIX, measured_text, start_load, verdict_text};
 use super::console::Console;
 use super::signals::{exit, interruptible};
-use crate::cli::drill::own::chaos::{Chaos, Kind, Options, Report, can_switch_over, wait_until_ready};
-use crate::cli::drill::own::command::Template;
-use crate::cli::drill::own::rounds;
-use crate::cli::drill::report::write_json;
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
+use crate::drill::own::chaos::{Chaos, Kind, Options, Report, can_switch_over, wait_until_ready};
+use crate::drill::own::command::Template;
+use crate::drill::own::rounds;
+use crate::drill::report::write_json;
 use crate::format::{size, time};
 
 /// The default of `--recovery-timeout`.

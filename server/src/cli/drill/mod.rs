@@ -1,27 +1,11 @@
 //! The arguments and the output of `mainstay drill`, `mainstay bench` and `mainstay demo`.
 
 pub(super) mod bench;
-mod catalog;
 mod chaos;
-mod cluster;
-mod compare;
 mod console;
 pub(super) mod demo;
-mod fault;
-mod ledger;
-mod linked;
-mod measure;
-mod network;
-mod own;
-mod report;
-mod runner;
-mod scenario;
 mod signals;
-mod strategies;
 mod table;
-mod verdict;
-mod volume;
-mod workload;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -39,14 +23,10 @@ use tokio::signal::unix::SignalKind;
 use super::failure::usage;
 use super::{Global, output};
 use crate::codes::Exit;
-use catalog::{Choice, Scenario};
+use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, linked, run_scenarios};
 use chaos::ChaosArgs;
 use console::Console;
-use fault::Sabotage;
-use network::CAN_CUT;
-use runner::{Options, Progress, run_scenarios};
 use signals::signaled;
-use verdict::Verdict;
 
 /// Break a scratch cluster and measure RPO and RTO
 #[derive(Debug, Subcommand)]

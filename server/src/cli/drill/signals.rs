@@ -5,9 +5,9 @@ use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::drill::Verdict;
 use crate::cli::output;
 use crate::codes::Exit;
+use crate::drill::Verdict;
 
 /// Waits for a signal. From now on, it no longer ends the process by itself.
 pub(super) async fn signaled(kind: SignalKind) {

@@ -1,9 +1,9 @@
 //! The report of a drill as text.
 
-use crate::cli::drill::linked::report::{LinkedReport, Tail};
-use crate::cli::drill::report::{Copies, DrillOutcome, RunReport};
-use crate::cli::drill::strategies::Strategy;
 use crate::cli::output;
+use crate::drill::linked::report::{LinkedReport, Tail};
+use crate::drill::report::{Copies, DrillOutcome, RunReport};
+use crate::drill::strategies::Strategy;
 
 /// The table shows a second interruption if it lasts at least this many seconds.
 const NOTABLE_GAP_S: f64 = 1.0;

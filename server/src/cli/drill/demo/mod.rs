@@ -12,11 +12,11 @@ use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 
 use super::signals::signaled;
-use crate::cli::drill::scenario::live::{Accident, Live, Outcome};
-use crate::cli::drill::{CAN_CUT, Options};
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
+use crate::drill::scenario::live::{Accident, Live, Outcome};
+use crate::drill::{CAN_CUT, Options};
 use screen::{Key, Screen};
 use view::{View, table};
 

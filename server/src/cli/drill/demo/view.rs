@@ -9,10 +9,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::{Accident, Live, Outcome, WRITES_PER_SECOND};
-use crate::cli::drill::measure::{Clock, Kind, Sample, latency, rate};
 use crate::cli::drill::table::seconds;
 use crate::cli::output;
 use crate::cli::terminal::{Line, Tone};
+use crate::drill::measure::{Clock, Kind, Sample, latency, rate};
 use crate::overview::{self, Answer, Overview};
 
 /// Time that one column of the chart covers.

@@ -4,9 +4,9 @@
 use rustix::process::Signal;
 
 use super::{Run, STEP_TIMEOUT};
-use crate::cli::drill::Scenario;
-use crate::cli::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
-use crate::cli::drill::workload::connect;
+use crate::drill::Scenario;
+use crate::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
+use crate::drill::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.
 pub(super) async fn prepare(run: &mut Run<'_>) -> anyhow::Result<Option<Cluster>> {

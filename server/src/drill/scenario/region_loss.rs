@@ -6,10 +6,10 @@ use anyhow::Context;
 
 use super::fat_finger::base_backup;
 use super::{ReadBack, Run, STEP_TIMEOUT, standby};
-use crate::cli::drill::cluster::{Cluster, primary, wait_for};
-use crate::cli::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
-use crate::cli::drill::measure::{Kind, first};
-use crate::cli::drill::workload::{connect, preload_key};
+use crate::drill::cluster::{Cluster, primary, wait_for};
+use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
+use crate::drill::measure::{Kind, first};
+use crate::drill::workload::{connect, preload_key};
 
 pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;

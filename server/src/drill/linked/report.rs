@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::writes::{Attempt, Outcome};
-use crate::cli::drill::Verdict;
+use crate::drill::Verdict;
 
 /// The last writes of a cluster.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -7,10 +7,10 @@ use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
 use super::{ReadBack, Run, STEP_TIMEOUT, read_all};
-use crate::cli::drill::cluster::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
-use crate::cli::drill::fault::lose_bucket;
-use crate::cli::drill::measure::{Kind, first};
-use crate::cli::drill::workload::connect;
+use crate::drill::cluster::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
+use crate::drill::fault::lose_bucket;
+use crate::drill::measure::{Kind, first};
+use crate::drill::workload::connect;
 use crate::overview::{Loss, site_loss};
 
 pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {

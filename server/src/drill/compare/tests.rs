@@ -1,7 +1,7 @@
 //! Tests that each class of writes is recognized, and that the prefix rule is checked.
 
 use super::*;
-use crate::cli::drill::ledger::fnv;
+use crate::drill::ledger::fnv;
 
 const SEED: u64 = 7;
 

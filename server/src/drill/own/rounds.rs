@@ -17,12 +17,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::tally::{Measured, Tally};
-use crate::cli::drill::Progress;
-use crate::cli::drill::cluster::Scratch;
-use crate::cli::drill::compare::{Comparison, Contents, Expected, Found, compare};
-use crate::cli::drill::ledger::{self, Ledger};
-use crate::cli::drill::measure::Clock;
-use crate::cli::drill::workload::{Load, Prefixes, Workload};
+use crate::drill::Progress;
+use crate::drill::cluster::Scratch;
+use crate::drill::compare::{Comparison, Contents, Expected, Found, compare};
+use crate::drill::ledger::{self, Ledger};
+use crate::drill::measure::Clock;
+use crate::drill::workload::{Load, Prefixes, Workload};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
 const ROUND_TIME: Duration = Duration::from_secs(10);

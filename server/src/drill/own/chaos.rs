@@ -21,7 +21,7 @@ use super::health::{self, Healthy, LOOK_EVERY};
 use super::judge;
 use super::rounds::{Ended, Rounds};
 use super::tally::Measured;
-use crate::cli::drill::{Progress, Verdict};
+use crate::drill::{Progress, Verdict};
 use crate::format::time;
 use crate::overview;
 

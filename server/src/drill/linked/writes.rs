@@ -12,7 +12,7 @@ use mainstay_client::{Client, Condition, ErrorClass, Scan, Side, Write};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::cli::drill::measure::Clock;
+use crate::drill::measure::Clock;
 
 /// The number that all clients increment.
 pub(super) const COUNTER: &str = "count";

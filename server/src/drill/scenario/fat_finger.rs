@@ -5,10 +5,10 @@
 use anyhow::{Context, bail};
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::cli::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
-use crate::cli::drill::fault::{Sabotage, drop_archive_object, lose_acked};
-use crate::cli::drill::ledger::fnv;
-use crate::cli::drill::workload::{Plan, connect, preload_key};
+use crate::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
+use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked};
+use crate::drill::ledger::fnv;
+use crate::drill::workload::{Plan, connect, preload_key};
 
 /// Key written to check that the restored node accepts writes. It is not compared.
 const CANARY: &str = "zzz/drill-canary";

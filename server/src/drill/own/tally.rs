@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::cli::drill::compare::{Comparison, Counts};
-use crate::cli::drill::ledger::Reply;
-use crate::cli::drill::measure::{Kind, Sample};
+use crate::drill::compare::{Comparison, Counts};
+use crate::drill::ledger::Reply;
+use crate::drill::measure::{Kind, Sample};
 use crate::format::time;
 
 /// A time without an acknowledged write counts as an interruption from this length on. At a low rate, it must also be as

@@ -13,13 +13,13 @@ use rustix::process::Signal;
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
 use crate::admin::max_lag_message;
-use crate::cli::drill::cluster::{Cluster, primary, wait_for, wait_for_full_recovery};
-use crate::cli::drill::compare::{Comparison, Contents, Rpo};
-use crate::cli::drill::fault::{Sabotage, lose_acked};
-use crate::cli::drill::ledger::{Attempt, Change, Reply};
-use crate::cli::drill::measure::first_write_of_epoch_after;
-use crate::cli::drill::network::{Cut, Direction};
-use crate::cli::drill::workload::preload_key;
+use crate::drill::cluster::{Cluster, primary, wait_for, wait_for_full_recovery};
+use crate::drill::compare::{Comparison, Contents, Rpo};
+use crate::drill::fault::{Sabotage, lose_acked};
+use crate::drill::ledger::{Attempt, Change, Reply};
+use crate::drill::measure::first_write_of_epoch_after;
+use crate::drill::network::{Cut, Direction};
+use crate::drill::workload::preload_key;
 
 /// How long the records of the primary are held back before it is killed. Its leases end at about that time.
 const HOLD_TIME: Duration = Duration::from_millis(250);

@@ -12,11 +12,11 @@ use mainstay_client::Client;
 use rustix::process::Signal;
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::cli::drill::Scenario;
-use crate::cli::drill::cluster::{Cluster, wait_for, wait_for_full_recovery};
-use crate::cli::drill::measure::{Kind, first, first_failure, first_write_of_epoch_after};
-use crate::cli::drill::network::{Cut, Direction};
-use crate::cli::drill::workload::Load;
+use crate::drill::Scenario;
+use crate::drill::cluster::{Cluster, wait_for, wait_for_full_recovery};
+use crate::drill::measure::{Kind, first, first_failure, first_write_of_epoch_after};
+use crate::drill::network::{Cut, Direction};
+use crate::drill::workload::Load;
 
 /// Time until the operator ends the fault in mode `async`.
 const OPERATOR_TAKES: Duration = Duration::from_secs(2);

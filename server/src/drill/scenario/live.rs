@@ -9,13 +9,13 @@ use serde::Serialize;
 
 use super::failover::{Fault, recover};
 use super::{Run, read_all};
-use crate::cli::drill::cluster::Cluster;
-use crate::cli::drill::compare::{Expected, compare, key_of};
-use crate::cli::drill::measure::{Clock, Sample};
-use crate::cli::drill::network::Direction;
-use crate::cli::drill::report::Rto;
-use crate::cli::drill::workload::{Load, Plan, preload_key};
-use crate::cli::drill::{CAN_CUT, Options, Progress, Scenario, ledger};
+use crate::drill::cluster::Cluster;
+use crate::drill::compare::{Expected, compare, key_of};
+use crate::drill::measure::{Clock, Sample};
+use crate::drill::network::Direction;
+use crate::drill::report::Rto;
+use crate::drill::workload::{Load, Plan, preload_key};
+use crate::drill::{CAN_CUT, Options, Progress, Scenario, ledger};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
 const RECORDS_LEFT: u64 = 100;
