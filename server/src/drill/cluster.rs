@@ -338,7 +338,7 @@ impl Cluster {
             pid: Arc::clone(&node.pid),
         };
         let proxied_nodes = || nodes.iter().zip(peers).zip(proxy_ports).map(proxied_node).collect();
-        let network = options.can_cut.then(|| Network::start(proxied_nodes())).transpose()?;
+        let network = options.can_cut.then(|| Network::between_nodes(proxied_nodes())).transpose()?;
         Ok(Self { nodes, network })
     }
 

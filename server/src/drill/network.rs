@@ -1,51 +1,53 @@
-//! The network between the nodes of a scratch cluster. The drill can cut it without privileges.
+//! The network between sites, which are the nodes of a scratch cluster or whole linked clusters. The drill can delay and
+//! cut it without privileges, because each site is reached through proxies.
 //!
-//! Each node is reached through a proxy. The proxy asks the operating system which node's process
-//! opened a connection, so it knows both ends. Bytes in a cut direction wait, and arrive when the
-//! cut ends, like packets that TCP resends. A cut never closes or refuses a connection: nodes must
-//! detect the silence.
+//! Bytes in a cut direction wait, and arrive when the cut ends, like packets that TCP resends. A cut never closes or
+//! refuses a connection: the sites must detect the silence.
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer and reads /proc")]
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use anyhow::Context;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-/// Whether the network can be cut. The proxies need Linux to find out which node connects.
+/// Whether the network between nodes can be cut. The proxies need Linux to find out which node connects.
 pub(crate) const CAN_CUT: bool = cfg!(target_os = "linux");
-/// Buffer size for one direction of a connection, in bytes.
-const BUFFER_BYTES: usize = 64 << 10;
+/// Maximum size of one read.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Maximum number of chunks on their way in one direction of a connection.
+const CHUNKS_MAX: usize = 256;
 
 /// Direction in which messages do not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Both,
-    /// From the node to all others.
+    /// From the site to all others.
     From,
-    /// From all others to the node.
+    /// From all others to the site.
     To,
 }
 
-/// A node that is cut off from all others.
+/// A site that is cut off from all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cut {
-    pub(super) node: u32,
+    pub(super) site: u32,
     pub(super) direction: Direction,
 }
 
 impl Cut {
     fn stops(self, from: u32, to: u32) -> bool {
         match self.direction {
-            Direction::Both => from == self.node || to == self.node,
-            Direction::From => from == self.node,
-            Direction::To => to == self.node,
+            Direction::Both => from == self.site || to == self.site,
+            Direction::From => from == self.site,
+            Direction::To => to == self.site,
         }
     }
 }
@@ -65,90 +67,126 @@ pub(super) struct ProxiedNode {
 /// The proxies. Dropping this stops them.
 #[derive(Debug)]
 pub(super) struct Network {
+    delay: Duration,
     cut: watch::Sender<Option<Cut>>,
-    _proxies: JoinSet<()>,
+    proxies: JoinSet<()>,
 }
 
 impl Network {
-    /// Starts a proxy for each node.
+    /// Creates a network without proxies. It delays every byte by `delay` in each direction.
+    pub(super) fn new(delay: Duration) -> Self {
+        Self { delay, cut: watch::Sender::new(None), proxies: JoinSet::new() }
+    }
+
+    /// Creates a network with a proxy for each node. A proxy asks the operating system which node's process has opened
+    /// a connection, so it knows both ends.
     ///
     /// # Errors
     /// Fails if a port is in use.
-    pub(super) fn start(proxied_nodes: Vec<ProxiedNode>) -> anyhow::Result<Self> {
-        let cut = watch::Sender::new(None);
-        let proxied_nodes: Arc<[ProxiedNode]> = proxied_nodes.into();
-        let mut proxies = JoinSet::new();
-        for proxied_node in proxied_nodes.iter().cloned() {
-            let listener =
-                std::net::TcpListener::bind(("127.0.0.1", proxied_node.proxy_port)).context("cannot start a proxy")?;
-            listener.set_nonblocking(true)?;
-            let listener = TcpListener::from_std(listener)?;
-            proxies.spawn(proxy(listener, proxied_node, Arc::clone(&proxied_nodes), cut.subscribe()));
+    pub(super) fn between_nodes(nodes: Vec<ProxiedNode>) -> anyhow::Result<Self> {
+        let mut network = Self::new(Duration::ZERO);
+        for ProxiedNode { node, proxy_port, port, .. } in nodes.clone() {
+            let nodes = nodes.clone();
+            let source = move |from_port| connecting_node(from_port, proxy_port, &nodes);
+            network.add_proxy(proxy_port, source, node, format!("127.0.0.1:{port}"))?;
         }
-        Ok(Self { cut, _proxies: proxies })
+        Ok(network)
     }
 
-    /// Disconnects a node from the others; `None` reconnects it.
+    /// Starts a proxy on `port` (0 for any) that forwards to `address` at the site `to`. `source` returns the site that
+    /// connects from a given port. Returns the address of the proxy.
+    ///
+    /// # Errors
+    /// Fails if the port is in use.
+    pub(super) fn add_proxy(
+        &mut self,
+        port: u16,
+        source: impl Fn(u16) -> Option<u32> + Clone + Send + 'static,
+        to: u32,
+        address: String,
+    ) -> anyhow::Result<String> {
+        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).context("cannot start a proxy")?;
+        listener.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(listener)?;
+        let proxy_address = listener.local_addr()?.to_string();
+        let (delay, cut) = (self.delay, self.cut.subscribe());
+        self.proxies.spawn(async move {
+            let mut connections = JoinSet::new();
+            while let Ok((near, peer)) = listener.accept().await {
+                // Errors are ignored: the sites reconnect, as after any broken connection.
+                while connections.try_join_next().is_some() {}
+                let (source, address, cut) = (source.clone(), address.clone(), cut.clone());
+                connections.spawn(async move {
+                    let from = source(peer.port()).context("the connection is not from a site")?;
+                    forward(near, &address, Route { from, to, delay, cut }).await
+                });
+            }
+        });
+        Ok(proxy_address)
+    }
+
+    /// Disconnects a site from the others; `None` reconnects it.
     pub(super) fn cut(&self, cut: Option<Cut>) {
         self.cut.send_replace(cut);
     }
 }
 
-async fn proxy(
-    listener: TcpListener,
-    to: ProxiedNode,
-    proxied_nodes: Arc<[ProxiedNode]>,
+/// One direction of a connection.
+#[derive(Clone)]
+struct Route {
+    from: u32,
+    to: u32,
+    delay: Duration,
     cut: watch::Receiver<Option<Cut>>,
-) {
-    let mut connections = JoinSet::new();
-    while let Ok((stream, peer)) = listener.accept().await {
-        while connections.try_join_next().is_some() {}
-        let to = to.clone();
-        let proxied_nodes = Arc::clone(&proxied_nodes);
-        let cut = cut.clone();
-        connections.spawn(async move {
-            // On an error, nodes reconnect, as after any broken connection.
-            let _ = connect(stream, peer, &to, &proxied_nodes, cut).await;
-        });
+}
+
+impl Route {
+    async fn wait_until_open(&mut self) -> anyhow::Result<()> {
+        self.cut.wait_for(|cut| !cut.is_some_and(|cut| cut.stops(self.from, self.to))).await?;
+        Ok(())
     }
 }
 
-async fn connect(
-    near: TcpStream,
-    peer: SocketAddr,
-    to: &ProxiedNode,
-    proxied_nodes: &[ProxiedNode],
-    cut: watch::Receiver<Option<Cut>>,
-) -> anyhow::Result<()> {
-    let from =
-        connecting_node(peer.port(), to.proxy_port, proxied_nodes).context("the connection is not from a node")?;
-    let far = TcpStream::connect(("127.0.0.1", to.port)).await?;
+async fn forward(near: TcpStream, address: &str, mut there: Route) -> anyhow::Result<()> {
+    // Otherwise, a refused connection would reveal through the cut that the other site is down.
+    there.wait_until_open().await?;
+    let far = TcpStream::connect(address).await?;
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
-    let there = copy(near_in, far_out, cut.clone(), (from, to.node));
-    let back = copy(far_in, near_out, cut, (to.node, from));
-    tokio::try_join!(there, back)?;
-    Ok(())
+    let back = Route { from: there.to, to: there.from, ..there.clone() };
+    tokio::try_join!(copy(near_in, far_out, there), copy(far_in, near_out, back)).map(drop)
 }
 
-/// Copies one direction of a connection. The end of the stream is also delayed by a cut.
-async fn copy(
-    mut source: OwnedReadHalf,
-    mut sink: OwnedWriteHalf,
-    mut cut: watch::Receiver<Option<Cut>>,
-    (from, to): (u32, u32),
-) -> anyhow::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let read = source.read(&mut buffer).await;
-        cut.wait_for(|c| !c.is_some_and(|c| c.stops(from, to))).await?;
-        match buffer.get(..read?) {
-            Some(bytes) if !bytes.is_empty() => sink.write_all(bytes).await?,
-            _ => return Ok(sink.shutdown().await?),
+/// Copies one direction of a connection. The end of the stream and a failed read are delayed like bytes.
+async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Route) -> anyhow::Result<()> {
+    // Reading continues while a chunk waits, so that the delays do not add up.
+    let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+    let delay = route.delay;
+    let read = async move {
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let result = source.read_buf(&mut chunk).await;
+            let is_last = !matches!(result, Ok(1..));
+            sender.send((Instant::now() + delay, result.map(|_| chunk))).await?;
+            if is_last {
+                return anyhow::Ok(());
+            }
         }
-    }
+    };
+    let write = async {
+        while let Some((due, chunk)) = chunks.recv().await {
+            // The timer rounds up to a millisecond, which would slow down a network without a delay.
+            if !delay.is_zero() {
+                tokio::time::sleep_until(due).await;
+            }
+            route.wait_until_open().await?;
+            sink.write_all(&chunk?).await?;
+        }
+        Ok(sink.shutdown().await?)
+    };
+    tokio::try_join!(read, write).map(drop)
 }
 
 /// Returns the node whose process has a connection from `local` to `remote`, both ports of the loopback address.
@@ -178,14 +216,12 @@ fn inode(table: &str, local: u16, remote: u16) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
     fn a_cut_affects_only_its_directions() {
         let stops = |direction| {
-            let cut = Cut { node: 1, direction };
+            let cut = Cut { site: 1, direction };
             [cut.stops(1, 2), cut.stops(2, 1), cut.stops(2, 3)]
         };
         assert_eq!(stops(Direction::Both), [true, true, false]);
@@ -193,10 +229,8 @@ mod tests {
         assert_eq!(stops(Direction::To), [false, true, false]);
     }
 
-    /// This process plays both nodes: it connects as node 1 and echoes as node 2.
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn bytes_are_delayed_during_a_cut_and_arrive_after_it() {
+    /// Returns the port of a server that echoes one connection.
+    async fn echo() -> u16 {
         let echo = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = echo.local_addr().unwrap().port();
         tokio::spawn(async move {
@@ -204,9 +238,31 @@ mod tests {
             let (mut read, mut write) = stream.split();
             tokio::io::copy(&mut read, &mut write).await.unwrap();
         });
+        port
+    }
+
+    #[tokio::test]
+    async fn bytes_are_delayed_in_both_directions_and_the_end_arrives() {
+        let delay = Duration::from_millis(20);
+        let mut network = Network::new(delay);
+        let proxy = network.add_proxy(0, |_| Some(1), 2, format!("127.0.0.1:{}", echo().await)).unwrap();
+        let mut stream = TcpStream::connect(proxy).await.unwrap();
+        let begun = Instant::now();
+        stream.write_all(b"a").await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), b'a');
+        assert!(begun.elapsed() >= 2 * delay);
+        stream.shutdown().await.unwrap();
+        assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
+    }
+
+    /// This process plays both nodes: it connects as node 1 and echoes as node 2.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn bytes_are_delayed_during_a_cut_and_arrive_after_it() {
+        let port = echo().await;
         let proxy_port = crate::drill::ports::unused(1).unwrap()[0];
         let pid = |pid| Arc::new(AtomicU32::new(pid));
-        let network = Network::start(vec![
+        let network = Network::between_nodes(vec![
             ProxiedNode {
                 node: 1,
                 proxy_port: crate::drill::ports::unused(1).unwrap()[0],
@@ -219,7 +275,7 @@ mod tests {
         let mut stream = TcpStream::connect(("127.0.0.1", proxy_port)).await.unwrap();
         let mut answer = [0; 1];
         for (n, direction) in [Direction::Both, Direction::From, Direction::To].into_iter().enumerate() {
-            network.cut(Some(Cut { node: 1, direction }));
+            network.cut(Some(Cut { site: 1, direction }));
             stream.write_all(&[n as u8]).await.unwrap();
             let early = tokio::time::timeout(Duration::from_millis(50), stream.read_exact(&mut answer)).await;
             assert!(early.is_err(), "{direction:?}");

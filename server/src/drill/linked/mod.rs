@@ -3,7 +3,6 @@
 //! A run compares what `us` missed with what the status of `eu` had promised. At the end, both clusters must have the same
 //! data, and that must fit the ledger.
 
-mod line;
 pub(crate) mod report;
 mod writes;
 
@@ -17,12 +16,16 @@ use mainstay_client::{Client, Side, Switching};
 use super::cluster::{Cluster, ClusterOptions, Node, Scratch, primary, run_json, wait_for, wait_for_full_recovery};
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
+use super::network::{Cut, Direction, Network};
 use super::{Choice, Options, Progress, Verdict};
-use line::Line;
 use report::LinkedReport;
 use writes::{Attempt, Data, Ledger, Outcome};
 
 const NAMES: [&str; 2] = ["eu", "us"];
+/// Delay between the regions in each direction.
+const DELAY: Duration = Duration::from_millis(40);
+/// Cuts `eu` off from `us`. The site of a cluster is its index in [`NAMES`].
+const CUT: Cut = Cut { site: 0, direction: Direction::Both };
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two scans of both clusters.
@@ -93,7 +96,7 @@ struct Run<'a> {
     clusters: [Cluster; 2],
     /// The drill's own clients, each for one cluster.
     clients: [Client; 2],
-    line: Line,
+    network: Network,
     ledger: Arc<Ledger>,
     report: LinkedReport,
     /// Last, so that the nodes have ended when it is deleted.
@@ -157,7 +160,7 @@ impl<'a> Run<'a> {
         let clients = [Client::connect(clusters[0].endpoints())?, Client::connect(clusters[1].endpoints())?];
         let clock = Clock::start();
         let ledger = Ledger::new(clock);
-        Ok(Self { args, progress, clock, clusters, clients, line: Line::default(), ledger, report, scratch })
+        Ok(Self { args, progress, clock, clusters, clients, network: Network::new(DELAY), ledger, report, scratch })
     }
 
     fn mark(&self, event: impl AsRef<str>) -> u64 {
@@ -174,10 +177,11 @@ impl<'a> Run<'a> {
     /// Starts both clusters and links them.
     async fn link(&mut self) -> anyhow::Result<()> {
         let mut addresses = Vec::new();
-        for (cluster, client) in self.clusters.iter_mut().zip(&self.clients) {
+        for ((cluster, client), site) in self.clusters.iter_mut().zip(&self.clients).zip(0..) {
             cluster.start().await?;
             wait_for_full_recovery(client, self.args.nodes, false, STEP_TIMEOUT).await?;
-            addresses.push(self.line.reach(cluster.endpoints()).await?);
+            let proxy = |node| self.network.add_proxy(0, move |_| Some(1 - site), site, node);
+            addresses.push(cluster.endpoints().into_iter().map(proxy).collect::<Result<Vec<_>, _>>()?);
         }
         let invitation = self.clients[0].invite_link(NAMES[0], &addresses[0]).await?;
         self.clients[1].join_link(invitation, NAMES[1], &addresses[1], false).await?;
@@ -186,7 +190,7 @@ impl<'a> Run<'a> {
             wait_for("the link", STEP_TIMEOUT, || async { client.links().await.ok()?.links.into_iter().find(works) })
                 .await?;
         }
-        let delay = line::DELAY.as_millis();
+        let delay = DELAY.as_millis();
         self.mark(format!("two clusters of {} nodes are linked, {delay} ms apart", self.args.nodes));
         Ok(())
     }
@@ -195,15 +199,15 @@ impl<'a> Run<'a> {
     async fn break_eu(&mut self, fault: Fault) -> anyhow::Result<BTreeSet<u64>> {
         let eu = &self.clients[0];
         if fault == Fault::Cut {
-            self.line.set_cut(true);
+            self.network.cut(Some(CUT));
             self.mark("the line between the regions is cut");
             tokio::time::sleep(self.args.duration / 2).await;
         }
         let ask = || async {
-            self.line.set_cut(fault == Fault::Cut);
+            self.network.cut((fault == Fault::Cut).then_some(CUT));
             let (addr, _) = primary(eu).await?;
             // What is on its way at the moment of the status does not arrive.
-            self.line.set_cut(true);
+            self.network.cut(Some(CUT));
             let asked_us = self.clock.us();
             let link = eu.status(&addr).await.ok()?.links?.links.pop()?;
             Some((asked_us, link.rpo_ms?, link.rpo_records?))
@@ -245,7 +249,7 @@ impl<'a> Run<'a> {
         }
         let begun_us = self.mark("eu returns");
         let due: Vec<_> = self.ledger.attempts().iter().filter(|a| must_survive(a, lost)).copied().collect();
-        self.line.set_cut(false);
+        self.network.cut(None);
         if fault != Fault::Cut {
             self.clusters[0].start().await?;
         }

@@ -64,7 +64,7 @@ async fn kill(run: &mut Run<'_>, cluster: &mut Cluster, client: &Client, holds_b
     let what = format!("SIGKILL to the primary, node {id}{after}");
     let fault_us = run.fault(what.clone()).await?;
     if let Some(network) = network {
-        network.cut(Some(Cut { node: id, direction: Direction::From }));
+        network.cut(Some(Cut { site: id, direction: Direction::From }));
         tokio::time::sleep(HOLD_TIME).await;
     }
     cluster.node(id)?.signal(Signal::KILL)?;

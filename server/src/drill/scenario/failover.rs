@@ -56,7 +56,7 @@ impl Fault {
         match self {
             Fault::Kill => cluster.node(node)?.signal(Signal::KILL),
             Fault::Pause => cluster.node(node)?.signal(Signal::STOP),
-            Fault::Cut(direction) => cut(cluster, Some(Cut { node, direction })),
+            Fault::Cut(direction) => cut(cluster, Some(Cut { site: node, direction })),
             Fault::Stop(_) => cluster.node(node)?.signal(Signal::TERM),
         }
     }
