@@ -14,7 +14,6 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::builder::PossibleValue;
 use clap::{Args, Subcommand, ValueEnum};
-use jiff::SignedDuration;
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
 use serde_json::json;
@@ -24,6 +23,7 @@ use super::failure::usage;
 use super::{Global, output};
 use crate::codes::Exit;
 use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, linked, run_scenarios};
+use crate::format::time;
 use chaos::ChaosArgs;
 use console::Console;
 use signals::signaled;
@@ -160,9 +160,8 @@ impl ValueEnum for Sabotage {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    let parsed: Result<SignedDuration, _> = text.parse();
-    let positive = parsed.ok().and_then(|d| Duration::try_from(d).ok()).filter(|d| *d >= Duration::from_secs(2));
-    positive.ok_or_else(|| "expected a duration of at least 2 s, such as 10s or 2m".to_owned())
+    let parsed = time::parse_duration(text).ok().filter(|d| *d >= Duration::from_secs(2));
+    parsed.ok_or_else(|| "expected a duration of at least 2 s, such as 10s or 2m".to_owned())
 }
 
 fn seconds(text: &str) -> Result<f64, String> {
