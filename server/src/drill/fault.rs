@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use mainstay_client::Client;
 
-use super::cluster::Cluster;
+use super::scratch::Cluster;
 
 /// Ways to make a drill fail, which show that it can detect a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -21,7 +21,7 @@ pub(crate) enum Sabotage {
 
 /// Kills all nodes at once, then deletes their data directories.
 pub(super) async fn lose_region(cluster: &mut Cluster) -> anyhow::Result<()> {
-    futures::future::try_join_all(cluster.nodes.iter_mut().map(super::cluster::Node::kill)).await?;
+    futures::future::try_join_all(cluster.nodes.iter_mut().map(super::scratch::Node::kill)).await?;
     for node in &cluster.nodes {
         std::fs::remove_dir_all(&node.data).with_context(|| format!("cannot remove {}", node.data.display()))?;
     }

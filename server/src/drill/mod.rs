@@ -1,21 +1,21 @@
 //! Drills: breaks a cluster, lets it recover, and measures what was lost and how long recovery took.
 //!
 //! A drill observes the cluster only from outside: through the client library, signals and the command line. It trusts
-//! only its own ledger, and only `own` touches a live cluster.
+//! only its own ledger, and only `live` touches a live cluster.
 
 mod catalog;
-mod cluster;
-mod compare;
+mod checker;
 mod fault;
 mod ledger;
 pub(crate) mod linked;
+pub(crate) mod live;
 pub(crate) mod measure;
 mod network;
-pub(crate) mod own;
 pub mod ports;
 pub(crate) mod report;
 mod runner;
 pub(crate) mod scenario;
+mod scratch;
 pub(crate) mod strategies;
 mod verdict;
 mod volume;

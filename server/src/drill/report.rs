@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::Serialize;
 
-use super::compare::{Counts, Rpo};
+use super::checker::{Counts, Rpo};
 use super::fault::Sabotage;
 use super::measure::{Latency, Step};
 use super::strategies::Strategy;

@@ -3,10 +3,10 @@
 
 mod bounded_loss;
 mod bucket_loss;
+pub(crate) mod demo;
 mod disk;
 mod failover;
 mod fat_finger;
-pub(crate) mod live;
 mod region_loss;
 mod standby;
 mod zone_loss;
@@ -18,12 +18,12 @@ use anyhow::Context;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
 use serde_json::Value;
 
-use super::cluster::{Cluster, ClusterOptions, Node, POLL_EVERY, Scratch, wait_for};
-use super::compare::{Contents, Expected, Found, compare, rpo};
+use super::checker::{Contents, Expected, Found, compare, rpo};
 use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{self, Entry, Ledger, Recorded, Reply};
 use super::measure::{Clock, Kind, latency, longest_gap, rate, series, sustained};
 use super::report::{Copies, Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
+use super::scratch::{Cluster, ClusterOptions, Node, POLL_EVERY, Scratch, wait_for};
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
 use super::{Options, Progress, Scenario};
@@ -224,7 +224,7 @@ impl Run<'_> {
     async fn start(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
-        super::cluster::wait_for_full_recovery(&client, self.args.nodes, true, STEP_TIMEOUT).await?;
+        super::scratch::wait_for_full_recovery(&client, self.args.nodes, true, STEP_TIMEOUT).await?;
         self.mark(format!("{} nodes are up in mode {}, archiving", self.args.nodes, self.mode));
         self.work.preload(&client).await?;
         self.mark(format!("{} records are loaded", self.args.records));
@@ -260,7 +260,7 @@ impl Run<'_> {
 
     /// Finds the primary before a fault. Returns its address, ID and epoch.
     async fn find_primary(&mut self, client: &Client) -> anyhow::Result<(String, u64, u64)> {
-        let (addr, status) = wait_for("a primary", STEP_TIMEOUT, || super::cluster::primary(client)).await?;
+        let (addr, status) = wait_for("a primary", STEP_TIMEOUT, || super::scratch::primary(client)).await?;
         if self.faults_us.is_empty() {
             self.epoch_before = status.epoch;
             self.archived_before = status.archived_lsn;
@@ -271,7 +271,7 @@ impl Run<'_> {
     /// Switches over to a node, unless it is the primary. Returns its epoch.
     async fn make_primary(&mut self, client: &Client, node: u32) -> anyhow::Result<u64> {
         let leads = || async {
-            let (_, status) = super::cluster::primary(client).await?;
+            let (_, status) = super::scratch::primary(client).await?;
             if status.node_id != u64::from(node) {
                 // The next look shows whether it has worked.
                 let _ = client.switch_over(node.into()).await;
@@ -288,7 +288,7 @@ impl Run<'_> {
 
     /// Waits until all nodes and the archive have caught up, and records when.
     async fn await_reprotected(&mut self, client: &Client) {
-        match super::cluster::wait_for_full_recovery(client, self.args.nodes, true, STEP_TIMEOUT).await {
+        match super::scratch::wait_for_full_recovery(client, self.args.nodes, true, STEP_TIMEOUT).await {
             Ok(()) => {
                 let at = self.mark("all nodes and the archive have caught up");
                 self.rto.reprotected_s = Some(self.since_fault(at));
@@ -396,7 +396,7 @@ impl Run<'_> {
         let mut args = vec!["restore", "--repository", &self.repository, "--data", &data_text];
         args.extend(target);
         let begun = self.clock.us();
-        let (printed, warned) = super::cluster::run_json(&args).await?;
+        let (printed, warned) = super::scratch::run_json(&args).await?;
         let total = (self.clock.us() - begun) as f64 / 1e6;
         let number = |name: &str| printed.get(name).and_then(Value::as_u64);
         let landed = number("lsn").context("`mainstay restore` printed no LSN")?;

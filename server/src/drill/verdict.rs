@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-use super::compare::{Counts, Rpo};
+use super::checker::{Counts, Rpo};
 use crate::codes::Exit;
 
 /// The result of a drill.

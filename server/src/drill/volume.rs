@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use super::cluster::{Node, Scratch};
+use super::scratch::{Node, Scratch};
 
 /// Size of a volume in MiB: enough for the log segments and the disk reserve of a node.
 const SIZE_MIB: u64 = 192;

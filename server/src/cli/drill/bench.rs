@@ -7,14 +7,14 @@ use clap::Args;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::console::Console;
 use super::signals::{exit, interruptible};
+use super::spinner::Console;
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
-use crate::drill::own::judge;
-use crate::drill::own::rounds::{Ended, Options, Rounds};
-use crate::drill::own::tally::{Interruption, Interruptions, Latency, Measured};
+use crate::drill::live::judge;
+use crate::drill::live::rounds::{Ended, Options, Rounds};
+use crate::drill::live::tally::{Interruption, Interruptions, Latency, Measured};
 use crate::drill::{Progress, Verdict};
 use crate::format::time;
 

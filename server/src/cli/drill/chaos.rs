@@ -8,14 +8,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::DrillArgs;
 use super::bench::{PREFIX, measured_text, start_load, verdict_text};
-use super::console::Console;
 use super::signals::{exit, interruptible};
+use super::spinner::Console;
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
-use crate::drill::own::chaos::{Chaos, Kind, Options, Report, can_switch_over, wait_until_ready};
-use crate::drill::own::command::Template;
-use crate::drill::own::rounds;
+use crate::drill::live::chaos::{Chaos, Kind, Options, Report, can_switch_over, wait_until_ready};
+use crate::drill::live::command::Template;
+use crate::drill::live::rounds;
 use crate::drill::report::write_json;
 use crate::format::{size, time};
 

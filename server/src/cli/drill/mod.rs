@@ -2,9 +2,9 @@
 
 pub(super) mod bench;
 mod chaos;
-mod console;
 pub(super) mod demo;
 mod signals;
+mod spinner;
 mod table;
 
 use std::path::PathBuf;
@@ -25,8 +25,8 @@ use crate::codes::Exit;
 use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, linked, run_scenarios};
 use crate::format::time;
 use chaos::ChaosArgs;
-use console::Console;
 use signals::signaled;
+use spinner::Console;
 
 /// Break a scratch cluster and measure RPO and RTO
 #[derive(Debug, Subcommand)]

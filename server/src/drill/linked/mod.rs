@@ -13,10 +13,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use mainstay_client::{Client, Side, Switching};
 
-use super::cluster::{Cluster, ClusterOptions, Node, Scratch, primary, run_json, wait_for, wait_for_full_recovery};
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
 use super::network::{Cut, Direction, Network};
+use super::scratch::{Cluster, ClusterOptions, Node, Scratch, primary, run_json, wait_for, wait_for_full_recovery};
 use super::{Choice, Options, Progress, Verdict};
 use report::LinkedReport;
 use writes::{Attempt, Data, Ledger, Outcome};

@@ -13,12 +13,12 @@ use rustix::process::Signal;
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
 use crate::admin::max_lag_message;
-use crate::drill::cluster::{Cluster, primary, wait_for, wait_for_full_recovery};
-use crate::drill::compare::{Comparison, Contents, Rpo};
+use crate::drill::checker::{Comparison, Contents, Rpo};
 use crate::drill::fault::{Sabotage, lose_acked};
 use crate::drill::ledger::{Attempt, Change, Reply};
 use crate::drill::measure::first_write_of_epoch_after;
 use crate::drill::network::{Cut, Direction};
+use crate::drill::scratch::{Cluster, primary, wait_for, wait_for_full_recovery};
 use crate::drill::workload::preload_key;
 
 /// How long the records of the primary are held back before it is killed. Its leases end at about that time.

@@ -7,9 +7,9 @@ use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
 use super::{ReadBack, Run, STEP_TIMEOUT, read_all};
-use crate::drill::cluster::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
 use crate::drill::fault::lose_bucket;
 use crate::drill::measure::{Kind, first};
+use crate::drill::scratch::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
 use crate::drill::workload::connect;
 use crate::overview::{Loss, site_loss};
 

@@ -9,8 +9,8 @@ use mainstay_engine::rng::{Rng, SeededRng};
 
 use super::failover::new_primary;
 use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::drill::cluster::{Cluster, Node, POLL_EVERY, wait_for};
 use crate::drill::measure::{Kind, first, first_write_of_epoch_after, latency, longest_gap, rate};
+use crate::drill::scratch::{Cluster, Node, POLL_EVERY, wait_for};
 use crate::drill::volume::{FileSystem, Freezer, Volume};
 use crate::drill::workload::Load;
 

@@ -13,9 +13,9 @@ use rustix::process::Signal;
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
 use crate::drill::Scenario;
-use crate::drill::cluster::{Cluster, wait_for, wait_for_full_recovery};
 use crate::drill::measure::{Kind, first, first_failure, first_write_of_epoch_after};
 use crate::drill::network::{Cut, Direction};
+use crate::drill::scratch::{Cluster, wait_for, wait_for_full_recovery};
 use crate::drill::workload::Load;
 
 /// Time until the operator ends the fault in mode `async`.

@@ -5,9 +5,9 @@
 use anyhow::{Context, bail};
 
 use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
 use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked};
 use crate::drill::ledger::fnv;
+use crate::drill::scratch::{Cluster, ClusterOptions, run_json, wait_for};
 use crate::drill::workload::{Plan, connect, preload_key};
 
 /// Key written to check that the restored node accepts writes. It is not compared.

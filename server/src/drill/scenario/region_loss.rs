@@ -6,9 +6,9 @@ use anyhow::Context;
 
 use super::fat_finger::base_backup;
 use super::{ReadBack, Run, STEP_TIMEOUT, standby};
-use crate::drill::cluster::{Cluster, primary, wait_for};
 use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
 use crate::drill::measure::{Kind, first};
+use crate::drill::scratch::{Cluster, primary, wait_for};
 use crate::drill::workload::{connect, preload_key};
 
 pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {

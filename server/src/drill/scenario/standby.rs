@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use super::{Run, STEP_TIMEOUT};
 use crate::drill::Scenario;
-use crate::drill::cluster::{Cluster, ClusterOptions, run_json, wait_for};
+use crate::drill::scratch::{Cluster, ClusterOptions, run_json, wait_for};
 use crate::drill::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.

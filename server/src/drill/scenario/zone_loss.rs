@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use super::failover::new_primary;
 use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::drill::cluster::{Cluster, Node, primary, wait_for};
 use crate::drill::measure::{Kind, first, first_write_of_epoch_after};
+use crate::drill::scratch::{Cluster, Node, primary, wait_for};
 
 /// The first zone is lost. It has node 1, and no other zone has more nodes.
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];

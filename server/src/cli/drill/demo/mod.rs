@@ -15,7 +15,7 @@ use super::signals::signaled;
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
-use crate::drill::scenario::live::{Accident, Live, Outcome};
+use crate::drill::scenario::demo::{Accident, Live, Outcome};
 use crate::drill::{CAN_CUT, Options};
 use screen::{Key, Screen};
 use view::{View, table};

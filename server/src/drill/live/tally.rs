@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::drill::compare::{Comparison, Counts};
+use crate::drill::checker::{Comparison, Counts};
 use crate::drill::ledger::Reply;
 use crate::drill::measure::{Kind, Sample};
 use crate::format::time;

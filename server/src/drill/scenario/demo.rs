@@ -9,11 +9,11 @@ use serde::Serialize;
 
 use super::failover::{Fault, recover};
 use super::{Run, read_all};
-use crate::drill::cluster::Cluster;
-use crate::drill::compare::{Expected, compare, key_of};
+use crate::drill::checker::{Expected, compare, key_of};
 use crate::drill::measure::{Clock, Sample};
 use crate::drill::network::Direction;
 use crate::drill::report::Rto;
+use crate::drill::scratch::Cluster;
 use crate::drill::workload::{Load, Plan, preload_key};
 use crate::drill::{CAN_CUT, Options, Progress, Scenario, ledger};
 

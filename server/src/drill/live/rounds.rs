@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::tally::{Measured, Tally};
 use crate::drill::Progress;
-use crate::drill::cluster::Scratch;
-use crate::drill::compare::{Comparison, Contents, Expected, Found, compare};
+use crate::drill::checker::{Comparison, Contents, Expected, Found, compare};
 use crate::drill::ledger::{self, Ledger};
 use crate::drill::measure::Clock;
+use crate::drill::scratch::Scratch;
 use crate::drill::workload::{Load, Prefixes, Workload};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
