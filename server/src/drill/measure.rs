@@ -33,7 +33,7 @@ impl Clock {
 
 /// The kind of a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SampleKind {
     Read,
     Write,
     /// A write that was skipped, because too many were in flight.
@@ -43,7 +43,7 @@ pub(crate) enum Kind {
 /// A call, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
-    pub(crate) kind: Kind,
+    pub(crate) kind: SampleKind,
     /// When the call was due. Latency is measured from here.
     pub(crate) intended_us: u64,
     pub(crate) sent_us: u64,
@@ -62,18 +62,23 @@ impl Sample {
 
 /// Returns the acknowledged writes per second between two times.
 pub(crate) fn rate(samples: &[Sample], from_us: u64, to_us: u64) -> f64 {
-    let acked = samples.iter().filter(|s| s.kind == Kind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
+    let acked =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
     acked.count() as f64 / (to_us.saturating_sub(from_us).max(1) as f64 / 1e6)
 }
 
 /// Returns the end of the first successful call that was sent after `since_us`.
-pub(super) fn first(samples: &[Sample], kind: Kind, since_us: u64) -> Option<u64> {
+pub(super) fn first(samples: &[Sample], kind: SampleKind, since_us: u64) -> Option<u64> {
     samples.iter().filter(|s| s.kind == kind && s.ok() && s.sent_us >= since_us).map(|s| s.done_us).min()
 }
 
 /// Returns the end of the first write acknowledged in an epoch after `epoch`.
 pub(super) fn first_write_of_epoch_after(samples: &[Sample], epoch: u64) -> Option<u64> {
-    samples.iter().filter(|s| s.kind == Kind::Write && s.epoch.is_some_and(|e| e > epoch)).map(|s| s.done_us).min()
+    samples
+        .iter()
+        .filter(|s| s.kind == SampleKind::Write && s.epoch.is_some_and(|e| e > epoch))
+        .map(|s| s.done_us)
+        .min()
 }
 
 /// Returns the end of the first call that failed after `since_us`.
@@ -90,8 +95,8 @@ pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Opt
         s.sort_by_key(|s| s.done_us);
         s
     };
-    let writes = of(Kind::Write);
-    let reads = of(Kind::Read);
+    let writes = of(SampleKind::Write);
+    let reads = of(SampleKind::Read);
     let mut from = since_us;
     loop {
         let (write_first, write_tenth) = consecutive_successes(&writes, from)?;
@@ -110,7 +115,8 @@ pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Opt
 
 /// Returns the longest time without an acknowledged write between `from_us` and `to_us`, in microseconds.
 pub(super) fn longest_gap(samples: &[Sample], from_us: u64, to_us: u64) -> u64 {
-    let acked = samples.iter().filter(|s| s.kind == Kind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
+    let acked =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
     let mut ends: Vec<u64> = acked.map(|s| s.done_us).chain([from_us, to_us]).collect();
     ends.sort_unstable();
     ends.windows(2).filter_map(|w| Some(w.last()? - w.first()?)).max().unwrap_or(0)
@@ -133,7 +139,8 @@ pub(crate) struct Latency {
 
 /// Returns the latency of acknowledged writes that were due between two times.
 pub(crate) fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
-    let due = samples.iter().filter(|s| s.kind == Kind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
+    let due =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
     let mut us: Vec<u64> = due.map(|s| s.done_us.saturating_sub(s.intended_us)).collect();
     us.sort_unstable();
     let at = |share: f64| {
@@ -168,13 +175,13 @@ pub(super) fn series(samples: &[Sample]) -> Vec<Step> {
         let i = usize::try_from(s.done_us / SERIES_STEP_US).unwrap_or(usize::MAX);
         let Some(step) = out.get_mut(i) else { continue };
         match (s.kind, s.ok()) {
-            (Kind::Write, true) => {
+            (SampleKind::Write, true) => {
                 step.acked += 1;
                 latencies.iter_mut().skip(i).take(1).for_each(|l| l.push(s.done_us.saturating_sub(s.intended_us)));
             }
-            (Kind::Write | Kind::Shed, _) => step.failed += 1,
-            (Kind::Read, true) => step.reads_ok += 1,
-            (Kind::Read, false) => step.reads_failed += 1,
+            (SampleKind::Write | SampleKind::Shed, _) => step.failed += 1,
+            (SampleKind::Read, true) => step.reads_ok += 1,
+            (SampleKind::Read, false) => step.reads_failed += 1,
         }
     }
     for (step, mut us) in out.iter_mut().zip(latencies) {
@@ -188,7 +195,7 @@ pub(super) fn series(samples: &[Sample]) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn at(kind: Kind, done_ms: u64, epoch: Option<u64>) -> Sample {
+    fn at(kind: SampleKind, done_ms: u64, epoch: Option<u64>) -> Sample {
         let done_us = done_ms * 1000;
         Sample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, ledger_us: 0, epoch }
     }
@@ -199,8 +206,8 @@ mod tests {
         for ms in (10..5000).step_by(10) {
             let good = !(1000..2000).contains(&ms);
             let epoch = if ms < 1000 { 1 } else { 2 };
-            out.push(at(Kind::Write, ms, good.then_some(epoch)));
-            out.push(at(Kind::Read, ms + 5, good.then_some(0)));
+            out.push(at(SampleKind::Write, ms, good.then_some(epoch)));
+            out.push(at(SampleKind::Read, ms + 5, good.then_some(0)));
         }
         out
     }
@@ -210,8 +217,8 @@ mod tests {
         let s = outage();
         let fault = 998_000;
         assert_eq!(first_failure(&s, fault), Some(1_000_000));
-        assert_eq!(first(&s, Kind::Read, fault), Some(2_005_000));
-        assert_eq!(first(&s, Kind::Write, fault), Some(2_000_000));
+        assert_eq!(first(&s, SampleKind::Read, fault), Some(2_005_000));
+        assert_eq!(first(&s, SampleKind::Write, fault), Some(2_000_000));
         assert_eq!(first_write_of_epoch_after(&s, 1), Some(2_000_000));
         assert!((rate(&s, 0, 1_000_000) - 99.0).abs() < 1.0);
         assert_eq!(sustained(&s, fault, 100.0), Some(2_095_000), "the tenth read");
@@ -226,7 +233,7 @@ mod tests {
     #[test]
     fn a_late_failure_or_a_low_rate_is_not_sustained() {
         let mut s = outage();
-        s.push(at(Kind::Write, 2501, None));
+        s.push(at(SampleKind::Write, 2501, None));
         assert_eq!(sustained(&s, 998_000, 100.0), Some(2_600_000), "ten more after the failure");
         assert_eq!(sustained(&outage(), 998_000, 150.0), None, "the rate is too low");
         let short: Vec<_> = outage().into_iter().filter(|s| s.done_us < 2_500_000).collect();

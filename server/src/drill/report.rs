@@ -19,7 +19,7 @@ const SCHEMA: u32 = 1;
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]
-pub(crate) struct DrillOutcome {
+pub(crate) struct DrillReport {
     /// The worst verdict of all runs.
     pub(crate) verdict: Verdict,
     /// Version of this binary, which also runs the nodes.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use mainstay_replication::policy::MaxLag;
 
 use super::fault::Sabotage;
-use super::report::{self, DrillOutcome};
+use super::report::{self, DrillReport};
 use super::{Choice, Verdict, linked, scenario, strategies};
 
 /// Receives a line of text for each step of a drill.
@@ -41,7 +41,7 @@ pub(crate) async fn run_scenarios(
     choice: Choice,
     args: &Options,
     progress: Progress<'_>,
-) -> anyhow::Result<DrillOutcome> {
+) -> anyhow::Result<DrillReport> {
     let begun = Timestamp::now().to_string();
     let mut runs = Vec::new();
     let mut skipped = Vec::new();
@@ -61,7 +61,7 @@ pub(crate) async fn run_scenarios(
         }
     }
     let linked_runs = linked::run_all(choice, args, progress).await?;
-    let mut outcome = DrillOutcome {
+    let mut report = DrillReport {
         verdict: runs
             .iter()
             .map(|r| r.verdict)
@@ -86,7 +86,7 @@ pub(crate) async fn run_scenarios(
         report: None,
     };
     if let Some(dir) = &args.report {
-        outcome.report = Some(report::write_json(dir, &outcome)?);
+        report.report = Some(report::write_json(dir, &report)?);
     }
-    Ok(outcome)
+    Ok(report)
 }

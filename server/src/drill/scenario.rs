@@ -21,9 +21,9 @@ use serde_json::Value;
 use super::checker::{Contents, Expected, Found, compare, rpo};
 use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{self, Entry, Ledger, Recorded, Reply};
-use super::measure::{Clock, Kind, latency, longest_gap, rate, series, sustained};
+use super::measure::{Clock, SampleKind, latency, longest_gap, rate, series, sustained};
 use super::report::{Copies, Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
-use super::scratch::{Cluster, ClusterOptions, Node, POLL_EVERY, Scratch, wait_for};
+use super::scratch::{Cluster, ClusterOptions, Node, POLL_EVERY, ScratchDir, wait_for};
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
 use super::{Options, Progress, Scenario};
@@ -32,11 +32,11 @@ use super::{Options, Progress, Scenario};
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a run.
-struct Run<'a> {
+struct ScenarioRun<'a> {
     args: &'a Options,
     scenario: Scenario,
     mode: String,
-    scratch: Scratch,
+    scratch: ScratchDir,
     repository: String,
     clock: Clock,
     work: Arc<Workload>,
@@ -80,7 +80,7 @@ pub(super) async fn run_once(
     seed: u64,
     progress: Progress<'_>,
 ) -> anyhow::Result<RunReport> {
-    let mut run = Run::new(args, scenario, mode, seed, progress)?;
+    let mut run = ScenarioRun::new(args, scenario, mode, seed, progress)?;
     if args.keep {
         run.note(format!("kept: {}", run.scratch.path().display()));
     }
@@ -109,7 +109,7 @@ pub(super) async fn run_once(
     run.evaluate(seed, read_back)
 }
 
-impl<'a> Run<'a> {
+impl<'a> ScenarioRun<'a> {
     /// Creates the scratch directory and the ledger.
     fn new(
         args: &'a Options,
@@ -119,7 +119,7 @@ impl<'a> Run<'a> {
         progress: Progress<'a>,
     ) -> anyhow::Result<Self> {
         let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-        let scratch = Scratch::new(&parent, args.keep)?;
+        let scratch = ScratchDir::new(&parent, args.keep)?;
         let ledger = Ledger::create(&scratch.join("ledger"))?;
         let clock = Clock::start();
         Ok(Self {
@@ -149,7 +149,7 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Run<'_> {
+impl ScenarioRun<'_> {
     fn mark(&mut self, text: impl Into<String>) -> u64 {
         let at_us = self.clock.us();
         let event = text.into();
@@ -220,7 +220,7 @@ impl Run<'_> {
         Ok((cluster, client))
     }
 
-    /// The same as [`Run::build`], for a cluster that the scenario has prepared.
+    /// The same as [`ScenarioRun::build`], for a cluster that the scenario has prepared.
     async fn start(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
@@ -540,7 +540,7 @@ impl Run<'_> {
             clients: self.args.clients,
             writes_per_second: self.args.writes_per_second,
             acked_per_second_before: self.baseline,
-            shed: samples.iter().filter(|s| s.kind == Kind::Shed).count() as u64,
+            shed: samples.iter().filter(|s| s.kind == SampleKind::Shed).count() as u64,
             latency_before: latency(&samples, 0, fault_us.saturating_sub(1)),
             latency_after: latency(&samples, fault_us, u64::MAX),
         }

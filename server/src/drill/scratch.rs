@@ -31,14 +31,14 @@ const EXIT_WARNINGS: i32 = 3;
 
 /// The drill's directory, which is deleted when the drill ends.
 #[derive(Debug)]
-pub(super) struct Scratch {
+pub(super) struct ScratchDir {
     path: PathBuf,
     /// Name of the directory that serves as the bucket.
     bucket: &'static str,
     keep: bool,
 }
 
-impl Scratch {
+impl ScratchDir {
     /// Creates a new directory in `parent`.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if !self.keep {
             // If this fails, the user has to delete the directory.
@@ -293,7 +293,7 @@ impl Cluster {
     /// # Errors
     /// Fails if there are no free ports.
     pub(super) fn new(
-        scratch: &Scratch,
+        scratch: &ScratchDir,
         options: &ClusterOptions,
         first_data: Option<PathBuf>,
     ) -> anyhow::Result<Self> {

@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use super::scratch::{Node, Scratch};
+use super::scratch::{Node, ScratchDir};
 
 /// Size of a volume in MiB: enough for the log segments and the disk reserve of a node.
 const SIZE_MIB: u64 = 192;
@@ -55,7 +55,7 @@ impl FileSystem {
     /// # Errors
     /// Fails if the directory cannot be created.
     pub(super) async fn obstacle(self, parent: &Path) -> anyhow::Result<Option<String>> {
-        let scratch = Scratch::new(parent, false)?;
+        let scratch = ScratchDir::new(parent, false)?;
         let words = self.mount(&scratch.join("trial"), SIZE_MIB);
         let (program, args) = words.split_first().context("no command")?;
         let (needs, trial): (_, &[&str]) = match self {
@@ -82,7 +82,7 @@ pub(super) struct Volume {
 
 impl Volume {
     /// Moves the data directory of a node that has not started yet to a new volume. The node can start only once.
-    pub(super) fn give(node: &mut Node, kind: FileSystem, scratch: &Scratch, records: u64) -> Self {
+    pub(super) fn give(node: &mut Node, kind: FileSystem, scratch: &ScratchDir, records: u64) -> Self {
         let volume = Self { dir: scratch.join("volume"), mib: SIZE_MIB + ((records * BYTES_PER_RECORD) >> 20) };
         node.under = kind.mount(&volume.dir, volume.mib);
         node.data = volume.dir.join("data");

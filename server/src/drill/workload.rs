@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::ledger::{Change, Entry, Ledger, Reply, fnv};
-use super::measure::{Clock, Kind, Sample};
+use super::measure::{Clock, Sample, SampleKind};
 
 /// Timeout of a write or read, including retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -317,7 +317,7 @@ impl Workload {
                     self.acknowledged(id, &plan);
                 }
                 let done_us = self.clock.us();
-                self.sample(Sample { kind: Kind::Write, intended_us, sent_us, done_us, ledger_us, epoch });
+                self.sample(Sample { kind: SampleKind::Write, intended_us, sent_us, done_us, ledger_us, epoch });
             }
             Err(e) => self.fail(&e),
         }
@@ -326,7 +326,14 @@ impl Workload {
     async fn probe(&self, client: &Client, n: u64, intended_us: u64) {
         let sent_us = self.clock.us();
         let epoch = self.read(client, n).await.then_some(0);
-        self.sample(Sample { kind: Kind::Read, intended_us, sent_us, done_us: self.clock.us(), ledger_us: 0, epoch });
+        self.sample(Sample {
+            kind: SampleKind::Read,
+            intended_us,
+            sent_us,
+            done_us: self.clock.us(),
+            ledger_us: 0,
+            epoch,
+        });
     }
 
     /// Reads a record that does not change, and all hot keys. Returns whether the record was correct.
@@ -388,7 +395,7 @@ impl Load {
         let every = Duration::from_secs_f64(f64::from(clients) / f64::from(per_second.max(1)));
         for (number, client) in (0..clients).zip(writers.iter().cloned()) {
             let first = every.mul_f64(f64::from(number) / f64::from(clients));
-            let schedule = Schedule { first, every, shed: Kind::Shed, stopped: stopped.clone() };
+            let schedule = Schedule { first, every, shed: SampleKind::Shed, stopped: stopped.clone() };
             let caller = Arc::clone(work);
             tasks.spawn(schedule.run(Arc::clone(work), move |_, intended_us| {
                 let work = Arc::clone(&caller);
@@ -396,7 +403,7 @@ impl Load {
                 async move { work.planned(&client, number + 1, intended_us).await }
             }));
         }
-        let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, shed: Kind::Read, stopped };
+        let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, shed: SampleKind::Read, stopped };
         let caller = Arc::clone(work);
         tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
             let work = Arc::clone(&caller);
@@ -410,7 +417,7 @@ impl Load {
     /// are checked, but do not count as load.
     pub(super) fn call_old_primary(work: &Arc<Workload>, endpoint: String) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, shed: Kind::Shed, stopped };
+        let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, shed: SampleKind::Shed, stopped };
         let caller = Arc::clone(work);
         let mut tasks = JoinSet::new();
         tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
@@ -444,7 +451,7 @@ struct Schedule {
     first: Duration,
     every: Duration,
     /// How a call counts that is not sent, because too many are in flight.
-    shed: Kind,
+    shed: SampleKind,
     stopped: watch::Receiver<bool>,
 }
 

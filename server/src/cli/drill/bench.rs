@@ -8,13 +8,13 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::signals::{exit, interruptible};
-use super::spinner::Console;
+use super::spinner::Spinner;
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::drill::live::judge;
-use crate::drill::live::rounds::{Ended, Options, Rounds};
-use crate::drill::live::tally::{Interruption, Interruptions, Latency, Measured};
+use crate::drill::live::rounds::{LoadResult, Options, Rounds};
+use crate::drill::live::tally::{Interruption, Interruptions, Latency, Measurements};
 use crate::drill::{Progress, Verdict};
 use crate::format::time;
 
@@ -60,7 +60,7 @@ struct Report {
     verdict: Verdict,
     reasons: Vec<String>,
     #[serde(flatten)]
-    measured: Measured,
+    measured: Measurements,
 }
 
 /// Runs the load, and prints what was measured.
@@ -71,8 +71,8 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit
     let BenchArgs { time, writes_per_second, clients, prefix, seed, dir } = args;
     let options =
         Options { prefix, clients, writes_per_second, records: RECORDS, seed, dir, keep: false, ends_at_loss: false };
-    let console = Console::new();
-    let progress = |text| console.line(text);
+    let spinner = Spinner::new();
+    let progress = |text| spinner.line(text);
     let stop = CancellationToken::new();
     let work = async {
         let mut rounds = start_load(global, options, &progress, &stop).await?;
@@ -80,8 +80,8 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit
         anyhow::Ok(rounds.finish().await)
     };
     let Some((ended, is_interrupted)) = interruptible(&stop, work).await else { return Ok(Exit::Interrupted) };
-    drop(console);
-    let Ended { measured, failed, unchecked } = ended?;
+    drop(spinner);
+    let LoadResult { measured, failed, unchecked } = ended?;
     let (verdict, reasons) = judge(failed, unchecked);
     let report = Report { verdict, reasons, measured };
     let text = || format!("{}\n{}", measured_text(&report.measured), verdict_text(verdict, &report.reasons));
@@ -102,8 +102,8 @@ pub(super) async fn start_load<'a>(
     Rounds::start(|| connect::client(global), options, progress, stop.clone()).await
 }
 
-pub(super) fn measured_text(measured: &Measured) -> String {
-    let Measured { acked, seconds, acked_per_second, writes_per_second, failed, shed, reads, reads_failed, .. } =
+pub(super) fn measured_text(measured: &Measurements) -> String {
+    let Measurements { acked, seconds, acked_per_second, writes_per_second, failed, shed, reads, reads_failed, .. } =
         measured;
     let mut lines = vec![format!(
         "writes         {acked} acknowledged in {seconds:.1} s: {acked_per_second:.0} a second of {writes_per_second} \

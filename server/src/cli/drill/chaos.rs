@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 use super::DrillArgs;
 use super::bench::{PREFIX, measured_text, start_load, verdict_text};
 use super::signals::{exit, interruptible};
-use super::spinner::Console;
+use super::spinner::Spinner;
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
-use crate::drill::live::chaos::{Chaos, Kind, Options, Report, can_switch_over, wait_until_ready};
+use crate::drill::live::chaos::{Chaos, ChaosReport, FaultSummary, Options, can_switch_over, wait_until_ready};
 use crate::drill::live::command::Template;
 use crate::drill::live::rounds;
 use crate::drill::report::write_json;
@@ -72,8 +72,8 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
         output::eprint("nothing was done");
         return Ok(Exit::Failed);
     }
-    let console = Console::new();
-    let progress = |text| console.line(text);
+    let spinner = Spinner::new();
+    let progress = |text| spinner.line(text);
     let stop = CancellationToken::new();
     let load = rounds::Options {
         prefix: args.chaos.prefix.clone().unwrap_or_else(|| PREFIX.to_owned()),
@@ -95,7 +95,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
         output::eprint("a node may still be down, and keys may be left; see `mainstay status`");
         return Ok(Exit::Interrupted);
     };
-    drop(console);
+    drop(spinner);
     let report = report?;
     let written = args.report.as_ref().map(|dir| write_json(dir, &report));
     output::print(global.output, &report, || text(&report))?;
@@ -118,9 +118,9 @@ fn question(primary: &StatusResponse, chaos: &Options) -> String {
     format!("This breaks a live cluster {limit}.\n{}\nContinue?", lines.join("\n"))
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &ChaosReport) -> String {
     let head = ["fault", "times", "on primary", "with effect", "longest pause", "re-protected", "lost"];
-    let row = |k: &Kind| {
+    let row = |k: &FaultSummary| {
         let counts = [k.times, k.on_primary, k.had_effect].map(|n| n.to_string());
         let times = [k.longest_gap_s, k.longest_reprotected_s].map(|s| format!("{s:.2} s"));
         [k.fault.clone()].into_iter().chain(counts).chain(times).chain([k.lost.to_string()]).collect()

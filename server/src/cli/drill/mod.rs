@@ -26,7 +26,7 @@ use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, linked, run_sce
 use crate::format::time;
 use chaos::ChaosArgs;
 use signals::signaled;
-use spinner::Console;
+use spinner::Spinner;
 
 /// Break a scratch cluster and measure RPO and RTO
 #[derive(Debug, Subcommand)]
@@ -282,14 +282,14 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
         return chaos::run(global, &args).await;
     }
     let options = args.into_options();
-    let console = Console::new();
-    let progress = |text| console.line(text);
+    let spinner = Spinner::new();
+    let progress = |text| spinner.line(text);
     let report = tokio::select! {
         report = run_scenarios(choice, &options, &progress) => report?,
         // Dropping the run kills its nodes. Otherwise they would outlive this process.
         () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
     };
-    drop(console);
+    drop(spinner);
     output::print(format, &report, || table::text(&report))?;
     Ok(report.verdict.exit())
 }

@@ -8,24 +8,24 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 
 /// Prints to stderr.
 #[derive(Debug)]
-pub(super) enum Console {
-    Spinner(ProgressBar),
+pub(super) enum Spinner {
+    Terminal(ProgressBar),
     Lines,
 }
 
-impl Console {
+impl Spinner {
     pub(super) fn new() -> Self {
         if !std::io::stderr().is_terminal() {
             return Self::Lines;
         }
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(5));
         bar.enable_steady_tick(Duration::from_millis(200));
-        Self::Spinner(bar)
+        Self::Terminal(bar)
     }
 
     pub(super) fn line(&self, text: String) {
         match self {
-            Self::Spinner(bar) => {
+            Self::Terminal(bar) => {
                 bar.println(&text);
                 bar.set_message(text);
             }
@@ -35,9 +35,9 @@ impl Console {
     }
 }
 
-impl Drop for Console {
+impl Drop for Spinner {
     fn drop(&mut self) {
-        if let Self::Spinner(bar) = self {
+        if let Self::Terminal(bar) = self {
             bar.finish_and_clear();
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::cli::output;
 use crate::drill::linked::report::{LinkedReport, Tail};
-use crate::drill::report::{Copies, DrillOutcome, RunReport};
+use crate::drill::report::{Copies, DrillReport, RunReport};
 use crate::drill::strategies::Strategy;
 
 /// The table shows a second interruption if it lasts at least this many seconds.
@@ -14,7 +14,7 @@ pub(super) fn seconds(s: Option<f64>) -> String {
 }
 
 /// Returns the table and the reasons.
-pub(super) fn text(report: &DrillOutcome) -> String {
+pub(super) fn text(report: &DrillReport) -> String {
     let mut out: Vec<String> = Vec::new();
     if !report.linked_runs.is_empty() {
         out = linked_runs(&report.linked_runs);

@@ -16,10 +16,10 @@ use mainstay_client::{Client, Side, Switching};
 use super::fault::{Sabotage, lose_region};
 use super::measure::Clock;
 use super::network::{Cut, Direction, Network};
-use super::scratch::{Cluster, ClusterOptions, Node, Scratch, primary, run_json, wait_for, wait_for_full_recovery};
+use super::scratch::{Cluster, ClusterOptions, Node, ScratchDir, primary, run_json, wait_for, wait_for_full_recovery};
 use super::{Choice, Options, Progress, Verdict};
 use report::LinkedReport;
-use writes::{Attempt, Data, Ledger, Outcome};
+use writes::{Attempt, Data, Ledger, Reply};
 
 const NAMES: [&str; 2] = ["eu", "us"];
 /// Delay between the regions in each direction.
@@ -89,7 +89,7 @@ pub(super) async fn run_all(
 }
 
 /// The state of a run.
-struct Run<'a> {
+struct LinkedRun<'a> {
     args: &'a Options,
     progress: Progress<'a>,
     clock: Clock,
@@ -100,7 +100,7 @@ struct Run<'a> {
     ledger: Arc<Ledger>,
     report: LinkedReport,
     /// Last, so that the nodes have ended when it is deleted.
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
 async fn run_once(
@@ -109,7 +109,7 @@ async fn run_once(
     report: LinkedReport,
     progress: Progress<'_>,
 ) -> anyhow::Result<LinkedReport> {
-    let mut run = Run::new(args, report, progress)?;
+    let mut run = LinkedRun::new(args, report, progress)?;
     run.link().await?;
     let [eu, us] = run.clusters.each_ref().map(Cluster::endpoints);
     // The clients return sooner than by default, so that a short run includes that.
@@ -142,9 +142,9 @@ async fn run_once(
     Ok(run.end())
 }
 
-impl<'a> Run<'a> {
+impl<'a> LinkedRun<'a> {
     fn new(args: &'a Options, report: LinkedReport, progress: Progress<'a>) -> anyhow::Result<Self> {
-        let scratch = Scratch::new(&args.dir.clone().unwrap_or_else(std::env::temp_dir), args.keep)?;
+        let scratch = ScratchDir::new(&args.dir.clone().unwrap_or_else(std::env::temp_dir), args.keep)?;
         let cluster = |name: &str, repository| {
             let options = ClusterOptions {
                 name: name.to_owned(),
@@ -223,7 +223,7 @@ impl<'a> Run<'a> {
         let broken_us = self.mark(format!("status: us would miss at most {ms} ms, {writes} writes"));
         if fault != Fault::Cut {
             self.mark("SIGKILL to all nodes of eu");
-            let moved = |a: &&Attempt| a.region == 0 && a.side == Side::Fallback && a.outcome == Outcome::Acked;
+            let moved = |a: &&Attempt| a.region == 0 && a.side == Side::Fallback && a.reply == Reply::Acked;
             let first = || async {
                 self.ledger.attempts().iter().filter(moved).map(|a| a.replied_us).find(|us| *us > broken_us)
             };
@@ -234,7 +234,7 @@ impl<'a> Run<'a> {
         // Take the writes first: a later one may be missing only because the scan has begun before it.
         let attempts = self.ledger.attempts().clone();
         let at_us = writes::read(&self.clients[1]).await?;
-        let missed: Vec<_> = attempts.iter().filter(|a| a.outcome == Outcome::Acked && !a.is_in(&at_us)).collect();
+        let missed: Vec<_> = attempts.iter().filter(|a| a.reply == Reply::Acked && !a.is_in(&at_us)).collect();
         self.report.compare_promise(ms, writes, asked_us, &missed);
         Ok(missed.iter().filter(|_| fault == Fault::Restore).map(|a| a.id).collect())
     }
@@ -278,7 +278,7 @@ impl<'a> Run<'a> {
             self.clients[1].increment(writes::COUNTER, -1).await?;
         }
         let [data, _] = self.wait_for_data("both clusters to have the same data", |[eu, us]| eu == us).await?;
-        let gone: Vec<_> = attempts.iter().filter(|a| a.outcome == Outcome::Acked && !a.is_in(&data)).collect();
+        let gone: Vec<_> = attempts.iter().filter(|a| a.reply == Reply::Acked && !a.is_in(&data)).collect();
         self.report.lost = Some(gone.len());
         let unexpected = gone.iter().filter(|a| must_survive(a, lost)).count();
         if unexpected > 0 {
@@ -329,7 +329,7 @@ impl<'a> Run<'a> {
 }
 
 fn must_survive(attempt: &Attempt, lost: &BTreeSet<u64>) -> bool {
-    attempt.outcome == Outcome::Acked && !lost.contains(&attempt.id)
+    attempt.reply == Reply::Acked && !lost.contains(&attempt.id)
 }
 
 /// Returns the keys and values in a cluster's list of conflicts.

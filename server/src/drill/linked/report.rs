@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::writes::{Attempt, Outcome};
+use super::writes::{Attempt, Reply};
 use crate::drill::Verdict;
 
 /// The last writes of a cluster.
@@ -71,9 +71,9 @@ impl LinkedReport {
     }
 
     pub(super) fn end(&mut self, attempts: &[Attempt]) {
-        let count = |outcome| attempts.iter().filter(|a| a.outcome == outcome).count();
-        self.acked = count(Outcome::Acked);
-        self.unknown = count(Outcome::Unknown);
+        let count = |reply| attempts.iter().filter(|a| a.reply == reply).count();
+        self.acked = count(Reply::Acked);
+        self.unknown = count(Reply::Unknown);
         self.verdict = if self.reasons.is_empty() { Verdict::Pass } else { Verdict::Fail };
         if self.verdict == Verdict::Pass && self.acked == 0 {
             self.verdict = Verdict::Partial;
@@ -91,14 +91,8 @@ mod tests {
 
     #[test]
     fn a_broken_promise_fails_the_run() {
-        let at = |replied_us| Attempt {
-            id: 0,
-            op: Op::Put,
-            outcome: Outcome::Acked,
-            replied_us,
-            region: 0,
-            side: Side::First,
-        };
+        let at =
+            |replied_us| Attempt { id: 0, op: Op::Put, reply: Reply::Acked, replied_us, region: 0, side: Side::First };
         let missed = [at(700_000), at(900_000), at(1_000_001)];
         let verdict = |ms, writes| {
             let mut report = LinkedReport::new("", "", 1);

@@ -31,7 +31,7 @@ pub(super) enum Op {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum Reply {
     Acked,
     Refused,
     Unknown,
@@ -42,7 +42,7 @@ pub(super) enum Outcome {
 pub(super) struct Attempt {
     pub(super) id: u64,
     pub(super) op: Op,
-    pub(super) outcome: Outcome,
+    pub(super) reply: Reply,
     pub(super) replied_us: u64,
     /// The region of the client, and the cluster that it used at the end of the call.
     pub(super) region: usize,
@@ -132,14 +132,14 @@ impl Ledger {
                 _ => Op::Put,
             };
             let id = self.next_id.fetch_add(1, Relaxed);
-            let outcome = match client.write(write(id, op)).await {
-                Ok(_) => Outcome::Acked,
-                Err(e) if e.class() == ErrorClass::Indeterminate => Outcome::Unknown,
-                Err(_) => Outcome::Refused,
+            let reply = match client.write(write(id, op)).await {
+                Ok(_) => Reply::Acked,
+                Err(e) if e.class() == ErrorClass::Indeterminate => Reply::Unknown,
+                Err(_) => Reply::Refused,
             };
-            puts.extend((op == Op::Put && outcome == Outcome::Acked).then_some(id));
+            puts.extend((op == Op::Put && reply == Reply::Acked).then_some(id));
             let side = client.cluster();
-            self.attempts().push(Attempt { id, op, outcome, replied_us: self.clock.us(), region, side });
+            self.attempts().push(Attempt { id, op, reply, replied_us: self.clock.us(), region, side });
         }
     }
 }
@@ -163,7 +163,7 @@ pub(super) fn check(attempts: &[Attempt], data: &Data, listed: &BTreeSet<(String
     // A writer deletes a key only after its put, so the order of the ledger is right.
     for attempt in attempts.iter().filter(|attempt| attempt.is_in(data)) {
         let value = attempt.id.to_string();
-        if attempt.outcome == Outcome::Refused {
+        if attempt.reply == Reply::Refused {
             wrong.push(format!("write {value} was refused, but executed"));
         }
         expected.insert(receipt(attempt.id), String::new());
@@ -195,8 +195,7 @@ mod tests {
     #[test]
     fn every_kind_of_wrong_data_is_found() {
         let ops = [Op::Put, Op::Put, Op::Delete(1), Op::Increment, Op::Increment, Op::Claim(0), Op::Claim(0)];
-        let attempt =
-            |(id, op)| Attempt { id, op, outcome: Outcome::Acked, replied_us: 0, region: 0, side: Side::First };
+        let attempt = |(id, op)| Attempt { id, op, reply: Reply::Acked, replied_us: 0, region: 0, side: Side::First };
         let mut attempts: Vec<_> = (0..).zip(ops).map(attempt).collect();
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let mut good: Data = (0..7).map(|id| (receipt(id), String::new())).collect();
@@ -214,7 +213,7 @@ mod tests {
             data.remove(key);
             assert!(!check(&attempts, &data, &listed).is_empty(), "without {key}");
         }
-        attempts[0].outcome = Outcome::Refused;
+        attempts[0].reply = Reply::Refused;
         assert_eq!(check(&attempts, &good, &listed).len(), 1);
     }
 }

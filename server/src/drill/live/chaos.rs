@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use super::command::{self, Template};
 use super::health::{self, Healthy, LOOK_EVERY};
 use super::judge;
-use super::rounds::{Ended, Rounds};
-use super::tally::Measured;
+use super::rounds::{LoadResult, Rounds};
+use super::tally::Measurements;
 use crate::drill::{Progress, Verdict};
 use crate::format::time;
 use crate::overview;
@@ -69,7 +69,7 @@ impl Options {
 
 /// A fault that was injected.
 #[derive(Debug, Serialize)]
-struct Fault {
+struct FaultReport {
     at: String,
     /// "switchover", or the user's command.
     fault: String,
@@ -86,7 +86,7 @@ struct Fault {
 
 /// The sums for one kind of fault.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Kind {
+pub(crate) struct FaultSummary {
     pub(crate) fault: String,
     pub(crate) times: u64,
     pub(crate) on_primary: u64,
@@ -97,7 +97,7 @@ pub(crate) struct Kind {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Report {
+pub(crate) struct ChaosReport {
     pub(crate) verdict: Verdict,
     pub(crate) reasons: Vec<String>,
     scenario: &'static str,
@@ -106,10 +106,10 @@ pub(crate) struct Report {
     seed: u64,
     /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` unless the run passed.
     pub(crate) loss_rate_at_most: Option<f64>,
-    pub(crate) summary: Vec<Kind>,
-    faults: VecDeque<Fault>,
+    pub(crate) summary: Vec<FaultSummary>,
+    faults: VecDeque<FaultReport>,
     #[serde(flatten)]
-    pub(crate) measured: Measured,
+    pub(crate) measured: Measurements,
 }
 
 fn count(primary: &StatusResponse, parts: &[&str]) -> usize {
@@ -153,8 +153,8 @@ pub(crate) struct Chaos<'a> {
     dir: PathBuf,
     random: SeededRng,
     /// The kinds of faults. `None` is the switchover.
-    kinds: Vec<(Option<&'a Template>, Kind)>,
-    faults: VecDeque<Fault>,
+    kinds: Vec<(Option<&'a Template>, FaultSummary)>,
+    faults: VecDeque<FaultReport>,
     halts: Vec<Halt>,
 }
 
@@ -170,7 +170,7 @@ impl<'a> Chaos<'a> {
         let switchover = can_switch_over(primary).then_some(None);
         let kind = |command: Option<&'a Template>| {
             let fault = command.map_or_else(|| "switchover".to_owned(), Template::to_string);
-            (command, Kind { fault, ..Kind::default() })
+            (command, FaultSummary { fault, ..FaultSummary::default() })
         };
         let kinds = switchover.into_iter().chain(args.faults.iter().map(Some)).map(kind).collect();
         let random = SeededRng::new(args.seed);
@@ -210,7 +210,7 @@ impl<'a> Chaos<'a> {
     }
 
     /// Injects a fault when the cluster is ready for it, and waits for the recovery. Returns `None` if the run has ended.
-    async fn inject_next(&mut self, kind: usize, begun: Instant) -> Option<Fault> {
+    async fn inject_next(&mut self, kind: usize, begun: Instant) -> Option<FaultReport> {
         let Options { max_down, recovery_timeout, .. } = *self.args;
         self.pause().await;
         let ready = self.stop.run_until_cancelled(health::wait(self.client, max_down, recovery_timeout)).await?;
@@ -251,7 +251,16 @@ impl<'a> Chaos<'a> {
             Err(why) => self.halts.push(Halt::Failed(format!("the cluster did not recover from `{name}`: {why}"))),
         }
         let hit_primary = nodes.contains(&primary);
-        Some(Fault { at, fault: name, nodes, hit_primary, had_effect, longest_gap_s: 0.0, reprotected_s, lost: 0 })
+        Some(FaultReport {
+            at,
+            fault: name,
+            nodes,
+            hit_primary,
+            had_effect,
+            longest_gap_s: 0.0,
+            reprotected_s,
+            lost: 0,
+        })
     }
 
     /// Chooses up to `--max-down` members.
@@ -320,8 +329,8 @@ impl<'a> Chaos<'a> {
         std::future::pending().await
     }
 
-    fn record(&mut self, kind: usize, fault: Fault) {
-        let Fault { had_effect, longest_gap_s, reprotected_s, lost, .. } = fault;
+    fn record(&mut self, kind: usize, fault: FaultReport) {
+        let FaultReport { had_effect, longest_gap_s, reprotected_s, lost, .. } = fault;
         let effect = if had_effect { "" } else { "no effect was seen; " };
         let back = reprotected_s.map_or_else(|| "not recovered".to_owned(), |s| format!("re-protected after {s:.2} s"));
         (self.progress)(format!("  {effect}writes paused for {longest_gap_s:.2} s, {back}, {lost} lost"));
@@ -339,8 +348,8 @@ impl<'a> Chaos<'a> {
         self.faults.push_back(fault);
     }
 
-    pub(crate) fn report(self, ended: Ended, primary: &StatusResponse) -> Report {
-        let Ended { measured, mut failed, mut unchecked } = ended;
+    pub(crate) fn report(self, ended: LoadResult, primary: &StatusResponse) -> ChaosReport {
+        let LoadResult { measured, mut failed, mut unchecked } = ended;
         for halt in self.halts {
             match halt {
                 Halt::Failed(why) => failed.push(why),
@@ -351,14 +360,14 @@ impl<'a> Chaos<'a> {
         if gap_s > objective_s {
             failed.push(format!("no write was acknowledged for {gap_s:.2} s, objective {objective_s} s"));
         }
-        let summary: Vec<Kind> = self.kinds.into_iter().map(|(_, kind)| kind).collect();
+        let summary: Vec<FaultSummary> = self.kinds.into_iter().map(|(_, kind)| kind).collect();
         for kind in summary.iter().filter(|k| k.had_effect == 0) {
             let why = if kind.times == 0 { "was never injected" } else { "never had a visible effect" };
             unchecked.push(format!("`{}` {why}", kind.fault));
         }
         let (verdict, reasons) = judge(failed, unchecked);
         let with_effect: u64 = summary.iter().map(|k| k.had_effect).sum();
-        Report {
+        ChaosReport {
             verdict,
             reasons,
             scenario: "chaos",

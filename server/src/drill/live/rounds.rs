@@ -16,12 +16,12 @@ use mainstay_engine::rng::{OsRng, Rng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::tally::{Measured, Tally};
+use super::tally::{Measurements, Tally};
 use crate::drill::Progress;
 use crate::drill::checker::{Comparison, Contents, Expected, Found, compare};
 use crate::drill::ledger::{self, Ledger};
 use crate::drill::measure::Clock;
-use crate::drill::scratch::Scratch;
+use crate::drill::scratch::ScratchDir;
 use crate::drill::workload::{Load, Prefixes, Workload};
 
 /// A round ends after this time, or when it has planned [`ROUND_WRITES`] writes.
@@ -49,23 +49,23 @@ pub(crate) struct Options {
 }
 
 /// The result of a load.
-pub(crate) struct Ended {
-    pub(crate) measured: Measured,
+pub(crate) struct LoadResult {
+    pub(crate) measured: Measurements,
     pub(crate) failed: Vec<String>,
     /// What could not be checked or cleaned up.
     pub(crate) unchecked: Vec<String>,
 }
 
 /// Keys whose writes have all ended.
-struct Written {
+struct WrittenKeys {
     prefix: String,
     ledger: PathBuf,
 }
 
-struct Running {
+struct Round {
     work: Arc<Workload>,
     load: Load,
-    written: Written,
+    written: WrittenKeys,
     ends: Instant,
 }
 
@@ -81,16 +81,16 @@ pub(crate) struct Rounds<'a> {
     prefix: String,
     clock: Clock,
     started_rounds: u64,
-    running: Option<Running>,
+    running: Option<Round>,
     /// The last round, which has passed its first check.
-    previous: Option<Written>,
+    previous: Option<WrittenKeys>,
     /// The records that stay; `None` after their check has failed.
-    records: Option<Written>,
+    records: Option<WrittenKeys>,
     tally: Tally,
     evidence: usize,
     /// Why the checks have ended early.
     trouble: Option<String>,
-    scratch: Scratch,
+    scratch: ScratchDir,
 }
 
 impl<'a> Rounds<'a> {
@@ -107,7 +107,7 @@ impl<'a> Rounds<'a> {
         let prefix = format!("{}{:016x}/", options.prefix, OsRng.next_u64());
         let client = connect()?;
         let writers = (0..options.clients).map(|_| connect()).collect::<Result<_, _>>()?;
-        let scratch = Scratch::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
+        let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
         if !read(&client, &prefix).await.with_context(|| format!("cannot read keys under {prefix}"))?.is_empty() {
             bail!("there are keys under {prefix} already; run the command again");
         }
@@ -166,22 +166,22 @@ impl<'a> Rounds<'a> {
         self.tally.lost()
     }
 
-    fn workload(&self, name: &str) -> anyhow::Result<(Arc<Workload>, Written)> {
+    fn workload(&self, name: &str) -> anyhow::Result<(Arc<Workload>, WrittenKeys)> {
         let prefix = format!("{}{name}/", self.prefix);
         let ledger = self.scratch.join(&format!("ledger-{name}"));
         let prefixes = Prefixes { writes: prefix.clone(), records: format!("{}records/", self.prefix) };
         let Options { seed, records, .. } = self.options;
         let work = Workload::under(prefixes, self.clock, Ledger::create(&ledger)?, seed, records);
-        Ok((work, Written { prefix, ledger }))
+        Ok((work, WrittenKeys { prefix, ledger }))
     }
 
-    fn next_round(&mut self) -> anyhow::Result<Running> {
+    fn next_round(&mut self) -> anyhow::Result<Round> {
         self.started_rounds += 1;
         let (work, written) = self.workload(&format!("{:08}", self.started_rounds))?;
         let rate = self.options.writes_per_second;
         let load = Load::with_clients(&work, &self.writers, self.client.clone(), rate);
         let time = ROUND_TIME.min(Duration::from_secs(ROUND_WRITES.into()) / rate);
-        Ok(Running { work, load, written, ends: Instant::now() + time })
+        Ok(Round { work, load, written, ends: Instant::now() + time })
     }
 
     /// Waits for `work`, and checks the rounds that end meanwhile.
@@ -232,8 +232,8 @@ impl<'a> Rounds<'a> {
     }
 
     /// Stops the load of a round, and counts its calls.
-    async fn count(&mut self, round: Running) -> anyhow::Result<Written> {
-        let Running { work, load, written, .. } = round;
+    async fn count(&mut self, round: Round) -> anyhow::Result<WrittenKeys> {
+        let Round { work, load, written, .. } = round;
         let end_us = self.clock.us();
         load.stop().await;
         self.tally.add_calls(&work.samples(), &work.stale_reads(), end_us);
@@ -244,7 +244,7 @@ impl<'a> Rounds<'a> {
         Ok(written)
     }
 
-    async fn end_round(&mut self, round: Running) -> anyhow::Result<()> {
+    async fn end_round(&mut self, round: Round) -> anyhow::Result<()> {
         let newest = self.count(round).await?;
         if let Some(previous) = self.previous.take() {
             let compared = self.compare(&previous).await?;
@@ -268,8 +268,8 @@ impl<'a> Rounds<'a> {
     }
 
     /// Compares keys with their ledger. Also returns the error codes of the writes that were not acknowledged.
-    async fn compare(&self, written: &Written) -> anyhow::Result<(Comparison, Vec<ledger::Reply>)> {
-        let found = patiently(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
+    async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(Comparison, Vec<ledger::Reply>)> {
+        let found = with_retries(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
         let path = written.ledger.clone();
         // Any loss is a failure, so the rule for an allowed loss applies to no epoch.
         let expected = Expected { seed: self.options.seed, upto: None, epoch_before: 0 };
@@ -282,7 +282,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Counts the last comparison of a round, and deletes its keys and its ledger.
-    async fn retire(&mut self, written: &Written, (compared, failures): &(Comparison, Vec<ledger::Reply>)) {
+    async fn retire(&mut self, written: &WrittenKeys, (compared, failures): &(Comparison, Vec<ledger::Reply>)) {
         self.tally.add_comparison(&written.prefix, compared);
         self.tally.add_failures(failures);
         if !compared.findings.is_empty() && self.evidence < EVIDENCE_MAX {
@@ -301,12 +301,12 @@ impl<'a> Rounds<'a> {
     /// Deletes all keys of the run.
     async fn clean_up(&self) -> Result<(), String> {
         let prefix = &self.prefix;
-        let deleted = patiently(|| self.client.write(delete(prefix))).await;
+        let deleted = with_retries(|| self.client.write(delete(prefix))).await;
         deleted.map(drop).map_err(|e| format!("keys are left ({e}); run `mainstay delete --prefix '{prefix}'`"))
     }
 
     /// Stops the load, checks the last writes, and deletes all keys.
-    pub(crate) async fn finish(mut self) -> Ended {
+    pub(crate) async fn finish(mut self) -> LoadResult {
         if let Some(last) = self.running.take()
             && let Err(e) = self.end_round(last).await
         {
@@ -321,7 +321,7 @@ impl<'a> Rounds<'a> {
         }
         let measured = self.tally.end();
         let nothing = (measured.acked == 0).then(|| "no write was acknowledged, so none could be lost".to_owned());
-        Ended { measured, failed, unchecked: [self.trouble, nothing, left].into_iter().flatten().collect() }
+        LoadResult { measured, failed, unchecked: [self.trouble, nothing, left].into_iter().flatten().collect() }
     }
 }
 
@@ -344,7 +344,7 @@ async fn read(client: &Client, prefix: &str) -> mainstay_client::Result<Contents
 }
 
 /// Repeats a call until it succeeds, for up to [`PATIENCE`].
-async fn patiently<T, F>(mut call: impl FnMut() -> F) -> mainstay_client::Result<T>
+async fn with_retries<T, F>(mut call: impl FnMut() -> F) -> mainstay_client::Result<T>
 where
     F: Future<Output = mainstay_client::Result<T>>,
 {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::drill::checker::{Comparison, Counts};
 use crate::drill::ledger::Reply;
-use crate::drill::measure::{Kind, Sample};
+use crate::drill::measure::{Sample, SampleKind};
 use crate::format::time;
 
 /// A time without an acknowledged write counts as an interruption from this length on. At a low rate, it must also be as
@@ -59,7 +59,7 @@ pub(crate) struct Interruptions {
 
 /// What a load has measured.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Measured {
+pub(crate) struct Measurements {
     prefix: String,
     begun: String,
     pub(crate) seconds: f64,
@@ -91,7 +91,7 @@ pub(crate) struct Measured {
 
 /// The sums so far. Times are microseconds since the load began.
 pub(super) struct Tally {
-    sum: Measured,
+    sum: Measurements,
     writes_us: Histogram<u64>,
     reads_us: Histogram<u64>,
     /// The wall clock when the load began.
@@ -112,7 +112,7 @@ impl Tally {
         let interruptions = Interruptions { threshold_s: threshold_us as f64 / 1e6, ..Interruptions::default() };
         let prefix = prefix.to_owned();
         Ok(Self {
-            sum: Measured { prefix, clients, writes_per_second, interruptions, ..Measured::default() },
+            sum: Measurements { prefix, clients, writes_per_second, interruptions, ..Measurements::default() },
             writes_us: Histogram::new_with_max(LATENCY_MAX_US, 3)?,
             reads_us: Histogram::new_with_max(LATENCY_MAX_US, 3)?,
             begun_us: 0,
@@ -138,20 +138,20 @@ impl Tally {
             let us = s.done_us.saturating_sub(s.intended_us + s.ledger_us);
             self.sum.ledger_max_ms = self.sum.ledger_max_ms.max(s.ledger_us as f64 / 1e3);
             match (s.kind, s.epoch) {
-                (Kind::Write, Some(epoch)) => {
+                (SampleKind::Write, Some(epoch)) => {
                     self.sum.acked += 1;
                     self.sum.new_epochs += u64::from(self.epoch > 0 && epoch > self.epoch);
                     self.epoch = self.epoch.max(epoch);
                     self.writes_us.saturating_record(us);
                     acks_us.push(s.done_us);
                 }
-                (Kind::Write, None) => self.sum.failed += 1,
-                (Kind::Read, Some(_)) => {
+                (SampleKind::Write, None) => self.sum.failed += 1,
+                (SampleKind::Read, Some(_)) => {
                     self.sum.reads += 1;
                     self.reads_us.saturating_record(us);
                 }
-                (Kind::Read, None) => self.sum.reads_failed += 1,
-                (Kind::Shed, _) => self.sum.shed += 1,
+                (SampleKind::Read, None) => self.sum.reads_failed += 1,
+                (SampleKind::Shed, _) => self.sum.shed += 1,
             }
         }
         acks_us.sort_unstable();
@@ -243,19 +243,19 @@ impl Tally {
     pub(super) fn progress(&mut self) -> Option<String> {
         (self.end_us >= self.progress_us + PROGRESS_EVERY_US).then(|| {
             self.progress_us = self.end_us;
-            let Measured { acked, failed, .. } = self.sum;
+            let Measurements { acked, failed, .. } = self.sum;
             let seconds = self.end_us / 1_000_000;
             format!("{seconds:>5} s  {acked} writes acknowledged, {failed} failed, {} lost", self.lost())
         })
     }
 
-    pub(super) fn end(mut self) -> Measured {
+    pub(super) fn end(mut self) -> Measurements {
         let late_acks_us = std::mem::take(&mut self.late_acks_us);
         // Writes that were in flight at the end count, so their time counts, too.
         let end_us = late_acks_us.last().map_or(self.end_us, |last| *last);
         late_acks_us.into_iter().chain([end_us]).for_each(|us| self.add_gap(us));
         let seconds = end_us.max(1) as f64 / 1e6;
-        Measured {
+        Measurements {
             seconds,
             acked_per_second: self.sum.acked as f64 / seconds,
             write_latency: Latency::of(&self.writes_us),
@@ -274,7 +274,7 @@ mod tests {
         let write = |ms| {
             let (intended_us, done_us) = (ms * 1000 - 4000, ms * 1000);
             Sample {
-                kind: Kind::Write,
+                kind: SampleKind::Write,
                 intended_us,
                 sent_us: intended_us,
                 done_us,

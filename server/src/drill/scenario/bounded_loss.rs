@@ -11,7 +11,7 @@ use mainstay_client::{Client, LossPolicy};
 use mainstay_replication::policy::MaxLag;
 use rustix::process::Signal;
 
-use super::{ReadBack, Run, STEP_TIMEOUT};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
 use crate::admin::max_lag_message;
 use crate::drill::checker::{Comparison, Contents, Rpo};
 use crate::drill::fault::{Sabotage, lose_acked};
@@ -24,7 +24,7 @@ use crate::drill::workload::preload_key;
 /// How long the records of the primary are held back before it is killed. Its leases end at about that time.
 const HOLD_TIME: Duration = Duration::from_millis(250);
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let max_lag = run.args.max_lag.context("this scenario needs --max-lag")?;
     let (mut cluster, client) = run.build().await?;
     // A new cluster first has to find out that all its nodes know this mode.
@@ -56,7 +56,12 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
 }
 
 /// Kills the primary, and starts it again when another node has taken over.
-async fn kill(run: &mut Run<'_>, cluster: &mut Cluster, client: &Client, holds_back: bool) -> anyhow::Result<()> {
+async fn kill(
+    run: &mut ScenarioRun<'_>,
+    cluster: &mut Cluster,
+    client: &Client,
+    holds_back: bool,
+) -> anyhow::Result<()> {
     let (_, id, epoch) = run.find_primary(client).await?;
     let id = u32::try_from(id)?;
     let network = cluster.network.as_ref().filter(|_| holds_back);
@@ -88,7 +93,12 @@ async fn kill(run: &mut Run<'_>, cluster: &mut Cluster, client: &Client, holds_b
 }
 
 /// Checks what each epoch has lost against the bound. Returns the loss: all writes, and the time of the worst failover.
-pub(super) fn judge(run: &mut Run<'_>, attempts: &[Attempt], found: &Contents, compared: &Comparison) -> Option<Rpo> {
+pub(super) fn judge(
+    run: &mut ScenarioRun<'_>,
+    attempts: &[Attempt],
+    found: &Contents,
+    compared: &Comparison,
+) -> Option<Rpo> {
     let max_lag = run.args.max_lag?;
     let mut epochs: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| compared.lost.contains(&a.id)) {

@@ -6,14 +6,14 @@ use mainstay_client::{Client, ReadOptions};
 use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, Run, STEP_TIMEOUT, read_all};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, read_all};
 use crate::drill::fault::lose_bucket;
-use crate::drill::measure::{Kind, first};
+use crate::drill::measure::{SampleKind, first};
 use crate::drill::scratch::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
 use crate::drill::workload::connect;
 use crate::overview::{Loss, site_loss};
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;
     base_backup(run, &cluster.endpoints()).await?;
     let load = run.steady(&cluster.endpoints(), run.args.duration / 2).await?;
@@ -23,8 +23,8 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     lose_bucket(&run.scratch.bucket())?;
     run.await_sustained(fault_us).await;
     let samples = run.work.samples_since(fault_us);
-    run.rto.first_read_s = first(&samples, Kind::Read, fault_us).map(|at| run.since_fault(at));
-    run.rto.first_write_s = first(&samples, Kind::Write, fault_us).map(|at| run.since_fault(at));
+    run.rto.first_read_s = first(&samples, SampleKind::Read, fault_us).map(|at| run.since_fault(at));
+    run.rto.first_write_s = first(&samples, SampleKind::Write, fault_us).map(|at| run.since_fault(at));
     await_loss(&client, "the status to show the loss", |loss| matches!(loss, Loss::Everything(_))).await?;
     let noticed_us = run.mark("the status says that nothing could be restored");
     run.rto.phases.insert("detect", run.since_fault(noticed_us));

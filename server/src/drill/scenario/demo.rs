@@ -8,7 +8,7 @@ use mainstay_client::{Client, ReadOptions, Scan};
 use serde::Serialize;
 
 use super::failover::{Fault, recover};
-use super::{Run, read_all};
+use super::{ScenarioRun, read_all};
 use crate::drill::checker::{Expected, compare, key_of};
 use crate::drill::measure::{Clock, Sample};
 use crate::drill::network::Direction;
@@ -35,7 +35,7 @@ pub(crate) enum Accident {
 
 /// How the cluster survived an accident.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Outcome {
+pub(crate) struct AccidentReport {
     pub(crate) accident: String,
     /// Seconds until writes succeeded again, or until all deleted records were back.
     pub(crate) back_after_s: Option<f64>,
@@ -51,15 +51,15 @@ pub(crate) struct Outcome {
 }
 
 /// A running cluster under load.
-pub(crate) struct Live<'a> {
+pub(crate) struct DemoCluster<'a> {
     // Fields are dropped in this order: the directory of the nodes, which belongs to the run, must be last.
     _load: Load,
     cluster: Cluster,
     client: Client,
-    run: Run<'a>,
+    run: ScenarioRun<'a>,
 }
 
-impl<'a> Live<'a> {
+impl<'a> DemoCluster<'a> {
     /// Starts the nodes and the load.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl<'a> Live<'a> {
     pub(crate) async fn start(args: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
         // The network can be cut only in this scenario.
         let scenario = if CAN_CUT { Scenario::Partition } else { Scenario::PrimaryCrash };
-        let mut run = Run::new(args, scenario, "quorum", args.seed, progress)?;
+        let mut run = ScenarioRun::new(args, scenario, "quorum", args.seed, progress)?;
         let (cluster, client) = run.build().await?;
         let load = run.steady(&cluster.endpoints(), args.duration).await?;
         Ok(Self { _load: load, cluster, client, run })
@@ -103,31 +103,31 @@ impl<'a> Live<'a> {
     ///
     /// # Errors
     /// Fails if the cluster is not usable, or if the measurement itself failed.
-    pub(crate) async fn cause(&mut self, accident: Accident) -> anyhow::Result<Outcome> {
+    pub(crate) async fn cause(&mut self, accident: Accident) -> anyhow::Result<AccidentReport> {
         self.run.faults_us.clear();
-        let mut outcome = match accident {
+        let mut report = match accident {
             Accident::Kill => self.fail(Fault::Kill).await?,
             Accident::Cut => self.fail(Fault::Cut(Direction::Both)).await?,
             Accident::Delete => self.delete().await?,
         };
-        self.check(&mut outcome).await?;
-        Ok(outcome)
+        self.check(&mut report).await?;
+        Ok(report)
     }
 
-    async fn fail(&mut self, fault: Fault) -> anyhow::Result<Outcome> {
+    async fn fail(&mut self, fault: Fault) -> anyhow::Result<AccidentReport> {
         recover(&mut self.run, &mut self.cluster, &self.client, fault).await?;
         let recovery = self.run.recoveries.pop().context("the recovery was not measured")?;
         let Rto { first_write_s, reprotected_s, .. } = recovery.rto;
-        Ok(Outcome {
+        Ok(AccidentReport {
             accident: recovery.fault,
             back_after_s: first_write_s,
             reprotected_after_s: reprotected_s,
-            ..Outcome::default()
+            ..AccidentReport::default()
         })
     }
 
     /// Deletes records, reads them as of the LSN before the delete, and writes them back.
-    async fn delete(&mut self) -> anyhow::Result<Outcome> {
+    async fn delete(&mut self) -> anyhow::Result<AccidentReport> {
         let work = &self.run.work;
         let client = &self.client;
         let start = preload_key(0);
@@ -145,16 +145,16 @@ impl<'a> Live<'a> {
             work.once(client, batch).await?.context("the old values were not written back")?;
         }
         let back_us = self.run.clock.us();
-        Ok(Outcome {
+        Ok(AccidentReport {
             accident: format!("{} records are deleted by mistake", plan.len()),
             back_after_s: Some((back_us - begun_us) as f64 / 1e6),
             restored_records: Some(plan.len() as u64),
-            ..Outcome::default()
+            ..AccidentReport::default()
         })
     }
 
     /// Compares all data with the ledger. Later writes do not matter, because the data is read as of one LSN.
-    async fn check(&mut self, outcome: &mut Outcome) -> anyhow::Result<()> {
+    async fn check(&mut self, report: &mut AccidentReport) -> anyhow::Result<()> {
         self.run.work.check()?;
         let (mut found, lsn) = read_all(&self.client, ReadOptions::default()).await.context("cannot read the data")?;
         let path = self.run.work.ledger.path().to_owned();
@@ -168,13 +168,13 @@ impl<'a> Live<'a> {
             anyhow::Ok((acked, compare(&recorded.attempts, &found, expected)))
         });
         let (acked, compared) = comparing.await??;
-        outcome.acked_writes = acked;
-        outcome.lost_writes = compared.counts.lost;
-        outcome.problems.append(&mut self.run.broken);
-        outcome.problems.extend(compared.findings.into_iter().take(3));
-        outcome.problems.extend(self.run.work.stale_reads().into_iter().take(1));
+        report.acked_writes = acked;
+        report.lost_writes = compared.counts.lost;
+        report.problems.append(&mut self.run.broken);
+        report.problems.extend(compared.findings.into_iter().take(3));
+        report.problems.extend(self.run.work.stale_reads().into_iter().take(1));
         self.run.check_processes(&mut self.cluster);
-        outcome.problems.append(&mut self.run.broken);
+        report.problems.append(&mut self.run.broken);
         Ok(())
     }
 }

@@ -8,8 +8,8 @@ use mainstay_client::Client;
 use mainstay_engine::rng::{Rng, SeededRng};
 
 use super::failover::new_primary;
-use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::drill::measure::{Kind, first, first_write_of_epoch_after, latency, longest_gap, rate};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use crate::drill::measure::{SampleKind, first, first_write_of_epoch_after, latency, longest_gap, rate};
 use crate::drill::scratch::{Cluster, Node, POLL_EVERY, wait_for};
 use crate::drill::volume::{FileSystem, Freezer, Volume};
 use crate::drill::workload::Load;
@@ -26,7 +26,7 @@ const STALL: Duration = Duration::from_millis(200);
 const BETWEEN_STALLS: Duration = Duration::from_millis(20);
 
 /// Starts a cluster under load whose first node has a volume.
-async fn build(run: &mut Run<'_>, kind: FileSystem) -> anyhow::Result<(Cluster, Client, Volume, Load)> {
+async fn build(run: &mut ScenarioRun<'_>, kind: FileSystem) -> anyhow::Result<(Cluster, Client, Volume, Load)> {
     let mut cluster = Cluster::new(&run.scratch, &run.options("node"), None)?;
     let volume = Volume::give(cluster.node(NODE)?, kind, &run.scratch, run.args.records);
     let client = run.start(&mut cluster).await?;
@@ -34,7 +34,7 @@ async fn build(run: &mut Run<'_>, kind: FileSystem) -> anyhow::Result<(Cluster, 
     Ok((cluster, client, volume, load))
 }
 
-pub(super) async fn full(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client, volume, load) = build(run, FileSystem::Tmpfs).await?;
     let epoch = run.make_primary(&client, NODE).await?;
     let node = cluster.nodes.iter().find(|n| n.id == NODE).context("there is no node with a volume")?;
@@ -53,7 +53,7 @@ pub(super) async fn full(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     // The node may have handed over before the drill saw its report, so the times cannot count from that.
     let so_far = run.work.samples_since(filled_us);
     let next_us = first_write_of_epoch_after(&so_far, epoch).unwrap_or(u64::MAX);
-    let acked = so_far.iter().filter(|s| s.kind == Kind::Write && s.epoch.is_some() && s.done_us < next_us);
+    let acked = so_far.iter().filter(|s| s.kind == SampleKind::Write && s.epoch.is_some() && s.done_us < next_us);
     let full_us = acked.map(|s| s.done_us).max().unwrap_or(filled_us);
     run.faults_us.push(full_us);
     run.rto.basis = "from the last write that the node with the full disk acknowledged";
@@ -61,10 +61,10 @@ pub(super) async fn full(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     run.rto.phases.insert("elect", run.since_fault(led_us));
     run.await_sustained(led_us).await;
     let samples = run.work.samples_since(filled_us);
-    run.rto.first_read_s = first(&samples, Kind::Read, full_us).map(|at| run.since_fault(at));
+    run.rto.first_read_s = first(&samples, SampleKind::Read, full_us).map(|at| run.since_fault(at));
     run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     let gap_s = longest_gap(&samples, filled_us, run.clock.us()) as f64 / 1e6;
-    let failed = samples.iter().filter(|s| s.kind != Kind::Read && s.epoch.is_none()).count();
+    let failed = samples.iter().filter(|s| s.kind != SampleKind::Read && s.epoch.is_none()).count();
     run.result(format!("with the full disk, {failed} writes failed, and writes paused for up to {gap_s:.2} s"));
 
     run.mark("there is space again");
@@ -95,7 +95,7 @@ async fn use_up_log(client: &Client, volume: &Volume, node: &Node) -> anyhow::Er
     std::future::pending().await
 }
 
-pub(super) async fn slow(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client, volume, load) = build(run, FileSystem::Ext4).await?;
     let mut freezer = volume.freezer(cluster.node(NODE)?)?;
     run.make_primary(&client, NODE).await?;
@@ -108,7 +108,7 @@ pub(super) async fn slow(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     run.conclude(&mut cluster, &client, load).await
 }
 
-async fn stall_repeatedly(run: &mut Run<'_>, client: &Client, freezer: &mut Freezer) -> anyhow::Result<()> {
+async fn stall_repeatedly(run: &mut ScenarioRun<'_>, client: &Client, freezer: &mut Freezer) -> anyhow::Result<()> {
     let what = format!("the disk of the primary, node {NODE}, stalls for {} ms at a time", STALL.as_millis());
     let fault_us = run.fault(what.clone()).await?;
     let end = tokio::time::Instant::now() + run.args.duration / 2;
@@ -124,7 +124,7 @@ async fn stall_repeatedly(run: &mut Run<'_>, client: &Client, freezer: &mut Free
     run.await_sustained(ended_us).await;
     let samples = run.work.samples();
     let frozen_us = frozen_us.unwrap_or(fault_us);
-    run.rto.first_write_s = first(&samples, Kind::Write, frozen_us).map(|at| run.since_fault(at));
+    run.rto.first_write_s = first(&samples, SampleKind::Write, frozen_us).map(|at| run.since_fault(at));
     let (Some(before), Some(during)) = (latency(&samples, 0, fault_us), latency(&samples, frozen_us, ended_us)) else {
         bail!("no write was acknowledged while the disk was slow");
     };
@@ -139,7 +139,7 @@ async fn stall_repeatedly(run: &mut Run<'_>, client: &Client, freezer: &mut Free
 }
 
 async fn stall_until_failover(
-    run: &mut Run<'_>,
+    run: &mut ScenarioRun<'_>,
     cluster: &Cluster,
     client: &Client,
     freezer: &mut Freezer,

@@ -11,9 +11,9 @@ use futures::future::select_ok;
 use mainstay_client::Client;
 use rustix::process::Signal;
 
-use super::{ReadBack, Run, STEP_TIMEOUT};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
 use crate::drill::Scenario;
-use crate::drill::measure::{Kind, first, first_failure, first_write_of_epoch_after};
+use crate::drill::measure::{SampleKind, first, first_failure, first_write_of_epoch_after};
 use crate::drill::network::{Cut, Direction};
 use crate::drill::scratch::{Cluster, wait_for, wait_for_full_recovery};
 use crate::drill::workload::Load;
@@ -82,7 +82,7 @@ fn cut(cluster: &Cluster, cut: Option<Cut>) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;
     let half = run.args.duration / 2;
     let load = run.steady(&cluster.endpoints(), half).await?;
@@ -105,7 +105,7 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
 
 /// Injects a fault and waits until the cluster has recovered completely.
 pub(super) async fn recover(
-    run: &mut Run<'_>,
+    run: &mut ScenarioRun<'_>,
     cluster: &mut Cluster,
     client: &Client,
     fault: Fault,
@@ -147,13 +147,13 @@ pub(super) async fn recover(
     let stamp = |at: Option<u64>| at.map(|at| at.saturating_sub(fault_us) as f64 / 1e6);
     if matches!(fault, Fault::Kill | Fault::Pause) {
         // In the other cases, the old primary can still serve reads for a moment.
-        run.rto.first_read_s = stamp(first(&samples, Kind::Read, begun_us));
+        run.rto.first_read_s = stamp(first(&samples, SampleKind::Read, begun_us));
     }
     run.rto.first_write_s = stamp(if hits_primary && !(is_async && fault.keeps_process()) {
         // A later epoch shows that it was not the old primary.
         first_write_of_epoch_after(&samples, epoch)
     } else {
-        first(&samples, Kind::Write, begun_us)
+        first(&samples, SampleKind::Write, begun_us)
     });
     if let Some(s) = stamp(first_failure(&samples, fault_us)) {
         run.rto.phases.insert("clients_notice", s);

@@ -4,7 +4,7 @@
 
 use anyhow::{Context, bail};
 
-use super::{ReadBack, Run, STEP_TIMEOUT};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
 use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked};
 use crate::drill::ledger::fnv;
 use crate::drill::scratch::{Cluster, ClusterOptions, run_json, wait_for};
@@ -13,7 +13,7 @@ use crate::drill::workload::{Plan, connect, preload_key};
 /// Key written to check that the restored node accepts writes. It is not compared.
 const CANARY: &str = "zzz/drill-canary";
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;
     let endpoints = cluster.endpoints();
     let quarter = run.args.duration / 4;
@@ -73,7 +73,7 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
 }
 
 /// Takes a base backup. Returns its LSN.
-pub(super) async fn base_backup(run: &mut Run<'_>, endpoints: &[String]) -> anyhow::Result<u64> {
+pub(super) async fn base_backup(run: &mut ScenarioRun<'_>, endpoints: &[String]) -> anyhow::Result<u64> {
     let (printed, _) = run_json(&["backup", "create", "--endpoints", &endpoints.join(",")]).await?;
     let lsn =
         printed.get("lsn").and_then(serde_json::Value::as_u64).context("`mainstay backup create` printed no LSN")?;

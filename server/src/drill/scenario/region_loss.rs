@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, Run, STEP_TIMEOUT, standby};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, standby};
 use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
-use crate::drill::measure::{Kind, first};
+use crate::drill::measure::{SampleKind, first};
 use crate::drill::scratch::{Cluster, primary, wait_for};
 use crate::drill::workload::{connect, preload_key};
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.build().await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
@@ -47,8 +47,8 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     run.await_sustained(killed_us.max(starting)).await;
     let samples = run.work.samples();
     let stamp = |at: Option<u64>| at.map(|at| at.saturating_sub(fault_us) as f64 / 1e6);
-    run.rto.first_read_s = stamp(first(&samples, Kind::Read, killed_us));
-    run.rto.first_write_s = stamp(first(&samples, Kind::Write, killed_us));
+    run.rto.first_read_s = stamp(first(&samples, SampleKind::Read, killed_us));
+    run.rto.first_write_s = stamp(first(&samples, SampleKind::Write, killed_us));
     // A standby stays a single node.
     if is_restored {
         run.await_reprotected(&client).await;
@@ -68,7 +68,7 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
 }
 
 /// Restores a new cluster and starts it. Also returns when the start began.
-async fn restore(run: &mut Run<'_>) -> anyhow::Result<(Cluster, u64)> {
+async fn restore(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, u64)> {
     let data = run.restore(&["--to-latest"], None, false).await?;
     if let Some(pitr) = &run.pitr
         && pitr.landed_lsn < run.archived_before

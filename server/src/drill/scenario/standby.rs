@@ -3,13 +3,13 @@
 
 use rustix::process::Signal;
 
-use super::{Run, STEP_TIMEOUT};
+use super::{STEP_TIMEOUT, ScenarioRun};
 use crate::drill::Scenario;
 use crate::drill::scratch::{Cluster, ClusterOptions, run_json, wait_for};
 use crate::drill::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.
-pub(super) async fn prepare(run: &mut Run<'_>) -> anyhow::Result<Option<Cluster>> {
+pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<Cluster>> {
     if run.scenario == Scenario::RegionLoss {
         return Ok(None);
     }
@@ -34,7 +34,7 @@ pub(super) async fn prepare(run: &mut Run<'_>) -> anyhow::Result<Option<Cluster>
 }
 
 /// Makes the standby the primary.
-pub(super) async fn promote(run: &mut Run<'_>, mut standby: Cluster) -> anyhow::Result<Cluster> {
+pub(super) async fn promote(run: &mut ScenarioRun<'_>, mut standby: Cluster) -> anyhow::Result<Cluster> {
     let node = standby.node(1)?;
     if !node.is_running() {
         node.start().await?;

@@ -5,8 +5,8 @@ use anyhow::ensure;
 use rustix::process::Signal;
 
 use super::failover::new_primary;
-use super::{ReadBack, Run, STEP_TIMEOUT};
-use crate::drill::measure::{Kind, first, first_write_of_epoch_after};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use crate::drill::measure::{SampleKind, first, first_write_of_epoch_after};
 use crate::drill::scratch::{Cluster, Node, primary, wait_for};
 
 /// The first zone is lost. It has node 1, and no other zone has more nodes.
@@ -16,7 +16,7 @@ fn is_lost(node: &Node) -> bool {
     node.id % 3 == 1
 }
 
-pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let mut cluster = Cluster::new(&run.scratch, &run.options("node"), None)?;
     for (node, zone) in cluster.nodes.iter_mut().zip(ZONES.iter().cycle()) {
         node.set_flag("--zone", (*zone).to_owned());
@@ -41,7 +41,7 @@ pub(super) async fn execute(run: &mut Run<'_>) -> anyhow::Result<ReadBack> {
     let (led_us, _) = tokio::join!(leads, run.await_sustained(silent_us));
     run.rto.phases.insert("elect", run.since_fault(led_us?));
     let samples = run.work.samples_since(fault_us);
-    run.rto.first_read_s = first(&samples, Kind::Read, silent_us).map(|at| run.since_fault(at));
+    run.rto.first_read_s = first(&samples, SampleKind::Read, silent_us).map(|at| run.since_fault(at));
     run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
     let (_, status) = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?;
     let overstated = status.zones.iter().find(|z| z.name != zone && z.can_fail);

@@ -15,7 +15,7 @@ use super::signals::signaled;
 use crate::cli::output::{self, Format};
 use crate::cli::terminal;
 use crate::codes::Exit;
-use crate::drill::scenario::demo::{Accident, Live, Outcome};
+use crate::drill::scenario::demo::{Accident, AccidentReport, DemoCluster};
 use crate::drill::{CAN_CUT, Options};
 use screen::{Key, Screen};
 use view::{View, table};
@@ -40,7 +40,7 @@ pub struct DemoArgs {}
 /// The result of the demo.
 #[derive(Serialize)]
 struct Report<'a> {
-    accidents: &'a [Outcome],
+    accidents: &'a [AccidentReport],
 }
 
 fn settings() -> Options {
@@ -69,49 +69,49 @@ fn settings() -> Options {
 /// # Errors
 /// Fails if the cluster does not start or does not recover.
 pub(crate) async fn run(format: Format, _: DemoArgs) -> anyhow::Result<Exit> {
-    let outcomes = tokio::select! {
+    let reports = tokio::select! {
         // Handle signals before the first node starts.
         biased;
         // Dropping the demo ends its nodes and deletes its directory.
         () = signaled(SignalKind::terminate()) => return Ok(Exit::Interrupted),
         () = signaled(SignalKind::hangup()) => return Ok(Exit::Interrupted),
         () = signaled(SignalKind::interrupt()) => return Ok(Exit::Interrupted),
-        outcomes = show(format) => outcomes?,
+        reports = show(format) => reports?,
     };
-    if !outcomes.is_empty() {
-        output::print(format, &Report { accidents: &outcomes }, || table(&outcomes))?;
+    if !reports.is_empty() {
+        output::print(format, &Report { accidents: &reports }, || table(&reports))?;
     }
-    let is_good = outcomes.iter().all(|o| o.lost_writes == 0 && o.problems.is_empty());
+    let is_good = reports.iter().all(|r| r.lost_writes == 0 && r.problems.is_empty());
     Ok(if is_good { Exit::Ok } else { Exit::NegativeVerdict })
 }
 
-async fn show(format: Format) -> anyhow::Result<Vec<Outcome>> {
+async fn show(format: Format) -> anyhow::Result<Vec<AccidentReport>> {
     let settings = settings();
     output::eprint("starting three nodes, a bucket and some load…");
-    let mut live = Live::start(&settings, &drop).await?;
+    let mut cluster = DemoCluster::start(&settings, &drop).await?;
     if format == Format::Table && terminal::is_interactive() {
-        interact(&mut live).await
+        interact(&mut cluster).await
     } else {
-        tour(&mut live).await
+        tour(&mut cluster).await
     }
 }
 
 /// Causes all accidents without asking.
-async fn tour(live: &mut Live<'_>) -> anyhow::Result<Vec<Outcome>> {
-    let mut outcomes = Vec::new();
+async fn tour(cluster: &mut DemoCluster<'_>) -> anyhow::Result<Vec<AccidentReport>> {
+    let mut reports = Vec::new();
     for accident in [Accident::Kill, Accident::Cut, Accident::Delete] {
         if accident == Accident::Cut && !CAN_CUT {
             continue;
         }
         output::eprint(format!("{}…", view::doing(accident)));
-        outcomes.push(live.cause(accident).await?);
+        reports.push(cluster.cause(accident).await?);
     }
-    Ok(outcomes)
+    Ok(reports)
 }
 
 /// Shows the cluster, and causes the accidents that the user chooses.
-async fn interact(live: &mut Live<'_>) -> anyhow::Result<Vec<Outcome>> {
-    let mut screen = Screen::open(View::new(live)?)?;
+async fn interact(cluster: &mut DemoCluster<'_>) -> anyhow::Result<Vec<AccidentReport>> {
+    let mut screen = Screen::open(View::new(cluster)?)?;
     let end = tokio::time::sleep(TIME_MAX);
     let mut end = pin!(end);
     loop {
@@ -121,17 +121,17 @@ async fn interact(live: &mut Live<'_>) -> anyhow::Result<Vec<Outcome>> {
         };
         let Key::Cause(accident) = key else { break };
         screen.view.begin(accident);
-        let mut happening = pin!(live.cause(accident));
-        let outcome = loop {
+        let mut happening = pin!(cluster.cause(accident));
+        let report = loop {
             tokio::select! {
-                outcome = &mut happening => break outcome?,
+                report = &mut happening => break report?,
                 // Other accidents have to wait until this one is over.
                 key = screen.next_key() => if key? == Key::Quit {
-                    return Ok(screen.view.outcomes);
+                    return Ok(screen.view.reports);
                 },
             }
         };
-        screen.view.end(outcome);
+        screen.view.end(report);
     }
-    Ok(screen.view.outcomes)
+    Ok(screen.view.reports)
 }

@@ -8,11 +8,11 @@ use mainstay_client::{Client, StatusResponse};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{Accident, Live, Outcome, WRITES_PER_SECOND};
+use super::{Accident, AccidentReport, DemoCluster, WRITES_PER_SECOND};
 use crate::cli::drill::table::seconds;
 use crate::cli::output;
 use crate::cli::terminal::{Line, Tone};
-use crate::drill::measure::{Clock, Kind, Sample, latency, rate};
+use crate::drill::measure::{Clock, Sample, SampleKind, latency, rate};
 use crate::overview::{self, Answer, Overview};
 
 /// Time that one column of the chart covers.
@@ -33,7 +33,7 @@ pub(super) struct View {
     answers: watch::Receiver<Vec<Answer>>,
     /// The accident that happens now, and when it began.
     now: Option<(Accident, u64)>,
-    pub(super) outcomes: Vec<Outcome>,
+    pub(super) reports: Vec<AccidentReport>,
     _asking: JoinSet<()>,
 }
 
@@ -54,22 +54,22 @@ async fn ask(client: Client, answers: watch::Sender<Vec<Answer>>) {
 }
 
 impl View {
-    pub(super) fn new(live: &Live<'_>) -> anyhow::Result<Self> {
-        let endpoints = live.endpoints();
+    pub(super) fn new(cluster: &DemoCluster<'_>) -> anyhow::Result<Self> {
+        let endpoints = cluster.endpoints();
         let client = Client::builder().endpoints(endpoints.iter().cloned()).timeout(ASK_TIMEOUT).connect()?;
         let (sender, answers) = watch::channel(Vec::new());
         let mut asking = JoinSet::new();
         asking.spawn(ask(client, sender));
         Ok(Self {
             endpoints,
-            etcd_endpoints: live.etcd_endpoints(),
-            console: live.console(),
-            clock: live.clock(),
-            begun_us: live.clock().us(),
-            samples: Box::new(live.samples()),
+            etcd_endpoints: cluster.etcd_endpoints(),
+            console: cluster.console(),
+            clock: cluster.clock(),
+            begun_us: cluster.clock().us(),
+            samples: Box::new(cluster.samples()),
             answers,
             now: None,
-            outcomes: Vec::new(),
+            reports: Vec::new(),
             _asking: asking,
         })
     }
@@ -78,9 +78,9 @@ impl View {
         self.now = Some((accident, self.clock.us()));
     }
 
-    pub(super) fn end(&mut self, outcome: Outcome) {
+    pub(super) fn end(&mut self, report: AccidentReport) {
         self.now = None;
-        self.outcomes.push(outcome);
+        self.reports.push(report);
     }
 
     /// Returns the lines for a screen of this size.
@@ -112,10 +112,10 @@ impl View {
 
     /// Returns the newest results, and what happens now.
     fn results(&self, room: usize, now_us: u64) -> Vec<Line> {
-        let newest = self.outcomes.get(self.outcomes.len().saturating_sub(room)..).unwrap_or_default();
+        let newest = self.reports.get(self.reports.len().saturating_sub(room)..).unwrap_or_default();
         let mut lines: Vec<Line> = Vec::new();
         if !newest.is_empty() {
-            let is_good = |i: usize| newest.get(i).is_none_or(|o| o.lost_writes == 0 && o.problems.is_empty());
+            let is_good = |i: usize| newest.get(i).is_none_or(|r| r.lost_writes == 0 && r.problems.is_empty());
             lines.extend(rows(newest).lines().enumerate().map(|(i, text)| {
                 let tone = match i.checked_sub(1) {
                     None => Tone::Quiet,
@@ -184,7 +184,7 @@ fn load(samples: &[Sample], from_us: u64, now_us: u64) -> [Line; 2] {
     let first = from_us.div_ceil(STEP_US);
     let end = now_us / STEP_US;
     let mut steps = vec![0u64; usize::try_from(end.saturating_sub(first)).unwrap_or(0)];
-    for s in samples.iter().filter(|s| s.kind == Kind::Write && s.epoch.is_some()) {
+    for s in samples.iter().filter(|s| s.kind == SampleKind::Write && s.epoch.is_some()) {
         let step = (s.done_us / STEP_US).checked_sub(first).and_then(|i| usize::try_from(i).ok());
         if let Some(count) = step.and_then(|i| steps.get_mut(i)) {
             *count += 1;
@@ -211,22 +211,22 @@ fn load(samples: &[Sample], from_us: u64, now_us: u64) -> [Line; 2] {
 }
 
 /// Returns a table with one row per accident.
-fn rows(outcomes: &[Outcome]) -> String {
-    let rows = outcomes.iter().map(|o| {
+fn rows(reports: &[AccidentReport]) -> String {
+    let rows = reports.iter().map(|r| {
         vec![
-            o.accident.clone(),
-            seconds(o.back_after_s),
-            format!("{} of {}", HumanCount(o.lost_writes), HumanCount(o.acked_writes)),
-            seconds(o.reprotected_after_s),
+            r.accident.clone(),
+            seconds(r.back_after_s),
+            format!("{} of {}", HumanCount(r.lost_writes), HumanCount(r.acked_writes)),
+            seconds(r.reprotected_after_s),
         ]
     });
     output::table(&["what happened", "back after", "writes lost", "all copies after"], rows)
 }
 
 /// Returns the results of all accidents, with their problems.
-pub(super) fn table(outcomes: &[Outcome]) -> String {
-    let problems = outcomes.iter().flat_map(|o| &o.problems).map(|p| format!("\n{p}"));
-    rows(outcomes) + &problems.collect::<String>()
+pub(super) fn table(reports: &[AccidentReport]) -> String {
+    let problems = reports.iter().flat_map(|r| &r.problems).map(|p| format!("\n{p}"));
+    rows(reports) + &problems.collect::<String>()
 }
 
 #[cfg(test)]
@@ -243,7 +243,7 @@ mod tests {
             let done_us = ms * 1000;
             let ok = !(2000..3000).contains(&ms);
             Sample {
-                kind: Kind::Write,
+                kind: SampleKind::Write,
                 intended_us: done_us,
                 sent_us: done_us,
                 done_us,
