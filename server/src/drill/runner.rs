@@ -39,7 +39,7 @@ pub(crate) struct Options {
 /// Fails if a cluster fails before the fault, or if the observer itself fails.
 pub(crate) async fn run_scenarios(
     choice: Choice,
-    args: &Options,
+    options: &Options,
     progress: Progress<'_>,
 ) -> anyhow::Result<DrillReport> {
     let begun = Timestamp::now().to_string();
@@ -47,20 +47,20 @@ pub(crate) async fn run_scenarios(
     let mut skipped = Vec::new();
     for scenario in choice.scenarios() {
         if let Some(file_system) = scenario.file_system()
-            && let Some(why) = file_system.obstacle(&args.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
+            && let Some(why) = file_system.obstacle(&options.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
         {
             skipped.push(report::Skipped { scenario: scenario.as_str(), why });
             continue;
         }
-        for mode in &args.mode {
-            let runs_of_this = if scenario.keeps_cluster() { 1 } else { args.repeat };
+        for mode in &options.mode {
+            let runs_of_this = if scenario.keeps_cluster() { 1 } else { options.repeat };
             for n in 0..u64::from(runs_of_this) {
-                let seed = args.seed.wrapping_add(n);
-                runs.push(scenario::run_once(args, scenario, mode, seed, progress).await?);
+                let seed = options.seed.wrapping_add(n);
+                runs.push(scenario::run_once(options, scenario, mode, seed, progress).await?);
             }
         }
     }
-    let linked_runs = linked::run_all(choice, args, progress).await?;
+    let linked_runs = linked::run_all(choice, options, progress).await?;
     let mut report = DrillReport {
         verdict: runs
             .iter()
@@ -80,12 +80,12 @@ pub(crate) async fn run_scenarios(
         },
         summary: report::summary(&runs),
         skipped,
-        strategies: if choice == Choice::Strategies { strategies::compare(&runs) } else { Vec::new() },
+        strategies: if choice == Choice::Strategies { strategies::worst_results(&runs) } else { Vec::new() },
         runs,
         linked_runs,
         report: None,
     };
-    if let Some(dir) = &args.report {
+    if let Some(dir) = &options.report {
         report.report = Some(report::write_json(dir, &report)?);
     }
     Ok(report)

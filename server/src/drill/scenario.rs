@@ -33,7 +33,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a run.
 struct ScenarioRun<'a> {
-    args: &'a Options,
+    options: &'a Options,
     scenario: Scenario,
     mode: String,
     scratch: ScratchDir,
@@ -74,18 +74,18 @@ struct ReadBack {
 /// # Errors
 /// Fails if something went wrong before the fault, or if the drill itself failed.
 pub(super) async fn run_once(
-    args: &Options,
+    options: &Options,
     scenario: Scenario,
     mode: &str,
     seed: u64,
     progress: Progress<'_>,
 ) -> anyhow::Result<RunReport> {
-    let mut run = ScenarioRun::new(args, scenario, mode, seed, progress)?;
-    if args.keep {
+    let mut run = ScenarioRun::new(options, scenario, mode, seed, progress)?;
+    if options.keep {
         run.note(format!("kept: {}", run.scratch.path().display()));
     }
     let result = match scenario {
-        Scenario::PrimaryCrash if args.max_lag.is_some() => bounded_loss::execute(&mut run).await,
+        Scenario::PrimaryCrash if options.max_lag.is_some() => bounded_loss::execute(&mut run).await,
         Scenario::PrimaryCrash | Scenario::PrimaryPause | Scenario::Partition | Scenario::RollingRestart => {
             failover::execute(&mut run).await
         }
@@ -112,24 +112,24 @@ pub(super) async fn run_once(
 impl<'a> ScenarioRun<'a> {
     /// Creates the scratch directory and the ledger.
     fn new(
-        args: &'a Options,
+        options: &'a Options,
         scenario: Scenario,
         mode: &str,
         seed: u64,
         progress: Progress<'a>,
     ) -> anyhow::Result<Self> {
-        let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-        let scratch = ScratchDir::new(&parent, args.keep)?;
+        let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
+        let scratch = ScratchDir::new(&parent, options.keep)?;
         let ledger = Ledger::create(&scratch.join("ledger"))?;
         let clock = Clock::start();
         Ok(Self {
-            args,
+            options,
             scenario,
             mode: mode.to_owned(),
             repository: scratch.repository()?,
             scratch,
             clock,
-            work: Workload::new(clock, ledger, seed, args.records),
+            work: Workload::new(clock, ledger, seed, options.records),
             progress,
             timeline: Vec::new(),
             notes: Vec::new(),
@@ -202,55 +202,56 @@ impl ScenarioRun<'_> {
         self.recoveries.push(Recovery { fault, rto: std::mem::take(&mut self.rto) });
     }
 
-    fn options(&self, name: &str) -> ClusterOptions {
+    fn cluster_options(&self, name: &str) -> ClusterOptions {
         ClusterOptions {
             name: name.to_owned(),
-            nodes: self.args.nodes,
+            nodes: self.options.nodes,
             mode: Some(self.mode.clone()),
             repository: Some(self.repository.clone()),
-            archive_interval_ms: self.args.archive_interval_ms,
-            can_cut: self.scenario == Scenario::Partition || self.args.max_lag.is_some() && super::CAN_CUT,
+            archive_interval_ms: self.options.archive_interval_ms,
+            can_cut: self.scenario == Scenario::Partition || self.options.max_lag.is_some() && super::CAN_CUT,
         }
     }
 
     /// Starts a cluster, and loads the data set.
-    async fn build(&mut self) -> anyhow::Result<(Cluster, Client)> {
-        let mut cluster = Cluster::new(&self.scratch, &self.options("node"), None)?;
-        let client = self.start(&mut cluster).await?;
+    async fn create_cluster(&mut self) -> anyhow::Result<(Cluster, Client)> {
+        let mut cluster = Cluster::new(&self.scratch, &self.cluster_options("node"), None)?;
+        let client = self.start_and_preload(&mut cluster).await?;
         Ok((cluster, client))
     }
 
-    /// The same as [`ScenarioRun::build`], for a cluster that the scenario has prepared.
-    async fn start(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
+    /// The same as [`ScenarioRun::create_cluster`], for a cluster that the scenario has prepared.
+    async fn start_and_preload(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
-        super::scratch::wait_for_full_recovery(&client, self.args.nodes, true, STEP_TIMEOUT).await?;
-        self.mark(format!("{} nodes are up in mode {}, archiving", self.args.nodes, self.mode));
+        super::scratch::wait_for_full_recovery(&client, self.options.nodes, true, STEP_TIMEOUT).await?;
+        self.mark(format!("{} nodes are up in mode {}, archiving", self.options.nodes, self.mode));
         self.work.preload(&client).await?;
-        self.mark(format!("{} records are loaded", self.args.records));
-        if self.args.sabotage == Some(Sabotage::SkipLedgerWrites) {
+        self.mark(format!("{} records are loaded", self.options.records));
+        if self.options.sabotage == Some(Sabotage::SkipLedgerWrites) {
             self.work.skip_ledger();
         }
         Ok(client)
     }
 
-    fn load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
-        Load::start(&self.work, endpoints, self.args.clients, self.args.writes_per_second)
+    fn start_load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
+        Load::start(&self.work, endpoints, self.options.clients, self.options.writes_per_second)
     }
 
     /// Starts the load and measures its rate as the baseline.
-    async fn steady(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
-        let load = self.load(endpoints)?;
-        let begun = self.mark(format!("load: {} clients, {} writes/s", self.args.clients, self.args.writes_per_second));
+    async fn measure_baseline(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+        let load = self.start_load(endpoints)?;
+        let begun =
+            self.mark(format!("load: {} clients, {} writes/s", self.options.clients, self.options.writes_per_second));
         tokio::time::sleep(how_long).await;
         self.work.check()?;
         let now = self.clock.us();
         // Ignore the first quarter as warm-up.
         let measured = rate(&self.work.samples_since(begun), begun + (now - begun) / 4, now);
         // A higher rate than planned only works off a backlog.
-        self.baseline = measured.min(f64::from(self.args.writes_per_second));
+        self.baseline = measured.min(f64::from(self.options.writes_per_second));
         self.mark(format!("{:.0} writes/s are acknowledged", self.baseline));
-        if self.baseline < 0.5 * f64::from(self.args.writes_per_second) {
+        if self.baseline < 0.5 * f64::from(self.options.writes_per_second) {
             let text =
                 format!("only {:.0} writes/s were acknowledged, less than half of the planned load", self.baseline);
             self.skipped.push(text);
@@ -288,7 +289,7 @@ impl ScenarioRun<'_> {
 
     /// Waits until all nodes and the archive have caught up, and records when.
     async fn await_reprotected(&mut self, client: &Client) {
-        match super::scratch::wait_for_full_recovery(client, self.args.nodes, true, STEP_TIMEOUT).await {
+        match super::scratch::wait_for_full_recovery(client, self.options.nodes, true, STEP_TIMEOUT).await {
             Ok(()) => {
                 let at = self.mark("all nodes and the archive have caught up");
                 self.rto.reprotected_s = Some(self.since_fault(at));
@@ -300,7 +301,7 @@ impl ScenarioRun<'_> {
     /// Waits for sustained service, and records when it began.
     async fn await_sustained(&mut self, since_us: u64) -> Option<u64> {
         // Allow extra time to see that service lasts.
-        let timeout = Duration::from_secs_f64(self.args.rto_seconds) + Duration::from_secs(5);
+        let timeout = Duration::from_secs_f64(self.options.rto_seconds) + Duration::from_secs(5);
         let looked = wait_for("sustained service", timeout, || async {
             sustained(&self.work.samples_since(since_us), since_us, self.baseline)
         });
@@ -325,7 +326,7 @@ impl ScenarioRun<'_> {
         if let Some(first) = stale.first() {
             self.broken.push(format!("{} reads are stale; {first}", stale.len()));
         }
-        if self.args.sabotage == Some(Sabotage::LoseAcked) {
+        if self.options.sabotage == Some(Sabotage::LoseAcked) {
             lose_acked(client, &preload_key(0)).await?;
         }
         let (found, lsn) = self.read_back(client).await?;
@@ -340,7 +341,7 @@ impl ScenarioRun<'_> {
         let from_us = fault_us + (sustained_s * 1e6) as u64;
         let gap_s = longest_gap(&self.work.samples_since(from_us), from_us, end_us.max(from_us)) as f64 / 1e6;
         self.rto.longest_gap_after_s = Some(gap_s);
-        if gap_s > self.args.rto_seconds {
+        if gap_s > self.options.rto_seconds {
             self.broken.push(format!("service was back, but stopped again for {gap_s:.2} s"));
         }
     }
@@ -438,7 +439,7 @@ impl ScenarioRun<'_> {
     fn allowed(&self) -> Allowed {
         match self.scenario {
             Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => Allowed::Tail,
-            Scenario::PrimaryCrash if self.args.max_lag.is_some() => Allowed::Tail,
+            Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
             _ => Allowed::Nothing,
         }
     }
@@ -464,8 +465,8 @@ impl ScenarioRun<'_> {
         let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &self.faults_us));
         let objectives = Objectives {
             allowed_loss: self.allowed(),
-            rpo_seconds: self.args.rpo_seconds,
-            rto_seconds: self.args.rto_seconds,
+            rpo_seconds: self.options.rpo_seconds,
+            rto_seconds: self.options.rto_seconds,
         };
         if let Some(pitr) = &mut self.pitr {
             let c = &compared.counts;
@@ -492,11 +493,11 @@ impl ScenarioRun<'_> {
         let (attempted, acked, refused, unknown) = tally(&recorded);
         Ok(RunReport {
             scenario: self.scenario.as_str(),
-            nodes: self.args.nodes,
+            nodes: self.options.nodes,
             seed,
             verdict,
             reasons,
-            sabotage: self.args.sabotage,
+            sabotage: self.options.sabotage,
             objectives,
             attempted,
             acked,
@@ -525,7 +526,7 @@ impl ScenarioRun<'_> {
 
     /// Saves ledger and logs beside the report, unless the run passed.
     fn keep_evidence(&mut self, verdict: Verdict, seed: u64) {
-        let Some(report) = self.args.report.as_ref().filter(|_| verdict != Verdict::Pass) else { return };
+        let Some(report) = self.options.report.as_ref().filter(|_| verdict != Verdict::Pass) else { return };
         let mode = self.mode.replace(':', "-");
         let to = report.join(format!("evidence-{}-{mode}-seed{seed}", self.scenario.as_str()));
         match self.scratch.save_evidence(&to) {
@@ -537,8 +538,8 @@ impl ScenarioRun<'_> {
     fn load_report(&self, fault_us: u64) -> LoadReport {
         let samples = self.work.samples();
         LoadReport {
-            clients: self.args.clients,
-            writes_per_second: self.args.writes_per_second,
+            clients: self.options.clients,
+            writes_per_second: self.options.writes_per_second,
             acked_per_second_before: self.baseline,
             shed: samples.iter().filter(|s| s.kind == SampleKind::Shed).count() as u64,
             latency_before: latency(&samples, 0, fault_us.saturating_sub(1)),
@@ -549,7 +550,7 @@ impl ScenarioRun<'_> {
     fn dataset(&self, found: &Contents) -> Dataset {
         let (archive_objects, archive_bytes) = archive_size(&self.scratch.bucket());
         Dataset {
-            records: self.args.records,
+            records: self.options.records,
             keys_found: found.len() as u64,
             bytes_found: found.iter().map(|(k, f)| (k.len() + f.value.len()) as u64).sum(),
             archive_objects,

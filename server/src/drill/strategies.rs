@@ -28,7 +28,7 @@ pub(crate) struct Strategy {
     pub(crate) verdict: Verdict,
 }
 
-pub(super) fn compare(runs: &[RunReport]) -> Vec<Strategy> {
+pub(super) fn worst_results(runs: &[RunReport]) -> Vec<Strategy> {
     let row = |(strategy, scenario): (&'static str, Scenario)| {
         let runs: Vec<&RunReport> = runs.iter().filter(|r| r.scenario == scenario.as_str()).collect();
         let longest =

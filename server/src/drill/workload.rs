@@ -397,7 +397,7 @@ impl Load {
             let first = every.mul_f64(f64::from(number) / f64::from(clients));
             let schedule = Schedule { first, every, shed: SampleKind::Shed, stopped: stopped.clone() };
             let caller = Arc::clone(work);
-            tasks.spawn(schedule.run(Arc::clone(work), move |_, intended_us| {
+            tasks.spawn(schedule.issue_calls(Arc::clone(work), move |_, intended_us| {
                 let work = Arc::clone(&caller);
                 let client = client.clone();
                 async move { work.planned(&client, number + 1, intended_us).await }
@@ -405,7 +405,7 @@ impl Load {
         }
         let schedule = Schedule { first: Duration::ZERO, every: READ_EVERY, shed: SampleKind::Read, stopped };
         let caller = Arc::clone(work);
-        tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
+        tasks.spawn(schedule.issue_calls(Arc::clone(work), move |n, intended_us| {
             let work = Arc::clone(&caller);
             let client = reader.clone();
             async move { work.probe(&client, n, intended_us).await }
@@ -420,7 +420,7 @@ impl Load {
         let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, shed: SampleKind::Shed, stopped };
         let caller = Arc::clone(work);
         let mut tasks = JoinSet::new();
-        tasks.spawn(schedule.run(Arc::clone(work), move |n, intended_us| {
+        tasks.spawn(schedule.issue_calls(Arc::clone(work), move |n, intended_us| {
             let work = Arc::clone(&caller);
             let endpoint = endpoint.clone();
             async move {
@@ -457,7 +457,7 @@ struct Schedule {
 
 impl Schedule {
     /// Starts calls at a fixed rate, without waiting for earlier calls.
-    async fn run<F>(mut self, work: Arc<Workload>, mut call: impl FnMut(u64, u64) -> F + Send)
+    async fn issue_calls<F>(mut self, work: Arc<Workload>, mut call: impl FnMut(u64, u64) -> F + Send)
     where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -71,18 +71,18 @@ pub(crate) const FAULTS: [Fault; 3] = [Fault::RegionLoss, Fault::Cut, Fault::Res
 /// Fails if something went wrong before a fault.
 pub(super) async fn run_all(
     choice: Choice,
-    args: &Options,
+    options: &Options,
     progress: Progress<'_>,
 ) -> anyhow::Result<Vec<LinkedReport>> {
     let mut reports = Vec::new();
     let is_chosen = |fault: &&Fault| [Choice::Linked(None), Choice::Linked(Some(**fault))].contains(&choice);
     for fault in FAULTS.iter().filter(is_chosen) {
-        ensure!(args.clients >= 2, "linked clusters need at least 2 clients, one in each region");
-        ensure!(args.sabotage.is_none_or(|way| way == Sabotage::LoseAcked), "only --sabotage lose-acked works here");
-        for (mode, n) in args.mode.iter().flat_map(|mode| (0..args.repeat).map(move |n| (mode, n))) {
-            let report = LinkedReport::new(LIST[*fault as usize][0], mode, args.seed.wrapping_add(n.into()));
+        ensure!(options.clients >= 2, "linked clusters need at least 2 clients, one in each region");
+        ensure!(options.sabotage.is_none_or(|way| way == Sabotage::LoseAcked), "only --sabotage lose-acked works here");
+        for (mode, n) in options.mode.iter().flat_map(|mode| (0..options.repeat).map(move |n| (mode, n))) {
+            let report = LinkedReport::new(LIST[*fault as usize][0], mode, options.seed.wrapping_add(n.into()));
             let what = format!("drill {} {mode} failed before the fault", report.scenario);
-            reports.push(Box::pin(run_once(args, *fault, report, progress)).await.context(what)?);
+            reports.push(Box::pin(run_once(options, *fault, report, progress)).await.context(what)?);
         }
     }
     Ok(reports)
@@ -90,7 +90,7 @@ pub(super) async fn run_all(
 
 /// The state of a run.
 struct LinkedRun<'a> {
-    args: &'a Options,
+    options: &'a Options,
     progress: Progress<'a>,
     clock: Clock,
     clusters: [Cluster; 2],
@@ -104,12 +104,12 @@ struct LinkedRun<'a> {
 }
 
 async fn run_once(
-    args: &Options,
+    options: &Options,
     fault: Fault,
     report: LinkedReport,
     progress: Progress<'_>,
 ) -> anyhow::Result<LinkedReport> {
-    let mut run = LinkedRun::new(args, report, progress)?;
+    let mut run = LinkedRun::new(options, report, progress)?;
     run.link().await?;
     let [eu, us] = run.clusters.each_ref().map(Cluster::endpoints);
     // The clients return sooner than by default, so that a short run includes that.
@@ -118,22 +118,22 @@ async fn run_once(
         Client::builder().endpoints(first).fallback(fallback).switching(switching).connect()
     };
     let clients = [client(&eu, &us)?, client(&us, &eu)?];
-    let writers = run.ledger.start(&clients, args.clients, args.writes_per_second, run.report.seed);
-    run.mark(format!("load: {} clients, {} writes/s", args.clients, args.writes_per_second));
-    tokio::time::sleep(args.duration / 4).await;
+    let writers = run.ledger.start_writers(&clients, options.clients, options.writes_per_second, run.report.seed);
+    run.mark(format!("load: {} clients, {} writes/s", options.clients, options.writes_per_second));
+    tokio::time::sleep(options.duration / 4).await;
     let mut backup = None;
     if fault == Fault::Restore {
         let (printed, _) = run_json(&["backup", "create", "--endpoints", &eu.join(",")]).await?;
         backup = Some(printed["lsn"].as_u64().context("`mainstay backup create` printed no LSN")?);
         run.mark("eu has a base backup");
     }
-    tokio::time::sleep(args.duration / 4).await;
+    tokio::time::sleep(options.duration / 4).await;
 
     let rest = async {
         let lost = run.break_eu(fault).await?;
         run.recover(fault, backup, &lost).await?;
-        tokio::time::sleep(args.duration / 2).await;
-        run.ledger.stop(writers).await;
+        tokio::time::sleep(options.duration / 2).await;
+        run.ledger.stop_writers(writers).await;
         run.check(&lost).await
     };
     if let Err(e) = rest.await {
@@ -143,24 +143,24 @@ async fn run_once(
 }
 
 impl<'a> LinkedRun<'a> {
-    fn new(args: &'a Options, report: LinkedReport, progress: Progress<'a>) -> anyhow::Result<Self> {
-        let scratch = ScratchDir::new(&args.dir.clone().unwrap_or_else(std::env::temp_dir), args.keep)?;
+    fn new(options: &'a Options, report: LinkedReport, progress: Progress<'a>) -> anyhow::Result<Self> {
+        let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
         let cluster = |name: &str, repository| {
-            let options = ClusterOptions {
+            let cluster_options = ClusterOptions {
                 name: name.to_owned(),
-                nodes: args.nodes,
+                nodes: options.nodes,
                 mode: Some(report.mode.clone()),
                 repository,
-                archive_interval_ms: args.archive_interval_ms,
+                archive_interval_ms: options.archive_interval_ms,
                 can_cut: false,
             };
-            Cluster::new(&scratch, &options, None)
+            Cluster::new(&scratch, &cluster_options, None)
         };
         let clusters = [cluster(NAMES[0], Some(scratch.repository()?))?, cluster(NAMES[1], None)?];
         let clients = [Client::connect(clusters[0].endpoints())?, Client::connect(clusters[1].endpoints())?];
         let clock = Clock::start();
         let ledger = Ledger::new(clock);
-        Ok(Self { args, progress, clock, clusters, clients, network: Network::new(DELAY), ledger, report, scratch })
+        Ok(Self { options, progress, clock, clusters, clients, network: Network::new(DELAY), ledger, report, scratch })
     }
 
     fn mark(&self, event: impl AsRef<str>) -> u64 {
@@ -171,7 +171,7 @@ impl<'a> LinkedRun<'a> {
     }
 
     fn recovery_timeout(&self) -> Duration {
-        Duration::from_secs_f64(self.args.rto_seconds)
+        Duration::from_secs_f64(self.options.rto_seconds)
     }
 
     /// Starts both clusters and links them.
@@ -179,7 +179,7 @@ impl<'a> LinkedRun<'a> {
         let mut addresses = Vec::new();
         for ((cluster, client), site) in self.clusters.iter_mut().zip(&self.clients).zip(0..) {
             cluster.start().await?;
-            wait_for_full_recovery(client, self.args.nodes, false, STEP_TIMEOUT).await?;
+            wait_for_full_recovery(client, self.options.nodes, false, STEP_TIMEOUT).await?;
             let proxy = |node| self.network.add_proxy(0, move |_| Some(1 - site), site, node);
             addresses.push(cluster.endpoints().into_iter().map(proxy).collect::<Result<Vec<_>, _>>()?);
         }
@@ -191,7 +191,7 @@ impl<'a> LinkedRun<'a> {
                 .await?;
         }
         let delay = DELAY.as_millis();
-        self.mark(format!("two clusters of {} nodes are linked, {delay} ms apart", self.args.nodes));
+        self.mark(format!("two clusters of {} nodes are linked, {delay} ms apart", self.options.nodes));
         Ok(())
     }
 
@@ -201,7 +201,7 @@ impl<'a> LinkedRun<'a> {
         if fault == Fault::Cut {
             self.network.cut(Some(CUT));
             self.mark("the line between the regions is cut");
-            tokio::time::sleep(self.args.duration / 2).await;
+            tokio::time::sleep(self.options.duration / 2).await;
         }
         let ask = || async {
             self.network.cut((fault == Fault::Cut).then_some(CUT));
@@ -274,7 +274,7 @@ impl<'a> LinkedRun<'a> {
     /// Checks the data after the load has ended.
     async fn check(&mut self, lost: &BTreeSet<u64>) -> anyhow::Result<()> {
         let attempts = self.ledger.attempts().clone();
-        if self.args.sabotage.is_some() {
+        if self.options.sabotage.is_some() {
             self.clients[1].increment(writes::COUNTER, -1).await?;
         }
         let [data, _] = self.wait_for_data("both clusters to have the same data", |[eu, us]| eu == us).await?;
@@ -312,10 +312,10 @@ impl<'a> LinkedRun<'a> {
         }
         self.report.end(&self.ledger.attempts());
         self.mark(format!("verdict: {}", self.report.verdict.as_str()));
-        if self.args.keep {
+        if self.options.keep {
             self.mark(format!("kept: {}", self.scratch.path().display()));
         }
-        if let Some(dir) = self.args.report.as_ref().filter(|_| self.report.verdict != Verdict::Pass) {
+        if let Some(dir) = self.options.report.as_ref().filter(|_| self.report.verdict != Verdict::Pass) {
             let LinkedReport { scenario, mode, seed, .. } = &self.report;
             let to = dir.join(format!("evidence-{scenario}-{}-seed{seed}", mode.replace(':', "-")));
             self.mark(

@@ -98,7 +98,7 @@ impl Ledger {
     }
 
     /// Starts writers in both regions.
-    pub(super) fn start(
+    pub(super) fn start_writers(
         self: &Arc<Self>,
         clients: &[Client; 2],
         writers: u32,
@@ -113,7 +113,7 @@ impl Ledger {
         (0..writers).map(writer).collect()
     }
 
-    pub(super) async fn stop(&self, writers: JoinSet<()>) {
+    pub(super) async fn stop_writers(&self, writers: JoinSet<()>) {
         self.is_stopped.store(true, Relaxed);
         writers.join_all().await;
     }

@@ -145,7 +145,7 @@ enum Halt {
 }
 
 pub(crate) struct Chaos<'a> {
-    args: &'a Options,
+    options: &'a Options,
     client: &'a Client,
     progress: Progress<'a>,
     stop: &'a CancellationToken,
@@ -160,7 +160,7 @@ pub(crate) struct Chaos<'a> {
 
 impl<'a> Chaos<'a> {
     pub(crate) fn new(
-        args: &'a Options,
+        options: &'a Options,
         client: &'a Client,
         progress: Progress<'a>,
         stop: &'a CancellationToken,
@@ -172,9 +172,9 @@ impl<'a> Chaos<'a> {
             let fault = command.map_or_else(|| "switchover".to_owned(), Template::to_string);
             (command, FaultSummary { fault, ..FaultSummary::default() })
         };
-        let kinds = switchover.into_iter().chain(args.faults.iter().map(Some)).map(kind).collect();
-        let random = SeededRng::new(args.seed);
-        Self { args, client, progress, stop, dir, random, kinds, faults: VecDeque::new(), halts: Vec::new() }
+        let kinds = switchover.into_iter().chain(options.faults.iter().map(Some)).map(kind).collect();
+        let random = SeededRng::new(options.seed);
+        Self { options, client, progress, stop, dir, random, kinds, faults: VecDeque::new(), halts: Vec::new() }
     }
 
     /// Removes a random element.
@@ -185,14 +185,14 @@ impl<'a> Chaos<'a> {
 
     /// Waits for the time of a pause, unless the run is stopped.
     async fn pause(&self) {
-        let _ = tokio::time::timeout(self.args.pause, self.stop.cancelled()).await;
+        let _ = tokio::time::timeout(self.options.pause, self.stop.cancelled()).await;
     }
 
     /// Injects each kind of fault once in random order, and then again.
     pub(crate) async fn inject_all(&mut self, rounds: &mut Rounds<'_>) {
         let begun = Instant::now();
         for pass in 0.. {
-            if self.args.time.is_none() && pass == self.args.repeat {
+            if self.options.time.is_none() && pass == self.options.repeat {
                 return;
             }
             let mut left: Vec<usize> = (0..self.kinds.len()).collect();
@@ -211,13 +211,13 @@ impl<'a> Chaos<'a> {
 
     /// Injects a fault when the cluster is ready for it, and waits for the recovery. Returns `None` if the run has ended.
     async fn inject_next(&mut self, kind: usize, begun: Instant) -> Option<FaultReport> {
-        let Options { max_down, recovery_timeout, .. } = *self.args;
+        let Options { max_down, recovery_timeout, .. } = *self.options;
         self.pause().await;
         let ready = self.stop.run_until_cancelled(health::wait(self.client, max_down, recovery_timeout)).await?;
         let before = ready
             .map_err(|why| self.halts.push(Halt::Failed(format!("the cluster did not stay healthy: {why}"))))
             .ok()?;
-        if self.stop.is_cancelled() || self.args.time.is_some_and(|time| begun.elapsed() >= time) {
+        if self.stop.is_cancelled() || self.options.time.is_some_and(|time| begun.elapsed() >= time) {
             return None;
         }
         let (command, name, times) = self.kinds.get(kind).map(|(command, k)| (*command, k.fault.clone(), k.times))?;
@@ -267,7 +267,7 @@ impl<'a> Chaos<'a> {
     fn victims(&self, cluster: &Healthy, with_primary: bool) -> Vec<Member> {
         let (mut victims, mut others): (Vec<_>, Vec<_>) =
             cluster.primary.members.iter().cloned().partition(|m| m.node_id == cluster.primary.node_id);
-        let count = 1 + self.random.below(self.args.max_down.into());
+        let count = 1 + self.random.below(self.options.max_down.into());
         if !with_primary {
             victims.clear();
         }
@@ -293,13 +293,13 @@ impl<'a> Chaos<'a> {
         let fill = |template: &Template| victims.iter().map(|m| template.fill(m, all)).collect::<Result<Vec<_>, _>>();
         // Break nothing unless the commands that heal it are valid, too.
         let breaking = fill(command)?;
-        let healing = self.args.heal.as_ref().map(fill).transpose()?.unwrap_or_default();
-        let broken = self.run_all(&breaking).await;
+        let healing = self.options.heal.as_ref().map(fill).transpose()?.unwrap_or_default();
+        let broken = self.run_commands(&breaking).await;
         if broken.is_ok() {
             // This also gives a command that returns early, such as `reboot`, the time to take effect.
             self.pause().await;
         }
-        let healed = self.run_all(&healing).await;
+        let healed = self.run_commands(&healing).await;
         match (broken, healed) {
             (Err(first), Err(second)) => bail!("{first:#}; {second:#}"),
             (broken, healed) => broken.and(healed),
@@ -307,9 +307,9 @@ impl<'a> Chaos<'a> {
     }
 
     /// Runs commands at the same time, and waits for all of them.
-    async fn run_all(&self, commands: &[String]) -> anyhow::Result<()> {
+    async fn run_commands(&self, commands: &[String]) -> anyhow::Result<()> {
         let running = commands.iter().enumerate().map(|(n, text)| async move {
-            command::run(text, &self.dir.join(format!("command-{n}.log")), self.args.recovery_timeout).await
+            command::run_in_shell(text, &self.dir.join(format!("command-{n}.log")), self.options.recovery_timeout).await
         });
         join_all(running).await.into_iter().collect()
     }
@@ -356,7 +356,7 @@ impl<'a> Chaos<'a> {
                 Halt::Unchecked(why) => unchecked.push(why),
             }
         }
-        let (gap_s, objective_s) = (measured.longest_gap_s, self.args.rto_seconds);
+        let (gap_s, objective_s) = (measured.longest_gap_s, self.options.rto_seconds);
         if gap_s > objective_s {
             failed.push(format!("no write was acknowledged for {gap_s:.2} s, objective {objective_s} s"));
         }
@@ -373,7 +373,7 @@ impl<'a> Chaos<'a> {
             scenario: "chaos",
             cluster: primary.cluster_id.clone(),
             mode: primary.mode.clone(),
-            seed: self.args.seed,
+            seed: self.options.seed,
             loss_rate_at_most: (verdict == Verdict::Pass).then(|| (3.0 / with_effect as f64).min(1.0)),
             summary,
             faults: self.faults,

@@ -67,7 +67,7 @@ impl Template {
 ///
 /// # Errors
 /// Fails unless the command succeeds within `timeout`. After that time, it is killed with its children.
-pub(super) async fn run(command: &str, log: &Path, timeout: Duration) -> anyhow::Result<()> {
+pub(super) async fn run_in_shell(command: &str, log: &Path, timeout: Duration) -> anyhow::Result<()> {
     // A file and not a pipe, which a node that the command starts would keep open.
     let output = std::fs::File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
     let mut shell = tokio::process::Command::new("sh");
@@ -128,9 +128,9 @@ mod tests {
     async fn a_command_that_fails_or_hangs_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
-        let failed = run("echo no such unit >&2; exit 5", &log, Duration::from_secs(60)).await.unwrap_err();
+        let failed = run_in_shell("echo no such unit >&2; exit 5", &log, Duration::from_secs(60)).await.unwrap_err();
         assert!(failed.to_string().ends_with("5: no such unit"), "{failed}");
-        let hung = run("sleep 600", &log, Duration::from_millis(50)).await.unwrap_err();
+        let hung = run_in_shell("sleep 600", &log, Duration::from_millis(50)).await.unwrap_err();
         assert!(hung.to_string().contains("did not end"), "{hung}");
     }
 }

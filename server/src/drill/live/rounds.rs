@@ -132,7 +132,7 @@ impl<'a> Rounds<'a> {
             trouble: None,
             scratch,
         };
-        match rounds.begin().await {
+        match rounds.preload_and_start().await {
             Ok(()) => Ok(rounds),
             Err(e) => Err(match rounds.clean_up().await {
                 Ok(()) => e,
@@ -141,7 +141,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    async fn begin(&mut self) -> anyhow::Result<()> {
+    async fn preload_and_start(&mut self) -> anyhow::Result<()> {
         let (work, written) = self.workload("records")?;
         work.preload(&self.client).await?;
         self.records = Some(written);

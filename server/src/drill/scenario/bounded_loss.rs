@@ -25,14 +25,14 @@ use crate::drill::workload::preload_key;
 const HOLD_TIME: Duration = Duration::from_millis(250);
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let max_lag = run.args.max_lag.context("this scenario needs --max-lag")?;
-    let (mut cluster, client) = run.build().await?;
+    let max_lag = run.options.max_lag.context("this scenario needs --max-lag")?;
+    let (mut cluster, client) = run.create_cluster().await?;
     // A new cluster first has to find out that all its nodes know this mode.
     let set = || async { client.set_async_mode(max_lag_message(max_lag), LossPolicy::Auto).await.ok() };
     wait_for("the cluster to accept the bound", STEP_TIMEOUT, set).await?;
     run.mark(format!("--loss auto --max-lag {max_lag} is in force"));
-    let load = run.steady(&cluster.endpoints(), run.args.duration / 2).await?;
-    for n in 0..run.args.repeat {
+    let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
+    for n in 0..run.options.repeat {
         kill(run, &mut cluster, &client, n.is_multiple_of(2)).await?;
     }
     run.end_load(load).await;
@@ -44,7 +44,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
             pauses.len()
         ));
     }
-    if run.args.sabotage == Some(Sabotage::LoseAcked) {
+    if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&client, &preload_key(0)).await?;
     }
     // Every epoch may lose its end, so `judge` checks the prefix rule for each.
@@ -82,7 +82,7 @@ async fn kill(
     run.mark(format!("the fault ends: node {id} returns"));
     cluster.network.iter().for_each(|network| network.cut(None));
     cluster.node(id)?.start().await?;
-    wait_for_full_recovery(client, run.args.nodes, true, STEP_TIMEOUT).await.context(what.clone())?;
+    wait_for_full_recovery(client, run.options.nodes, true, STEP_TIMEOUT).await.context(what.clone())?;
     let at = run.mark("all nodes and the archive have caught up");
     run.rto.reprotected_s = Some(run.since_fault(at));
     if let Some(records) = primary(client).await.and_then(|(_, s)| s.failover_loss?.records) {
@@ -99,7 +99,7 @@ pub(super) fn judge(
     found: &Contents,
     compared: &Comparison,
 ) -> Option<Rpo> {
-    let max_lag = run.args.max_lag?;
+    let max_lag = run.options.max_lag?;
     let mut epochs: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| compared.lost.contains(&a.id)) {
         epochs.entry(attempt.acked()?.0).or_default().push(attempt);

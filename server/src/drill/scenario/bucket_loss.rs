@@ -14,9 +14,9 @@ use crate::drill::workload::connect;
 use crate::overview::{Loss, site_loss};
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client) = run.build().await?;
+    let (mut cluster, client) = run.create_cluster().await?;
     base_backup(run, &cluster.endpoints()).await?;
-    let load = run.steady(&cluster.endpoints(), run.args.duration / 2).await?;
+    let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     run.find_primary(&client).await?;
 
     let fault_us = run.fault("the bucket is deleted").await?;
@@ -36,7 +36,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
         node.wait_for_exit().await?;
         node.set_flag("--repository", run.repository.clone());
         node.start().await?;
-        wait_for_full_recovery(&client, run.args.nodes, false, STEP_TIMEOUT).await?;
+        wait_for_full_recovery(&client, run.options.nodes, false, STEP_TIMEOUT).await?;
     }
     run.mark("all nodes were restarted with a new bucket");
     let is_restorable = |loss| matches!(loss, Loss::Nothing | Loss::Last { .. });
@@ -46,7 +46,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let read_back = run.conclude(&mut cluster, &client, load).await?;
     wait_for("the archive to have all writes", STEP_TIMEOUT, || async { client.wait_archived().await.ok() }).await?;
     let data = run.restore(&["--to-latest", "--new-cluster"], None, false).await?;
-    let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.options("single") };
+    let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.cluster_options("single") };
     let mut single = Cluster::new(&run.scratch, &options, Some(data))?;
     single.start().await?;
     let restored = connect(&single.endpoints())?;

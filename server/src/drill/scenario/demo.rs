@@ -64,12 +64,12 @@ impl<'a> DemoCluster<'a> {
     ///
     /// # Errors
     /// Fails if the nodes do not start, or do not accept the load.
-    pub(crate) async fn start(args: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
+    pub(crate) async fn start(options: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
         // The network can be cut only in this scenario.
         let scenario = if CAN_CUT { Scenario::Partition } else { Scenario::PrimaryCrash };
-        let mut run = ScenarioRun::new(args, scenario, "quorum", args.seed, progress)?;
-        let (cluster, client) = run.build().await?;
-        let load = run.steady(&cluster.endpoints(), args.duration).await?;
+        let mut run = ScenarioRun::new(options, scenario, "quorum", options.seed, progress)?;
+        let (cluster, client) = run.create_cluster().await?;
+        let load = run.measure_baseline(&cluster.endpoints(), options.duration).await?;
         Ok(Self { _load: load, cluster, client, run })
     }
 
@@ -131,7 +131,7 @@ impl<'a> DemoCluster<'a> {
         let work = &self.run.work;
         let client = &self.client;
         let start = preload_key(0);
-        let end = preload_key(self.run.args.records.saturating_sub(RECORDS_LEFT));
+        let end = preload_key(self.run.options.records.saturating_sub(RECORDS_LEFT));
         let delete = Plan::DeleteRange(start.clone(), end.clone());
         let deleted = work.once(client, &[delete]).await?.context("the delete was not acknowledged")?;
         let begun_us = self.run.clock.us();
@@ -158,7 +158,7 @@ impl<'a> DemoCluster<'a> {
         self.run.work.check()?;
         let (mut found, lsn) = read_all(&self.client, ReadOptions::default()).await.context("cannot read the data")?;
         let path = self.run.work.ledger.path().to_owned();
-        let expected = Expected { seed: self.run.args.seed, upto: Some(lsn), epoch_before: u64::MAX };
+        let expected = Expected { seed: self.run.options.seed, upto: Some(lsn), epoch_before: u64::MAX };
         let comparing = tokio::task::spawn_blocking(move || {
             let recorded = ledger::read_so_far(&path)?;
             // The user may have written other keys.

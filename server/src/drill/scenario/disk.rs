@@ -26,16 +26,19 @@ const STALL: Duration = Duration::from_millis(200);
 const BETWEEN_STALLS: Duration = Duration::from_millis(20);
 
 /// Starts a cluster under load whose first node has a volume.
-async fn build(run: &mut ScenarioRun<'_>, kind: FileSystem) -> anyhow::Result<(Cluster, Client, Volume, Load)> {
-    let mut cluster = Cluster::new(&run.scratch, &run.options("node"), None)?;
-    let volume = Volume::give(cluster.node(NODE)?, kind, &run.scratch, run.args.records);
-    let client = run.start(&mut cluster).await?;
-    let load = run.steady(&cluster.endpoints(), run.args.duration / 2).await?;
+async fn create_cluster_with_volume(
+    run: &mut ScenarioRun<'_>,
+    kind: FileSystem,
+) -> anyhow::Result<(Cluster, Client, Volume, Load)> {
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+    let volume = Volume::give(cluster.node(NODE)?, kind, &run.scratch, run.options.records);
+    let client = run.start_and_preload(&mut cluster).await?;
+    let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     Ok((cluster, client, volume, load))
 }
 
 pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client, volume, load) = build(run, FileSystem::Tmpfs).await?;
+    let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Tmpfs).await?;
     let epoch = run.make_primary(&client, NODE).await?;
     let node = cluster.nodes.iter().find(|n| n.id == NODE).context("there is no node with a volume")?;
     let filled_us = run.fault(format!("the disk of the primary, node {NODE}, is filled")).await?;
@@ -96,7 +99,7 @@ async fn use_up_log(client: &Client, volume: &Volume, node: &Node) -> anyhow::Er
 }
 
 pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client, volume, load) = build(run, FileSystem::Ext4).await?;
+    let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Ext4).await?;
     let mut freezer = volume.freezer(cluster.node(NODE)?)?;
     run.make_primary(&client, NODE).await?;
     stall_repeatedly(run, &client, &mut freezer).await?;
@@ -111,7 +114,7 @@ pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> 
 async fn stall_repeatedly(run: &mut ScenarioRun<'_>, client: &Client, freezer: &mut Freezer) -> anyhow::Result<()> {
     let what = format!("the disk of the primary, node {NODE}, stalls for {} ms at a time", STALL.as_millis());
     let fault_us = run.fault(what.clone()).await?;
-    let end = tokio::time::Instant::now() + run.args.duration / 2;
+    let end = tokio::time::Instant::now() + run.options.duration / 2;
     let mut frozen_us = None;
     while frozen_us.is_none() || tokio::time::Instant::now() < end {
         freezer.freeze().await?;

@@ -83,17 +83,17 @@ fn cut(cluster: &Cluster, cut: Option<Cut>) -> anyhow::Result<()> {
 }
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client) = run.build().await?;
-    let half = run.args.duration / 2;
-    let load = run.steady(&cluster.endpoints(), half).await?;
+    let (mut cluster, client) = run.create_cluster().await?;
+    let half = run.options.duration / 2;
+    let load = run.measure_baseline(&cluster.endpoints(), half).await?;
     let begun_us = run.clock.us();
     let faults: Vec<Fault> = match run.scenario {
         Scenario::PrimaryPause => vec![Fault::Pause],
         Scenario::Partition => [Direction::Both, Direction::From, Direction::To].map(Fault::Cut).to_vec(),
-        Scenario::RollingRestart => (1..=run.args.nodes).map(Fault::Stop).collect(),
+        Scenario::RollingRestart => (1..=run.options.nodes).map(Fault::Stop).collect(),
         _ => vec![Fault::Kill],
     };
-    for _ in 0..run.args.repeat {
+    for _ in 0..run.options.repeat {
         for fault in &faults {
             recover(run, &mut cluster, &client, *fault).await?;
         }
@@ -158,7 +158,7 @@ pub(super) async fn recover(
     if let Some(s) = stamp(first_failure(&samples, fault_us)) {
         run.rto.phases.insert("clients_notice", s);
     }
-    match wait_for_full_recovery(client, run.args.nodes, true, STEP_TIMEOUT).await {
+    match wait_for_full_recovery(client, run.options.nodes, true, STEP_TIMEOUT).await {
         Ok(()) => {
             let at = run.mark("all nodes and the archive have caught up");
             run.rto.reprotected_s = Some(run.since_fault(at));

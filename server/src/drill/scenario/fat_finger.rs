@@ -14,21 +14,21 @@ use crate::drill::workload::{Plan, connect, preload_key};
 const CANARY: &str = "zzz/drill-canary";
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client) = run.build().await?;
+    let (mut cluster, client) = run.create_cluster().await?;
     let endpoints = cluster.endpoints();
-    let quarter = run.args.duration / 4;
+    let quarter = run.options.duration / 4;
     let base = base_backup(run, &endpoints).await?;
-    let load = run.steady(&endpoints, quarter * 2).await?;
+    let load = run.measure_baseline(&endpoints, quarter * 2).await?;
     load.stop().await;
     let last_good = run.work.once(&client, &[Plan::Put("good/last".to_owned())]).await?;
     let target = last_good.context("the last good write was not acknowledged")?.lsn;
     run.mark(format!("the last good write is at LSN {target}"));
 
     let start = preload_key(0);
-    let end = preload_key(run.args.records.div_ceil(10));
+    let end = preload_key(run.options.records.div_ceil(10));
     run.mark(format!("an operator deletes {start}..{end}"));
     run.work.once(&client, &[Plan::DeleteRange(start.clone(), end)]).await?.context("the delete was refused")?;
-    let load = run.load(&endpoints)?;
+    let load = run.start_load(&endpoints)?;
     tokio::time::sleep(quarter).await;
     load.stop().await;
     if client.get(start.clone()).await?.is_some() {
@@ -37,7 +37,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.find_primary(&client).await?;
     let archived = client.wait_archived().await?;
     run.mark(format!("archived up to LSN {archived}"));
-    if run.args.sabotage == Some(Sabotage::DropArchiveObject) {
+    if run.options.sabotage == Some(Sabotage::DropArchiveObject) {
         let gone = drop_archive_object(&run.scratch.bucket(), base)?;
         run.note(format!("sabotage: removed {gone}"));
     }
@@ -47,7 +47,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let text = target.to_string();
     // The old cluster keeps running, so the restored node needs a new cluster ID.
     let data = run.restore(&["--to-lsn", &text, "--new-cluster"], Some(target), true).await?;
-    let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.options("single") };
+    let options = ClusterOptions { nodes: 1, mode: None, repository: None, ..run.cluster_options("single") };
     let mut single = Cluster::new(&run.scratch, &options, Some(data))?;
     let starting = run.clock.us();
     single.start().await?;
@@ -62,7 +62,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.rto.first_write_s = Some((write_us - fault_us) as f64 / 1e6);
     run.rto.phases.insert("start", (read_us - starting) as f64 / 1e6);
 
-    if run.args.sabotage == Some(Sabotage::LoseAcked) {
+    if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&restored, &key).await?;
     }
     let (mut found, _) = run.read_back(&restored).await?;

@@ -12,12 +12,12 @@ use crate::drill::scratch::{Cluster, primary, wait_for};
 use crate::drill::workload::{connect, preload_key};
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client) = run.build().await?;
+    let (mut cluster, client) = run.create_cluster().await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
     let standby = standby::prepare(run).await?;
-    let half = run.args.duration / 2;
-    let load = run.steady(&endpoints, half).await?;
+    let half = run.options.duration / 2;
+    let load = run.measure_baseline(&endpoints, half).await?;
     run.find_primary(&client).await?;
     let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
@@ -28,7 +28,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let killed_us = run.clock.us();
     // Calls in flight fail by themselves. Do not wait for them now.
     let ending = tokio::spawn(load.stop());
-    if run.args.sabotage == Some(Sabotage::DropArchiveObject) {
+    if run.options.sabotage == Some(Sabotage::DropArchiveObject) {
         let gone = drop_archive_object(&run.scratch.bucket(), base)?;
         run.note(format!("sabotage: removed {gone}"));
     }
@@ -39,7 +39,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     };
     let endpoints = new_cluster.endpoints();
     let client = connect(&endpoints)?;
-    let load = run.load(&endpoints)?;
+    let load = run.start_load(&endpoints)?;
     let (_, status) = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?;
     let led = run.mark(format!("node {} is primary of epoch {}", status.node_id, status.epoch));
     run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
@@ -58,7 +58,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.end_load(load).await;
     ending.await.context("the first load did not end")?;
 
-    if run.args.sabotage == Some(Sabotage::LoseAcked) {
+    if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&client, &preload_key(0)).await?;
     }
     let (found, lsn) = run.read_back(&client).await?;
@@ -78,7 +78,7 @@ async fn restore(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, u64)> {
         run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
     }
     let starting = run.clock.us();
-    let mut cluster = Cluster::new(&run.scratch, &run.options("fresh"), Some(data))?;
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("fresh"), Some(data))?;
     cluster.start().await?;
     Ok((cluster, starting))
 }

@@ -13,7 +13,7 @@ pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<
     if run.scenario == Scenario::RegionLoss {
         return Ok(None);
     }
-    let options = ClusterOptions { nodes: 1, mode: None, ..run.options("standby") };
+    let options = ClusterOptions { nodes: 1, mode: None, ..run.cluster_options("standby") };
     let mut standby = Cluster::new(&run.scratch, &options, None)?;
     let client = connect(&standby.endpoints())?;
     let node = standby.node(1)?;

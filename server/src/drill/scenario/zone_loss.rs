@@ -17,12 +17,12 @@ fn is_lost(node: &Node) -> bool {
 }
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let mut cluster = Cluster::new(&run.scratch, &run.options("node"), None)?;
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     for (node, zone) in cluster.nodes.iter_mut().zip(ZONES.iter().cycle()) {
         node.set_flag("--zone", (*zone).to_owned());
     }
-    let client = run.start(&mut cluster).await?;
-    let load = run.steady(&cluster.endpoints(), run.args.duration / 2).await?;
+    let client = run.start_and_preload(&mut cluster).await?;
+    let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     let [zone, ..] = ZONES;
     let promised = || async { primary(&client).await?.1.zones.iter().find(|z| z.name == zone && z.can_fail).map(drop) };
     wait_for(&format!("the status to say that the cluster survives the loss of {zone}"), STEP_TIMEOUT, promised)
