@@ -152,7 +152,9 @@ async fn an_s3_bucket_can_be_used_as_a_repository() {
             std::env::var_os("MAINSTAY_REQUIRE_S3").is_none(),
             "MAINSTAY_TEST_S3_URL must name a bucket of an S3 server"
         );
-        println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
+        // The harness hides what a test that passes prints with `eprintln!`.
+        let line = "skipped an_s3_bucket_can_be_used_as_a_repository: set MAINSTAY_TEST_S3_URL and AWS_*\n";
+        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
         return;
     };
     // Without credentials, a machine in a cloud would use those of its role.

@@ -1,6 +1,6 @@
 //! Runs drills on real processes. They pass when nothing is lost, and fail when they are sabotaged.
 
-use crate::support::{Scratch, mainstay};
+use crate::support::{Scratch, mainstay, skip_unless_set};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -121,8 +121,8 @@ fn a_full_disk_and_a_slow_disk_lose_nothing() {
     for scenario in ["disk-full", "slow-disk"] {
         let (code, report) = drill(&[scenario]);
         if let Some(skipped) = report.get("skipped") {
-            assert!(code == 3 && std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_none(), "{skipped}");
-            println!("skipped: {skipped}");
+            assert_eq!(code, 3, "{skipped}");
+            skip_unless_set("MAINSTAY_REQUIRE_MOUNT", &skipped.to_string());
         } else {
             has_passed(code, &report);
         }

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::{
-    BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, refused, succeed, until,
+    BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, refused, skip, skip_unless_set, succeed,
+    until,
 };
 use mainstay_client::{Client, ErrorClass, Write};
 use serde_json::Value;
@@ -111,7 +112,7 @@ fn a_data_directory_that_cannot_be_read_or_written_is_refused() {
         }
         let out = match command.output() {
             Ok(out) => out,
-            Err(e) => return println!("skipped: nobody may not run the binary ({e})"),
+            Err(e) => return skip(&format!("the user nobody may not run the binary ({e})")),
         };
         let what = format!("cannot {action} the data directory {}", node.data.display());
         check_refusal(&out, "closed", 1, &[&what, "Permission denied", "the user that owns it", "--data"]);
@@ -246,8 +247,7 @@ fn own_disk(dir: &Path, size: &str) -> Option<Vec<String>> {
     let words = [&["unshare", "--mount"], user, &["sh", "-c", &script, dir.to_str().unwrap()]].concat();
     let tried = Command::new(words[0]).args(&words[1..]).arg("true").stderr(Stdio::null()).status();
     if !tried.is_ok_and(|s| s.success()) {
-        println!("skipped: this machine lets the test mount no small disk");
-        assert!(std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_none(), "MAINSTAY_REQUIRE_MOUNT is set");
+        skip_unless_set("MAINSTAY_REQUIRE_MOUNT", "this machine lets the test mount no small disk");
         return None;
     }
     Some(words.into_iter().map(str::to_owned).collect())

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::{Child, Command};
 
-use crate::support::{Cluster, Scratch, free_port, succeed, until};
+use crate::support::{Cluster, Scratch, free_port, skip, succeed, until};
 
 struct Balancer {
     process: Child,
@@ -21,7 +21,7 @@ impl Balancer {
     /// Starts three nodes, and `program` with `args` and its configuration. Only addresses and paths are changed in it.
     async fn start(program: &str, args: &[&str], file: &str) -> Option<Self> {
         if !std::env::var("MAINSTAY_REQUIRE_BALANCERS").is_ok_and(|required| required.contains(program)) {
-            println!("skipped: install {program} and set MAINSTAY_REQUIRE_BALANCERS={program}");
+            skip(&format!("install {program} and set MAINSTAY_REQUIRE_BALANCERS={program}"));
             return None;
         }
         let scratch = Scratch::new();

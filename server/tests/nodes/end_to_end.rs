@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, Node, Scratch, assert_same, read_jsonl, s3_repository, sample, succeed, write_jsonl};
+use crate::support::{
+    Cluster, Node, Scratch, assert_same, read_jsonl, s3_repository, sample, skip_unless_set, succeed, write_jsonl,
+};
 use mainstay_client::{Client, Write};
 
 /// Imports `input`, takes a backup, damages a tenth of the data, restores the state before, and compares.
@@ -103,11 +105,7 @@ async fn generated_records_are_restored_from_s3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_package_index_is_restored_after_losing_all_nodes() {
     let Some(path) = std::env::var_os("MAINSTAY_DEBIAN_DATA").map(PathBuf::from).filter(|p| p.exists()) else {
-        assert!(
-            std::env::var_os("MAINSTAY_REQUIRE_DATA").is_none(),
-            "MAINSTAY_DEBIAN_DATA must name the package index"
-        );
-        println!("skipped: set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd) to run this test");
+        skip_unless_set("MAINSTAY_REQUIRE_DATA", "set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd)");
         return;
     };
     let text = zstd::decode_all(std::fs::File::open(&path).unwrap()).unwrap();

@@ -22,7 +22,7 @@ use mainstay_engine::{ClusterId, Env, Error, Options, TimelineId};
 use mainstay_proto::v1::GetRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 
-use crate::support::{Cluster, Node, Scratch, mainstay, succeed, until};
+use crate::support::{Cluster, Node, Scratch, mainstay, skip_unless_set, succeed, until};
 
 const INSIDE: &str = "MAINSTAY_TEST_INSIDE";
 const CHILD: &str = "MAINSTAY_TEST_CHILD";
@@ -137,9 +137,8 @@ fn inside(test: &str, mib: u32) -> Option<(Scratch, Disk)> {
         Some(0) => {}
         Some(101) => panic!("{test} failed in its namespace"),
         other => {
-            println!("skipped {test}: this machine lets the test mount no disk (ended with {other:?})");
-            let required = std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_some();
-            assert!(!required, "MAINSTAY_REQUIRE_MOUNT is set: run as root where loop devices can be mounted");
+            let why = format!("this machine lets the test mount no disk (ended with {other:?})");
+            skip_unless_set("MAINSTAY_REQUIRE_MOUNT", &why);
         }
     }
     None

@@ -10,7 +10,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::web::{exchange, http, request, secure};
-use crate::support::{Cluster, Node, Scratch, succeed, until};
+use crate::support::{Cluster, Node, Scratch, skip, succeed, until};
 
 /// Starts a primary and a learner. They keep their roles, however slow the machine is.
 async fn pair(scratch: &Scratch, prepare: impl Fn(&mut Node)) -> Cluster {
@@ -105,7 +105,7 @@ async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_of_an_earlier_release_is_named_instead() {
     let Some(released) = std::env::var_os("MAINSTAY_RELEASED_BINARY") else {
-        println!("skipped: MAINSTAY_RELEASED_BINARY does not name the binary of a release");
+        skip("MAINSTAY_RELEASED_BINARY does not name the binary of a release");
         return;
     };
     let scratch = Scratch::new();

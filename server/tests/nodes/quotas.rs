@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::etcd;
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until, write_jsonl};
+use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, skip, succeed, until, write_jsonl};
 
 /// A cluster with TLS and the users `noisy` and `quiet`.
 struct Place {
@@ -101,7 +101,7 @@ async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
     let keep_alive = format!(r#"{{"ID": "{}"}}"#, lease.id().cast_signed());
     let kept = place.send(&nodes[0], &place.noisy, "POST /v3/lease/keepalive", &keep_alive).await;
     if place.cluster.primary().await.epoch != epoch {
-        return println!("skipped, because the primary has changed, and each node counts for itself");
+        return skip("the primary has changed, and each node counts for itself");
     }
     assert_eq!(counted, 4.0);
     large.unwrap();

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, mainstay, read_jsonl, sample, succeed, until,
-    write_jsonl,
+    Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, mainstay, read_jsonl, sample, skip_unless_set,
+    succeed, until, write_jsonl,
 };
 use mainstay_client::{Client, Condition, ErrorClass, StatusResponse, Write};
 use mainstay_engine::batch::Keyspace;
@@ -185,11 +185,7 @@ fn a_damaged_table_is_repaired_from_the_repository() {
 #[test]
 fn a_damaged_table_of_the_package_index_is_repaired_from_the_repository() {
     let Some(path) = std::env::var_os("MAINSTAY_DEBIAN_DATA").map(PathBuf::from).filter(|p| p.exists()) else {
-        assert!(
-            std::env::var_os("MAINSTAY_REQUIRE_DATA").is_none(),
-            "MAINSTAY_DEBIAN_DATA must name the package index"
-        );
-        println!("skipped: set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd) to run this test");
+        skip_unless_set("MAINSTAY_REQUIRE_DATA", "set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd)");
         return;
     };
     let text = zstd::decode_all(std::fs::File::open(&path).unwrap()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{Cluster, Node, Scratch, assert_same, json, read_jsonl, succeed, until};
+use crate::support::{Cluster, Node, Scratch, assert_same, json, read_jsonl, skip, succeed, until};
 use mainstay_client::{Client, Write};
 use serde_json::Value;
 
@@ -136,7 +136,7 @@ fn root_leaves_nothing_that_the_owner_of_a_repository_cannot_use() {
     assert!(found.to_string().contains("listed and written") && !bucket.exists(), "{found}");
     std::fs::create_dir(&bucket).unwrap();
     if std::os::unix::fs::chown(&bucket, Some(OWNER), Some(OWNER)).is_err() {
-        println!("skipped the rest: this test does not run as root");
+        skip("its second part needs root");
         return;
     }
     node.start();

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::stores::{Gate, S3, forbidding, shown, unique};
 use crate::support::{
-    BINARY, Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
+    BINARY, Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, read_jsonl, sample, skip, succeed,
+    until,
 };
 use mainstay_client::{Ack, Client, Write};
 use serde_json::Value;
@@ -272,7 +273,7 @@ async fn a_missing_bucket_is_reported_and_used_once_it_exists() {
     commands_fail(&scratch, &node.client, &url, &[], &["NoSuchBucket"]);
 
     if !s3.create_bucket(&bucket) {
-        println!("skipped the rest: this S3 server makes no bucket for an unsigned request");
+        skip("its second part needs an S3 server that makes a bucket for an unsigned request");
         return;
     }
     history.churn("later", 3).await;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use crate::support::web::get;
-use crate::support::{Node, Scratch, check_refusal, mainstay, refused, succeed, until};
+use crate::support::{Node, Scratch, check_refusal, mainstay, refused, skip_unless_set, succeed, until};
 
 fn back_up(scratch: &Scratch) {
     let mut node = Node::new(scratch, 9, &["--repository", &scratch.bucket()]);
@@ -100,8 +100,7 @@ async fn a_standby_starts_on_a_volume_and_shows_its_use_as_df_does() {
     let scratch = Scratch::new();
     let trial = on_ext4(&scratch.join("trial"));
     if !Command::new(&trial[0]).args(&trial[1..]).arg("true").output().is_ok_and(|out| out.status.success()) {
-        assert!(std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_none(), "run as root where loop devices can be mounted");
-        return println!("skipped: this machine lets the test mount no disk");
+        return skip_unless_set("MAINSTAY_REQUIRE_MOUNT", "run it as root where loop devices can be mounted");
     }
     back_up(&scratch);
     let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket(), "--standby"]);

@@ -9,7 +9,7 @@ pub mod stores;
 pub mod web;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -25,6 +25,20 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Returns an unused port that no other test in this process gets.
 pub fn free_port() -> u16 {
     mainstay::drill::ports::unused(1).unwrap()[0]
+}
+
+/// Reports that the current test is skipped, and why.
+pub fn skip(why: &str) {
+    let line = format!("skipped {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
+    // The harness hides what a test that passes prints with `eprintln!`.
+    std::io::stderr().write_all(line.as_bytes()).unwrap();
+}
+
+/// Like [`skip`], but fails the test if this environment variable is set.
+#[track_caller]
+pub fn skip_unless_set(variable: &str, why: &str) {
+    assert!(std::env::var_os(variable).is_none(), "{variable} forbids skipping this test: {why}");
+    skip(why);
 }
 
 /// A temporary directory for a test. It is kept if the test fails.
@@ -460,11 +474,7 @@ pub fn assert_same(expected: &BTreeMap<String, String>, found: &BTreeMap<String,
 /// is set.
 pub fn s3_repository(name: &str) -> Option<String> {
     let Ok(url) = std::env::var("MAINSTAY_TEST_S3_URL") else {
-        assert!(
-            std::env::var_os("MAINSTAY_REQUIRE_S3").is_none(),
-            "MAINSTAY_TEST_S3_URL must name an S3 server's bucket"
-        );
-        println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
+        skip_unless_set("MAINSTAY_REQUIRE_S3", "set MAINSTAY_TEST_S3_URL and AWS_* to run it against an S3 server");
         return None;
     };
     stores::require_credentials();

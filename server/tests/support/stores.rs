@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, LazyLock, Mutex};
 
-use super::Scratch;
+use super::{Scratch, skip_unless_set};
 
 /// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
 /// a process without credentials would otherwise get those of the machine.
@@ -43,9 +43,7 @@ impl S3 {
     /// `MAINSTAY_REQUIRE_S3` is set.
     pub fn of(scratch: &Scratch) -> Option<Self> {
         let Ok(url) = std::env::var("MAINSTAY_TEST_S3_URL") else {
-            let required = std::env::var_os("MAINSTAY_REQUIRE_S3").is_some();
-            assert!(!required, "MAINSTAY_TEST_S3_URL must name a bucket of an S3 server");
-            println!("skipped: set MAINSTAY_TEST_S3_URL and AWS_* to run this test against an S3 server");
+            skip_unless_set("MAINSTAY_REQUIRE_S3", "set MAINSTAY_TEST_S3_URL and AWS_* to run it against an S3 server");
             return None;
         };
         require_credentials();

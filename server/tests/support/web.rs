@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use super::{Node, free_port, until};
+use super::{Node, free_port, skip_unless_set, until};
 
 /// The address of the node's HTTP port, from its ready line.
 pub fn http(node: &Node) -> String {
@@ -104,8 +104,7 @@ impl Browser {
         let port = free_port();
         let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
         let Ok(driver) = driver else {
-            assert!(std::env::var_os("MAINSTAY_REQUIRE_BROWSER").is_none(), "chromedriver is not installed");
-            println!("skipped, because chromedriver is not installed");
+            skip_unless_set("MAINSTAY_REQUIRE_BROWSER", "chromedriver is not installed");
             return None;
         };
         let address = format!("127.0.0.1:{port}");

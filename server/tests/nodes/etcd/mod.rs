@@ -22,7 +22,7 @@ use bytes::Bytes;
 use mainstay_proto::etcd::RangeRequest;
 use tonic::transport::Channel;
 
-use crate::support::{Cluster, Node, PATIENCE, Scratch, free_port};
+use crate::support::{Cluster, Node, PATIENCE, Scratch, free_port, skip_unless_set};
 
 /// Turns on the etcd port of a node that is not running.
 pub(crate) fn enable(node: &mut Node) {
@@ -62,8 +62,7 @@ pub(crate) fn program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
     if found.is_none() {
-        assert!(std::env::var_os("MAINSTAY_REQUIRE_ETCD").is_none(), "{name} must be installed");
-        println!("skipped: install {name} to run this test");
+        skip_unless_set("MAINSTAY_REQUIRE_ETCD", &format!("install {name}"));
     }
     found
 }
