@@ -5,7 +5,9 @@
 #
 # Needs weed, curl and python3. The server listens only on free ports of this machine, and sends no telemetry.
 set -euo pipefail
-command -v weed >/dev/null || { echo "weed is missing; install SeaweedFS" >&2; exit 1; }
+# Its flags change often. Those below work with this version.
+FOUND=$(weed version 2>/dev/null | awk 'NR == 1 { print $3 }') || true
+printf '%s\n' 4.18 "$FOUND" | sort -CV || { echo "install weed (SeaweedFS) 4.18 or later; found ${FOUND:-none}" >&2; exit 1; }
 DIR=$(mktemp -d)
 trap 'kill -KILL ${WEED:-} 2>/dev/null || true; wait 2>/dev/null; rm -rf "$DIR"' EXIT
 

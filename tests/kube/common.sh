@@ -11,15 +11,26 @@ unset MAINSTAY_ENDPOINTS MAINSTAY_REPOSITORY MAINSTAY_KEY_FILE MAINSTAY_TOKEN
 dir=$(mktemp -d)
 export KUBECONFIG=$dir/kubeconfig KUBECACHEDIR=$dir/cache
 
-# need PROGRAM...: skips the script if a program is missing, or fails if MAINSTAY_REQUIRE_KUBE is set.
+# skip WHY: ends the script, with a failure if MAINSTAY_REQUIRE_KUBE is set.
+skip() {
+  [ -z "${MAINSTAY_REQUIRE_KUBE:-}" ] || { echo "MAINSTAY_REQUIRE_KUBE forbids skipping this test: $1"; exit 1; }
+  echo "skipped: $1; see docs/testing.md"
+  exit 0
+}
+
+# need PROGRAM...: skips the script if a program is missing.
 need() {
   local program
   for program in python3 openssl curl "$@"; do
-    command -v "$program" >/dev/null && continue
-    [ -z "${MAINSTAY_REQUIRE_KUBE:-}" ] || { echo "$program must be installed"; exit 1; }
-    echo "skipped: $program is not installed; see docs/testing.md"
-    exit 0
+    command -v "$program" >/dev/null || skip "$program is not installed"
   done
+}
+
+# need_version OLDEST COMMAND...: skips the script if the command prints an older version.
+need_version() {
+  local found
+  found=$("${@:2}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | sed -n 1p) || true
+  printf '%s\n' "$1" "$found" | sort -CV || skip "it needs $2 $1 or later, and found ${found:-none}"
 }
 
 # spawn NAME COMMAND...: runs a program in the background.

@@ -4,6 +4,9 @@
 # The first installation uses the chart of the last release.
 source "$(dirname "$0")/common.sh"
 need kube-apiserver kube-controller-manager kubectl helm jq
+# The oldest versions that the chart allows.
+need_version 1.28 kube-apiserver --version
+need_version 3.0 helm version --short
 export HELM_CACHE_HOME=$dir/helm HELM_CONFIG_HOME=$dir/helm HELM_DATA_HOME=$dir/helm
 chart=$here/../../deploy/helm/mainstay
 RELEASE=3da5262

@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 
 use super::{Node, free_port, skip_unless_set, until};
 
+const JSON: &str = "content-type: application/json";
+
 /// The address of the node's HTTP port, from its ready line.
 pub fn http(node: &Node) -> String {
     let address = node.ready.split_whitespace().find_map(|word| word.strip_prefix("http="));
@@ -99,7 +101,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium with its driver. Returns `None` if they are not installed, unless `MAINSTAY_REQUIRE_BROWSER` is set.
+    /// Starts Chromium with its driver. Returns `None` if they are not installed in matching versions, unless
+    /// `MAINSTAY_REQUIRE_BROWSER` is set.
     pub async fn start(profile: &Path) -> Option<Self> {
         let port = free_port();
         let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
@@ -119,14 +122,22 @@ impl Browser {
         }
         flags.push(format!("--user-data-dir={}", profile.display()));
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}});
-        let session = browser.call("POST", "/session", &wanted);
+        let (code, answer) = request(&browser.address, "POST", "/session", &[JSON], &wanted.to_string());
+        let session = serde_json::from_str::<Value>(&answer).unwrap()["value"].take();
+        // Each version of the driver works with one version of the browser.
+        let lacks_browser =
+            |why: &&str| why.contains("only supports Chrome version") || why.contains("cannot find Chrome");
+        if let Some(why) = session["message"].as_str().filter(lacks_browser) {
+            skip_unless_set("MAINSTAY_REQUIRE_BROWSER", why);
+            return None;
+        }
+        assert_eq!(code, 200, "{answer}");
         browser.session = session["sessionId"].as_str().unwrap().to_owned();
         Some(browser)
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
-        let kind = ["content-type: application/json"];
-        let (code, answer) = request(&self.address, method, path, &kind, &body.to_string());
+        let (code, answer) = request(&self.address, method, path, &[JSON], &body.to_string());
         assert_eq!(code, 200, "{path}: {answer}");
         serde_json::from_str::<Value>(&answer).unwrap()["value"].take()
     }

@@ -14,7 +14,6 @@ mod same_txn;
 mod txn;
 mod watch;
 
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
@@ -57,14 +56,21 @@ pub(crate) fn prefix(prefix: &str) -> RangeRequest {
     RangeRequest { key: bytes(prefix), range_end, ..RangeRequest::default() }
 }
 
-/// Finds a program in `PATH`. Without it, the test is skipped, or fails if `MAINSTAY_REQUIRE_ETCD` is set.
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
-    if found.is_none() {
-        skip_unless_set("MAINSTAY_REQUIRE_ETCD", &format!("install {name}"));
+/// The version of `etcd` and `etcdctl` that the tests compare with. Other versions have other answers and flags.
+const VERSION: &str = "3.5";
+
+/// Returns `etcd` or `etcdctl` from `PATH`, if it has the right version. Otherwise the test is skipped, or fails if
+/// `MAINSTAY_REQUIRE_ETCD` is set.
+pub(crate) fn program(name: &str) -> Option<Command> {
+    let out = Command::new(name).arg(if name == "etcd" { "--version" } else { "version" }).output();
+    let printed = out.map(|out| String::from_utf8_lossy(&out.stdout).into_owned()).unwrap_or_default();
+    // The first line is like "etcd Version: 3.5.16".
+    let found = printed.lines().next().and_then(|line| line.split_whitespace().last()).unwrap_or("none");
+    if found.starts_with(&format!("{VERSION}.")) {
+        return Some(Command::new(name));
     }
-    found
+    skip_unless_set("MAINSTAY_REQUIRE_ETCD", &format!("it needs {name} {VERSION} in PATH, and found {found}"));
+    None
 }
 
 /// A real etcd with one member.
@@ -74,17 +80,17 @@ pub(crate) struct RealEtcd {
 }
 
 impl RealEtcd {
-    /// Starts an empty etcd, if it is installed.
+    /// Starts an empty etcd, if the right version is installed.
     pub(crate) fn start(scratch: &Scratch) -> Option<Self> {
         Self::start_with(scratch, |_| Vec::new())
     }
 
     /// Starts it with more flags, which may depend on its URL.
     pub(crate) fn start_with(scratch: &Scratch, flags: impl FnOnce(&str) -> Vec<String>) -> Option<Self> {
-        let mut health = Command::new(program("etcdctl")?);
+        let mut health = program("etcdctl")?;
         let url = format!("http://127.0.0.1:{}", free_port());
         let peer = format!("http://127.0.0.1:{}", free_port());
-        let child = Command::new(program("etcd")?)
+        let child = program("etcd")?
             .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &format!("default={peer}"), "--data-dir"])
