@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc};
 use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_client::{Client, Entry as Value, ErrorClass, ReadOptions, Write, Written};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use parking_lot::{Mutex};
 
 use super::ledger::{Change, Entry, Ledger, Reply, fnv};
 use super::measure::{Clock, Sample, SampleKind};
@@ -148,34 +149,34 @@ impl Workload {
     }
 
     pub(super) fn samples(&self) -> Vec<Sample> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.samples.lock().clone()
     }
 
     /// Returns the samples of calls that ended at `us` or later.
     pub(super) fn samples_since(&self, us: u64) -> Vec<Sample> {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock();
         samples.iter().filter(|s| s.done_us >= us).copied().collect()
     }
 
     /// Returns descriptions of stale reads.
     pub(super) fn stale_reads(&self) -> Vec<String> {
-        self.stale_reads.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stale_reads.lock().clone()
     }
 
     /// Fails if the drill itself failed, for example because the ledger could not be written.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        match &*self.failure.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.failure.lock() {
             Some(why) => Err(anyhow::anyhow!("the drill itself failed: {why}")),
             None => Ok(()),
         }
     }
 
     fn fail(&self, e: &anyhow::Error) {
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(format!("{e:#}"));
+        *self.failure.lock() = Some(format!("{e:#}"));
     }
 
     fn sample(&self, s: Sample) {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner).push(s);
+        self.samples.lock().push(s);
     }
 
     /// Returns the number of writes so far.
@@ -210,7 +211,7 @@ impl Workload {
         let result = client.write(write).await;
         let at_us = self.clock.us();
         if let Ok(w) = &result {
-            let mut hot = self.hot.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut hot = self.hot.lock();
             for key in plan.iter().filter_map(Plan::hot_key) {
                 hot.entry(key.to_owned()).and_modify(|lsn| *lsn = w.lsn.max(*lsn)).or_insert(w.lsn);
             }
@@ -286,7 +287,7 @@ impl Workload {
             65..80 => vec![Plan::Put(hot_key(next()))],
             80..90 => (0..3).map(|part| Plan::Put(format!("bat/{id:010}/{part}"))).collect(),
             _ => {
-                let mut deletable = self.deletable.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut deletable = self.deletable.lock();
                 // Delete only keys that were acknowledged some time ago.
                 let old = if deletable.len() > 20 { deletable.pop_front() } else { None };
                 vec![old.map_or_else(unique, Plan::Delete)]
@@ -299,7 +300,7 @@ impl Workload {
             && key.starts_with("uni/")
             && id.is_multiple_of(4)
         {
-            let mut deletable = self.deletable.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut deletable = self.deletable.lock();
             if deletable.len() < 10_000 {
                 deletable.push_back(key.clone());
             }
@@ -341,7 +342,7 @@ impl Workload {
         // Read from the end of the data set: `fat-finger` deletes the beginning.
         let key = preload_key(self.records.saturating_sub(1 + n % 100));
         let full_key = format!("{}{key}", self.prefixes.records);
-        let hot = self.hot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let hot = self.hot.lock().clone();
         let acknowledged = hot.into_iter().map(|(key, lsn)| (self.full(&key), lsn)).collect();
         let keys = std::iter::once(full_key.clone()).chain((0..HOT_KEYS).map(|n| self.full(&hot_key(n))));
         let sent_us = self.clock.us();
@@ -350,7 +351,7 @@ impl Workload {
             let at_s = sent_us as f64 / 1e6;
             let text =
                 format!("a read sent at {at_s:.3} s shows {hot} of LSN {seen}; LSN {lsn} was acknowledged before");
-            self.stale_reads.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+            self.stale_reads.lock().push(text);
         }
         let is_right = |value: &[u8]| writer_of(value).is_some_and(|id| content(self.seed, id, &key) == value);
         read.iter().any(|e| e.key == full_key.as_bytes() && is_right(&e.value))

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc};
 use std::time::Duration;
 
 use mainstay_client::{Client, Condition, ErrorClass, Scan, Side, Write};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::drill::measure::Clock;
 
@@ -94,7 +95,7 @@ impl Ledger {
     }
 
     pub(super) fn attempts(&self) -> MutexGuard<'_, Vec<Attempt>> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attempts.lock()
     }
 
     /// Starts writers in both regions.
