@@ -4,15 +4,16 @@
 //! it counts as acknowledged. A deleted key is never written again.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc};
 use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_client::{Client, Entry as Value, ErrorClass, ReadOptions, Write, Written};
-use tokio::sync::{Semaphore, watch};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use parking_lot::{Mutex};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::ledger::{Change, Entry, Ledger, Reply, fnv};
 use super::measure::{Clock, Sample, SampleKind};
@@ -369,7 +370,7 @@ impl Workload {
 /// A running load.
 #[derive(Debug)]
 pub(super) struct Load {
-    stop: watch::Sender<bool>,
+    stop: DropGuard,
     tasks: JoinSet<()>,
 }
 
@@ -390,7 +391,8 @@ impl Load {
 
     /// The same as [`Load::start`], with clients that exist already.
     pub(super) fn with_clients(work: &Arc<Workload>, writers: &[Client], reader: Client, per_second: u32) -> Self {
-        let (stop, stopped) = watch::channel(false);
+        let stopped = CancellationToken::new();
+        let stop = stopped.clone().drop_guard();
         let mut tasks = JoinSet::new();
         let clients = u32::try_from(writers.len()).unwrap_or(u32::MAX);
         let every = Duration::from_secs_f64(f64::from(clients) / f64::from(per_second.max(1)));
@@ -417,7 +419,8 @@ impl Load {
     /// Starts clients that use only one node, which may be an old primary. Their writes and reads
     /// are checked, but do not count as load.
     pub(super) fn call_old_primary(work: &Arc<Workload>, endpoint: String) -> Self {
-        let (stop, stopped) = watch::channel(false);
+        let stopped = CancellationToken::new();
+        let stop = stopped.clone().drop_guard();
         let schedule = Schedule { first: Duration::ZERO, every: OLD_PRIMARY_EVERY, shed: SampleKind::Shed, stopped };
         let caller = Arc::clone(work);
         let mut tasks = JoinSet::new();
@@ -435,7 +438,7 @@ impl Load {
 
     /// Stops the load and waits for the calls in flight.
     pub(super) async fn stop(mut self) {
-        let _ = self.stop.send(true);
+        drop(self.stop);
         while self.tasks.join_next().await.is_some() {}
     }
 }
@@ -453,12 +456,12 @@ struct Schedule {
     every: Duration,
     /// How a call counts that is not sent, because too many are in flight.
     shed: SampleKind,
-    stopped: watch::Receiver<bool>,
+    stopped: CancellationToken,
 }
 
 impl Schedule {
     /// Starts calls at a fixed rate, without waiting for earlier calls.
-    async fn issue_calls<F>(mut self, work: Arc<Workload>, mut call: impl FnMut(u64, u64) -> F + Send)
+    async fn issue_calls<F>(self, work: Arc<Workload>, mut call: impl FnMut(u64, u64) -> F + Send)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -469,7 +472,7 @@ impl Schedule {
             let due = begun + self.every * n;
             tokio::select! {
                 biased;
-                _ = self.stopped.wait_for(|s| *s) => break,
+                () = self.stopped.cancelled() => break,
                 () = tokio::time::sleep_until(due) => {}
             }
             let intended_us = work.clock.us_at(due);

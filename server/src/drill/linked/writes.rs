@@ -4,14 +4,14 @@
 //! with an unknown outcome, and the receipts decide what all other keys must be.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc};
 use std::time::Duration;
 
 use mainstay_client::{Client, Condition, ErrorClass, Scan, Side, Write};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::drill::measure::Clock;
 
