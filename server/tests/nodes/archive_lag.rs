@@ -1,7 +1,12 @@
 //! How far the archive is behind: what `status` says about it, and how writes wait for it.
 
-use mainstay_client::{Ack, Client, ErrorClass, Write};
+use std::time::Duration;
 
+use mainstay_client::{Ack, Client, ErrorClass, Write};
+use mainstay_proto::etcd::PutRequest;
+use mainstay_proto::etcd::kv_client::KvClient;
+
+use crate::etcd;
 use crate::support::{Cluster, Node, PATIENCE, Scratch, until};
 
 fn archived(key: &str) -> Write {
@@ -31,6 +36,7 @@ async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
     let scratch = Scratch::new();
     let settings = ["--set", "recovery.rpo=2s", "--set", "recovery.enforce_rpo=true", "--archive-interval-ms", "50"];
     let mut node = Node::new(&scratch, 1, &[&settings[..], &["--repository", &scratch.bucket()]].concat());
+    etcd::enable(&mut node);
     node.start();
     let builder = || Client::builder().endpoints([&node.client]);
     let patient = builder().timeout(PATIENCE).connect().unwrap();
@@ -42,7 +48,10 @@ async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
         until("writes to stop", || hasty.put("key", "value"), |r| r.as_ref().is_err_and(|e| e.code() == "OVERLOADED"));
     let e = refused.await.unwrap_err();
     assert!(e.class() == ErrorClass::NotExecuted && e.to_string().contains("recovery.enforce_rpo"), "{e}");
-    // Reads and the administration of users continue.
+    let put = PutRequest { key: etcd::bytes("key"), ..PutRequest::default() };
+    assert_eq!(KvClient::new(etcd::channel(&node)).put(put).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+    // Reads, leases and the administration of users continue.
+    patient.revoke(patient.lease(Duration::from_secs(60)).await.unwrap()).await.unwrap();
     assert!(patient.get("first").await.unwrap().is_some());
     patient.create_user("app", "read-only", &[], false).await.unwrap();
 

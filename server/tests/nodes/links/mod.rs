@@ -3,6 +3,7 @@
 mod comparing;
 mod conflicts;
 mod following;
+mod joining;
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,62 @@
+//! A cluster that is joining has a mix of its old data and that of the group. No client may learn anything from it.
+
+use std::time::Duration;
+
+use mainstay_client::{Client, Condition, Write};
+use mainstay_proto::etcd::kv_client::KvClient;
+use mainstay_proto::etcd::request_op::Request;
+use mainstay_proto::etcd::{DeleteRangeRequest, RequestOp, TxnRequest};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::Region;
+use crate::etcd;
+use crate::support::Cluster;
+
+/// Returns an address that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
+async fn only_for_the_join(node: String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        for _ in 0..2 {
+            let (mut near, _) = listener.accept().await.unwrap();
+            let mut far = TcpStream::connect(&node).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joining_cluster_answers_no_write_from_its_old_data() {
+    let eu = Region::single("eu").await;
+    let us = Region::start("us", |scratch| {
+        let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
+        cluster.nodes.iter_mut().for_each(etcd::enable);
+        cluster
+    })
+    .await;
+    us.client.put("old", "text").await.unwrap();
+    let mut invitation = eu.invite().await;
+    invitation.contact.as_mut().unwrap().addresses = vec![only_for_the_join(eu.cluster.nodes[0].client.clone()).await];
+    us.join(&invitation, true).await.unwrap();
+    assert!(us.list().await.joining);
+
+    let node = &us.cluster.nodes[0];
+    let hasty = Client::builder().endpoints([&node.client]).no_retries().connect().unwrap();
+    // The last two would fail because of the old value, and so change nothing.
+    let put = || Write::new().put("new", "value");
+    for write in [put(), put().condition(Condition::absent("old")), Write::new().increment("old", 1)] {
+        let error = hasty.write(write).await.unwrap_err();
+        assert!(error.code() == "NOT_READY" && error.to_string().contains("is joining"), "{error}");
+    }
+    // Neither would this, and it would return the old value.
+    let delete = DeleteRangeRequest { key: etcd::bytes("none"), ..Default::default() };
+    let requests = [Request::RequestDeleteRange(delete), Request::RequestRange(etcd::prefix("old"))];
+    let success = requests.map(|request| RequestOp { request: Some(request) }).into();
+    let answer = KvClient::new(etcd::channel(node)).txn(TxnRequest { success, ..Default::default() }).await;
+    assert_eq!(answer.unwrap_err().code(), tonic::Code::Unavailable);
+
+    // Users and leases are no data of the group.
+    us.client.create_user("app", "read-only", &[], false).await.unwrap();
+    us.client.lease(Duration::from_secs(60)).await.unwrap();
+}
