@@ -134,7 +134,9 @@ fn inputs(decoder: &Decoder) -> Vec<Vec<u8>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(decoder.name);
     let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
     names.sort();
-    let files = names.iter().map(|p| std::fs::read(p).unwrap());
+    // Only a full run tries the whole corpus.
+    let step = if std::env::var_os("MAINSTAY_TEST_FULL").is_some() { 1 } else { 20 };
+    let files = names.iter().step_by(step).map(|p| std::fs::read(p).unwrap());
     (decoder.seeds)().into_iter().chain(files).filter(|b| b.len() <= 2048).collect()
 }
 

@@ -68,6 +68,11 @@ fn manifest(world: &World) -> Vec<u8> {
     world.fs.read_all(&Path::new(DIR).join("manifest/CURRENT")).unwrap()
 }
 
+/// Returns the distance between the calls that get a fault. Only a full run tries each call.
+fn step() -> usize {
+    if crate::is_full() { 1 } else { 7 }
+}
+
 fn every_io(kind: FaultKind, then: Then) {
     let seed = 11;
     let acts = trace(seed);
@@ -86,7 +91,7 @@ fn every_io(kind: FaultKind, then: Then) {
     assert!(log.segments_recycled >= 2, "{log:?}");
     let has = |part: &str| calm.fs.files().iter().any(|p| p.display().to_string().contains(part));
     assert!(has("/checkpoint-") && has("/diverged/"), "{:?}", calm.fs.files());
-    for k in 1..=total {
+    for k in (1..=total).step_by(step()) {
         let mut world = World::with_options(seed, options());
         world.fs.fail_at_io(world.fs.io_count() + k, kind);
         let ended = run(&mut world, &acts);
@@ -152,7 +157,7 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
     let total = calm.fs.io_count() - first;
     let mut met = 0;
     let mut ended = 0;
-    for k in 1..=total {
+    for k in (1..=total).step_by(step()) {
         let mut world = World::new(seed);
         world.fs.fail_at_io(world.fs.io_count() + k, kind);
         let what = format!("seed {seed}, no room at I/O {k} of {total}");

@@ -33,3 +33,8 @@ mod table_memory;
 mod tails;
 mod transact;
 mod world;
+
+/// Whether tests repeat as often as they can, as in CI.
+fn is_full() -> bool {
+    std::env::var_os("MAINSTAY_TEST_FULL").is_some()
+}

@@ -219,7 +219,8 @@ fn run(operations: u64, options: Options, threads: bool) -> (Vec<String>, Lsn) {
 #[test]
 fn results_do_not_depend_on_the_options() {
     let mut floors = std::collections::BTreeSet::new();
-    for operations in 0..5 {
+    let traces = if crate::is_full() { 5 } else { 1 };
+    for operations in 0..traces {
         let (want, _) = run(operations, Options { history_window_us: WINDOW_US, ..Options::default() }, false);
         let gone = want.iter().filter(|line| *line == "gone").count();
         assert_eq!(gone, 0, "operations {operations}: what is inside of the window must be there");
@@ -234,7 +235,7 @@ fn results_do_not_depend_on_the_options() {
             assert_eq!(seen.len(), want.len(), "{what}");
         }
     }
-    assert!(floors.len() > 10, "compaction must have dropped history at times of its own: {floors:?}");
+    assert!(floors.len() as u64 > 2 * traces, "compaction must have dropped history at times of its own: {floors:?}");
 }
 
 /// Extreme sizes must not cause failures.

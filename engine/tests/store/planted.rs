@@ -45,7 +45,7 @@ fn trace(seed: u64) {
 
 #[test]
 fn without_a_planted_bug_the_traces_pass() {
-    for seed in 0..200 {
+    for seed in 0..if crate::is_full() { 200 } else { 50 } {
         trace(seed);
     }
 }

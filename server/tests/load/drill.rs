@@ -1,6 +1,6 @@
 //! Runs drills on real processes. They pass when nothing is lost, and fail when they are sabotaged.
 
-use crate::support::{Scratch, mainstay, skip_unless_set};
+use crate::support::{Scratch, mainstay, skip_unless_set, skips_load};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -53,16 +53,25 @@ fn a_primary_crash_loses_nothing_in_quorum_and_sync() {
 
 #[test]
 fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
+    if skips_load() {
+        return;
+    }
     passes(&["primary-crash", "--mode", "async"]);
 }
 
 #[test]
 fn an_async_cluster_fails_over_by_itself_within_its_bound() {
+    if skips_load() {
+        return;
+    }
     passes(&["primary-crash", "--mode", "async", "--max-lag", "100ms", "--repeat", "2"]);
 }
 
 #[test]
 fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
+    if skips_load() {
+        return;
+    }
     passes(&["primary-pause"]);
     #[cfg(target_os = "linux")]
     passes(&["partition"]);
@@ -70,6 +79,9 @@ fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
 
 #[test]
 fn a_rolling_restart_loses_nothing() {
+    if skips_load() {
+        return;
+    }
     passes(&["rolling-restart"]);
 }
 
@@ -100,6 +112,9 @@ fn a_lost_increment_fails_the_drill_of_linked_clusters() {
 
 #[test]
 fn the_strategies_of_recovery_are_compared() {
+    if skips_load() {
+        return;
+    }
     let (code, report) = drill(&["strategies", "--rpo-seconds", "60"]);
     let rows = report["strategies"].as_array().unwrap();
     let reasons = report["runs"].as_array().unwrap().iter().flat_map(|run| run["reasons"].as_array().unwrap());
@@ -113,11 +128,17 @@ fn the_strategies_of_recovery_are_compared() {
 
 #[test]
 fn a_lost_bucket_is_replaced() {
+    if skips_load() {
+        return;
+    }
     passes(&["bucket-loss"]);
 }
 
 #[test]
 fn a_full_disk_and_a_slow_disk_lose_nothing() {
+    if skips_load() {
+        return;
+    }
     for scenario in ["disk-full", "slow-disk"] {
         let (code, report) = drill(&[scenario]);
         if let Some(skipped) = report.get("skipped") {
@@ -150,6 +171,9 @@ fn an_unrecorded_key_fails_the_drill() {
 
 #[test]
 fn a_gap_in_the_archive_fails_the_drill() {
+    if skips_load() {
+        return;
+    }
     // If the deleted object is the newest one, the archive ends early instead of having a gap.
     let reasons = ["the archive lacks", "was archived before the fault, but the restore ended at"];
     // A short interval, so that there are log objects to delete.

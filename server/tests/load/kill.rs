@@ -1,4 +1,4 @@
-//! Kills a single node under load fifty times at random moments. No acknowledged write may be
+//! Kills a single node under load at random moments, fifty times in a full run. No acknowledged write may be
 //! missing, and no deleted key may return.
 
 use std::collections::BTreeMap;
@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
-use crate::support::{Node, PATIENCE, Scratch};
+use crate::support::{Node, PATIENCE, Scratch, is_full};
 use mainstay_client::{Client, ErrorClass};
 use mainstay_engine::rng::{Rng, SeededRng};
 
-const KILLS: u64 = 50;
 const WRITERS: u64 = 8;
 const KEYS: u64 = 40;
 
@@ -62,7 +61,8 @@ async fn fifty_kills_lose_no_write_and_no_delete() {
     let ledger = Ledger::default();
     let rng = SeededRng::new(seed);
     let mut total = 0u64;
-    for round in 0..KILLS {
+    let kills = if is_full() { 50 } else { 10 };
+    for round in 0..kills {
         node.start();
         let endpoints = [node.client.clone()];
         let client = Client::builder().endpoints(&endpoints).timeout(PATIENCE).connect().unwrap();
@@ -85,9 +85,9 @@ async fn fifty_kills_lose_no_write_and_no_delete() {
     }
     node.start();
     let client = Client::connect([node.client.clone()]).unwrap();
-    check(&client, &ledger, seed, KILLS).await;
+    check(&client, &ledger, seed, kills).await;
     node.stop();
-    println!("{total} acknowledged writes survived {KILLS} kills");
+    println!("{total} acknowledged writes survived {kills} kills");
 }
 
 async fn check(client: &Client, ledger: &Ledger, seed: u64, round: u64) {

@@ -1,7 +1,7 @@
 //! Checks the memory that the operating system reports for a node with a small memory limit and
 //! many clients.
 
-use crate::support::{Node, Scratch};
+use crate::support::{Node, Scratch, skips_load};
 use mainstay_client::{Client, ReadOptions, Scan, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -40,6 +40,9 @@ async fn load(endpoint: String, seed: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_respects_its_memory_limit() {
+    if skips_load() {
+        return;
+    }
     let scratch = Scratch::new();
     let mut node = Node::new(&scratch, 1, &[]);
     node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));

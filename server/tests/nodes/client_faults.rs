@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::load::{Load, Outcome};
 use crate::support::proxy::{Fault, Proxy};
-use crate::support::{Cluster, Scratch, until};
+use crate::support::{Cluster, Scratch, is_full, until};
 use mainstay_client::{Breaker, CircuitState, Client, ErrorClass, NodeStats, Operation};
 
 const MS: Duration = Duration::from_millis(1);
@@ -48,7 +48,8 @@ async fn every_write_is_applied_once_while_connections_fail() {
     let (mut cluster, proxies) = start(&scratch).await;
     let addrs: Vec<String> = proxies.iter().map(|p| p.addr.clone()).collect();
     let load = Load::start(&addrs);
-    for round in 0..40 {
+    let rounds = if is_full() { 40 } else { 10 };
+    for round in 0..rounds {
         for proxy in &proxies {
             proxy.set(match choose(9) {
                 0 => Fault::Reset,
@@ -59,7 +60,7 @@ async fn every_write_is_applied_once_while_connections_fail() {
                 _ => Fault::None,
             });
         }
-        if round == 20 {
+        if round == rounds / 2 {
             let lead = cluster.primary().await.node_id;
             cluster.node(lead).kill();
             cluster.node(lead).start();

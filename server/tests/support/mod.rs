@@ -41,6 +41,19 @@ pub fn skip_unless_set(variable: &str, why: &str) {
     skip(why);
 }
 
+/// Whether tests repeat and load as much as they can, as in CI.
+pub fn is_full() -> bool {
+    std::env::var_os("MAINSTAY_TEST_FULL").is_some()
+}
+
+/// Returns whether a test that loads the machine for long is skipped, and reports that. Only a full run has such tests.
+pub fn skips_load() -> bool {
+    if !is_full() {
+        skip("it loads the machine for long; set MAINSTAY_TEST_FULL=1 to run it");
+    }
+    !is_full()
+}
+
 /// A temporary directory for a test. It is kept if the test fails.
 pub struct Scratch(Option<tempfile::TempDir>);
 

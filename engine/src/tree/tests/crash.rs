@@ -23,6 +23,11 @@ fn options() -> Options {
     Options { memtable_bytes: 1 << 10, history_window_us: 300, ..Options::tiny() }
 }
 
+/// Returns the distance between the calls that get a fault. Only a full run (`MAINSTAY_TEST_FULL`) tries each call.
+fn step() -> usize {
+    if std::env::var_os("MAINSTAY_TEST_FULL").is_some() { 1 } else { 7 }
+}
+
 struct World {
     fs: Arc<SimFs>,
     env: Env,
@@ -160,7 +165,7 @@ fn io_count(script: &Script) -> u64 {
 fn a_crash_at_any_call_loses_no_confirmed_record() {
     let script = Script::new(21);
     let count = io_count(&script);
-    for n in 1..=count {
+    for n in (1..=count).step_by(step()) {
         for (kind, harsh) in
             [(FaultKind::CrashBefore, true), (FaultKind::CrashAfter, false), (FaultKind::CrashBefore, false)]
         {
@@ -187,7 +192,7 @@ fn after_a_full_disk_a_retry_succeeds() {
     let script = Script::new(22);
     let count = io_count(&script);
     let mut retried = 0;
-    for n in 1..=count {
+    for n in (1..=count).step_by(step()) {
         let what = format!("no space at call {n} of {count}");
         let world = World::new(n);
         world.fs.fail_at_io(n, FaultKind::NoSpace);
