@@ -1,11 +1,11 @@
-//! The messages and services of gRPC, as clients and other nodes use them.
+//! The messages and services of gRPC, as clients, clients of etcd and other nodes use them.
 
 use std::collections::BTreeSet;
 
 use mainstay_proto::DESCRIPTORS;
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
-use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
 fn describe_field(field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
@@ -16,24 +16,24 @@ fn describe_field(field: &FieldDescriptorProto) -> String {
     format!("{} = {repeated}{kind} {}", field.number(), field.name())
 }
 
+fn describe_enum(list: &EnumDescriptorProto, path: &str, lines: &mut BTreeSet<String>) {
+    lines.extend(list.value.iter().map(|v| format!("enum {path}.{}: {} = {}", list.name(), v.number(), v.name())));
+}
+
 fn describe_message(message: &DescriptorProto, path: &str, lines: &mut BTreeSet<String>) {
     let path = format!("{path}.{}", message.name());
     lines.insert(format!("message {path}"));
     lines.extend(message.field.iter().map(|f| format!("message {path}: {}", describe_field(f))));
     message.nested_type.iter().for_each(|nested| describe_message(nested, &path, lines));
-    assert!(message.enum_type.is_empty(), "{path} contains an enum, which this test does not list");
+    message.enum_type.iter().for_each(|list| describe_enum(list, &path, lines));
 }
 
 fn describe(files: &FileDescriptorSet) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for file in files.file.iter().filter(|f| f.package() == "mainstay.v1") {
+    for file in &files.file {
         let package = file.package();
         file.message_type.iter().for_each(|m| describe_message(m, package, &mut lines));
-        for list in &file.enum_type {
-            let values =
-                list.value.iter().map(|v| format!("enum {package}.{}: {} = {}", list.name(), v.number(), v.name()));
-            lines.extend(values);
-        }
+        file.enum_type.iter().for_each(|list| describe_enum(list, package, &mut lines));
         for service in &file.service {
             for m in &service.method {
                 let stream = |is: bool| if is { "stream " } else { "" };
@@ -53,4 +53,10 @@ fn describe(files: &FileDescriptorSet) -> BTreeSet<String> {
 #[test]
 fn released_messages_are_understood() {
     super::check("messages.txt", &describe(&FileDescriptorSet::decode(DESCRIPTORS).unwrap()));
+}
+
+#[test]
+fn released_messages_of_etcd_are_understood() {
+    let files = FileDescriptorSet::decode(mainstay_proto::etcd::DESCRIPTORS).unwrap();
+    super::check("etcd-messages.txt", &describe(&files));
 }

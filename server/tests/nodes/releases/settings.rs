@@ -11,7 +11,9 @@ fn released_settings_are_accepted() {
     // Some settings need one of these.
     let others = ["config", "print", "--set", "archive.repository=file:///backups", "--set", "tls.cert=node1.crt"];
     for setting in &released {
-        succeed(&[&others[..], &["--set", setting]].concat());
+        let mode: &[&str] =
+            if setting.starts_with("replication.max_lag=") { &["--set", "replication.mode=async"] } else { &[] };
+        succeed(&[&others[..], mode, &["--set", setting]].concat());
     }
     if super::is_recording() {
         let today = json(&["config", "print"], &[0]);
