@@ -10,7 +10,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::web::{exchange, http, request, secure};
-use crate::support::{Cluster, Node, Scratch, skip, succeed, until};
+use crate::support::{Cluster, Node, Scratch, succeed, until};
 
 /// Starts a primary and a learner. They keep their roles, however slow the machine is.
 async fn pair(scratch: &Scratch, prepare: impl Fn(&mut Node)) -> Cluster {
@@ -104,12 +104,9 @@ async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_of_an_earlier_release_is_named_instead() {
-    let Some(released) = std::env::var_os("MAINSTAY_RELEASED_BINARY") else {
-        skip("MAINSTAY_RELEASED_BINARY does not name the binary of a release");
-        return;
-    };
+    let Some(released) = crate::releases::binary("3da5262") else { return };
     let scratch = Scratch::new();
-    let cluster = pair(&scratch, |node| node.binary = released.clone().into()).await;
+    let cluster = pair(&scratch, |node| node.binary.clone_from(&released)).await;
     for method in ["PUT", "GET", "DELETE"] {
         let (code, text) = request(&http(&cluster.nodes[1]), method, "/v1/kv/k", &[], "");
         assert!(code == 503 && text.contains("NOT_PRIMARY") && text.contains(&cluster.nodes[0].client), "{text}");

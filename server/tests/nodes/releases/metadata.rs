@@ -1,4 +1,4 @@
-//! A released node works with the metadata and the leases that only newer nodes write, so they need no new format.
+//! A node of 3da5262 works with the metadata and the leases that only newer nodes write, so they need no new format.
 
 use std::time::Duration;
 
@@ -8,13 +8,10 @@ use crate::support::{BINARY, Cluster, Scratch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_primary_reads_values_with_metadata_and_ends_their_leases() {
-    let Some(released) = std::env::var_os("MAINSTAY_RELEASED_BINARY") else {
-        println!("skipped: MAINSTAY_RELEASED_BINARY does not name the binary of a release");
-        return;
-    };
+    let Some(released) = super::binary("3da5262") else { return };
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
-    cluster.nodes.iter_mut().for_each(|node| node.binary = released.clone().into());
+    cluster.nodes.iter_mut().for_each(|node| node.binary.clone_from(&released));
     cluster.start();
     cluster.settled().await;
     let upgraded = cluster.node(1);

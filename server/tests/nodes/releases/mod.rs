@@ -17,11 +17,45 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use crate::support::{mainstay, skip, succeed, until};
+
 /// The directory with everything that releases left. It is read at run time: a copied target directory would otherwise
 /// use the original checkout.
 fn stored(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap();
     Path::new(&package).join("tests/releases").join(name)
+}
+
+/// Returns the binary of the release with this commit, or `None` if the test must be skipped. `.ci/run` builds them all.
+pub(crate) fn binary(commit: &str) -> Option<PathBuf> {
+    let Some(dir) = std::env::var_os("MAINSTAY_RELEASED_BINARIES") else {
+        skip("MAINSTAY_RELEASED_BINARIES does not name a directory with the binaries of the releases");
+        return None;
+    };
+    let binary = Path::new(&dir).join(format!("mainstay-{commit}"));
+    assert!(binary.is_file(), "{} does not exist", binary.display());
+    Some(binary)
+}
+
+/// Adds the addresses of a cluster and a long timeout to a command.
+fn at<'a>(endpoints: &'a str, command: &'a str) -> Vec<&'a str> {
+    let timeout = (!command.contains("--timeout")).then_some("--timeout=60s");
+    command.split_whitespace().chain(["--endpoints", endpoints]).chain(timeout).collect()
+}
+
+/// Waits until a key has this value.
+async fn until_has(endpoints: &str, key: &str, value: &str) {
+    let command = format!("get {key}");
+    let get = || async { String::from_utf8(mainstay(&at(endpoints, &command)).stdout).unwrap() };
+    until(&format!("{key} to be {value} at {endpoints}"), get, |found| found == value).await;
+}
+
+/// Asserts that two linked clusters copy a new write in each direction.
+async fn check_link(eu: &str, us: &str, value: &str) {
+    for (from, to, key) in [(eu, us, "new/eu"), (us, eu, "new/us")] {
+        succeed(&at(from, &format!("put {key} {value}")));
+        until_has(to, key, value).await;
+    }
 }
 
 fn released(name: &str) -> BTreeSet<String> {

@@ -1,9 +1,15 @@
-//! Rolling upgrades from a release. `MAINSTAY_RELEASED_BINARY` names its binary, which `.ci/run` builds.
+//! Rolling upgrades from the releases that allow them, with the real binary of each.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::support::load::Load;
-use crate::support::{BINARY, Cluster, Scratch, mainstay, succeed};
+use mainstay_proto::etcd::kv_client::KvClient;
+use mainstay_proto::etcd::lease_client::LeaseClient;
+use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+
+use super::{at, check_link};
+use crate::etcd::{self, bytes, channel, prefix};
+use crate::support::load::{Load, Outcome};
+use crate::support::{BINARY, Cluster, Node, Scratch, json, mainstay, succeed, until};
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
 async fn replace(cluster: &mut Cluster, id: u64, binary: impl Into<PathBuf>) {
@@ -24,41 +30,115 @@ fn operate(cluster: &Cluster, round: &str) {
     succeed(&["user", "create", round, "--role", "read-only", "--endpoints", &endpoints]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_loses_nothing_and_can_be_undone_before_it_is_complete() {
-    let Some(released) = std::env::var_os("MAINSTAY_RELEASED_BINARY").map(PathBuf::from) else {
-        println!("skipped: MAINSTAY_RELEASED_BINARY does not name the binary of a release");
-        return;
-    };
-    let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
-    cluster.nodes.iter_mut().for_each(|n| n.binary.clone_from(&released));
-    cluster.start();
+/// Prepares three nodes of a release.
+fn cluster_of(scratch: &Scratch, released: &Path) -> Cluster {
+    let mut cluster = Cluster::new(scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
+    cluster.nodes.iter_mut().for_each(|node| node.binary = released.into());
+    cluster
+}
+
+/// Upgrades two nodes under load, goes back, and then upgrades all. Calls `while_mixed` before it goes back.
+async fn upgrade(cluster: &mut Cluster, released: &Path, while_mixed: impl AsyncFnOnce(&Cluster)) -> Outcome {
     cluster.settled().await;
     let load = Load::start(&cluster.endpoints());
     load.more(100).await;
     for id in [1, 2] {
-        replace(&mut cluster, id, BINARY).await;
+        replace(cluster, id, BINARY).await;
         load.more(100).await;
-        operate(&cluster, &format!("user{id}"));
+        operate(cluster, &format!("user{id}"));
     }
-    // The old node would not enforce it.
-    let quota = mainstay(&["user", "quota", "user1", "--requests", "9", "--endpoints", &cluster.endpoint_list()]);
-    assert!(!quota.status.success(), "{quota:?}");
+    while_mixed(cluster).await;
     for id in [2, 1] {
-        replace(&mut cluster, id, &released).await;
+        replace(cluster, id, released).await;
         load.more(100).await;
     }
-    operate(&cluster, "undone");
+    operate(cluster, "undone");
     for id in [3, 2, 1] {
-        replace(&mut cluster, id, BINARY).await;
+        replace(cluster, id, BINARY).await;
         load.more(100).await;
     }
-    operate(&cluster, "complete");
+    operate(cluster, "complete");
     let written = load.end().await;
-    cluster.settled().await;
+    cluster.whole().await;
     written.check(&cluster.client()).await;
     written.all_succeeded();
     let users = succeed(&["user", "list", "--endpoints", &cluster.endpoint_list()]);
     assert!(["user1", "user2", "undone", "complete"].iter().all(|name| users.contains(name)), "{users}");
+    written
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_from_3da5262_loses_nothing_and_can_be_undone_before_it_is_complete() {
+    let Some(released) = super::binary("3da5262") else { return };
+    let scratch = Scratch::new();
+    let mut cluster = cluster_of(&scratch, &released);
+    cluster.start();
+    let while_mixed = async |cluster: &Cluster| {
+        // The old node would not enforce it.
+        let quota = mainstay(&["user", "quota", "user1", "--requests", "9", "--endpoints", &cluster.endpoint_list()]);
+        assert!(!quota.status.success(), "{quota:?}");
+    };
+    upgrade(&mut cluster, &released, while_mixed).await;
+    cluster.settled().await;
+}
+
+/// The ID of a lease of etcd.
+const LEASE: i64 = 7;
+
+/// Moves the primary to a node, and writes a key with the lease through the etcd port of the next one, which forwards it.
+async fn put_leased(cluster: &Cluster, primary: u64) {
+    if cluster.whole().await.node_id != primary {
+        cluster.client().switch_over(primary).await.unwrap();
+    }
+    let replica = cluster.nodes.iter().find(|node| node.id == primary % 3 + 1).unwrap();
+    let request = PutRequest { key: bytes(format!("leased/{primary}")), lease: LEASE, ..PutRequest::default() };
+    let put = || async { KvClient::new(channel(replica)).put(request.clone()).await };
+    until("a put with the lease", put, Result::is_ok).await.unwrap();
+}
+
+/// Returns the lease of each key that `put_leased` has written.
+async fn leases(node: &Node) -> Vec<i64> {
+    let read = || async { KvClient::new(channel(node)).range(prefix("leased/")).await };
+    until("the keys", read, Result::is_ok).await.unwrap().get_ref().kvs.iter().map(|kv| kv.lease).collect()
+}
+
+/// The linked cluster keeps the old binary.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone() {
+    let Some(released) = super::binary("582d390") else { return };
+    let dirs = [Scratch::new(), Scratch::new()];
+    let mut cluster = cluster_of(&dirs[0], &released);
+    cluster.nodes.iter_mut().for_each(etcd::enable);
+    cluster.start();
+    let mut linked = Cluster::new(&dirs[1], 1, "quorum", &[]);
+    linked.node(1).binary.clone_from(&released);
+    linked.start();
+    let (eu, us) = (cluster.endpoint_list(), linked.endpoint_list());
+    cluster.settled().await;
+    let invitation = cluster.client().invite_link("eu", &[]).await.unwrap();
+    linked.client().join_link(invitation, "us", &[], false).await.unwrap();
+    let grant = LeaseGrantRequest { id: LEASE, ttl: 3600 };
+    LeaseClient::new(channel(&cluster.nodes[0])).lease_grant(grant).await.unwrap();
+    put_leased(&cluster, 1).await;
+
+    let while_mixed = async |cluster: &Cluster| {
+        // Node 3 has the old binary. It forwards to a new primary, and then a new replica forwards to it.
+        for primary in [2, 3] {
+            put_leased(cluster, primary).await;
+            check_link(&eu, &us, &format!("mixed{primary}")).await;
+        }
+        succeed(&at(&eu, "user quota user1 --requests 9"));
+    };
+    let written = upgrade(&mut cluster, &released, while_mixed).await;
+    check_link(&eu, &us, "complete").await;
+    written.check(&linked.client()).await;
+    let users = json(&at(&eu, "user list"), &[0]);
+    assert_eq!(users["users"][3]["quota"]["requests_per_second"], 9, "{users}");
+
+    // The format of the cluster is still that of the release, so its binary can return even now.
+    replace(&mut cluster, 1, &released).await;
+    put_leased(&cluster, 1).await;
+    assert_eq!(leases(&cluster.nodes[1]).await, [LEASE; 3]);
+    LeaseClient::new(channel(&cluster.nodes[1])).lease_revoke(LeaseRevokeRequest { id: LEASE }).await.unwrap();
+    assert_eq!(leases(&cluster.nodes[1]).await, [0; 0]);
 }
