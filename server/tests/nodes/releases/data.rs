@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use crate::support::{Cluster, Node, Scratch, assert_same, read_jsonl, succeed};
 
 /// Unpacks a sample. Returns the exported records.
-fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
+pub(super) fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
     let packed = std::fs::File::open(super::stored(&format!("{release}.tar.zst"))).unwrap();
     let mut tar = Command::new("tar").arg("-xC").arg(scratch.path()).stdin(Stdio::piped()).spawn().unwrap();
     let mut input = tar.stdin.take().unwrap();
@@ -30,7 +30,7 @@ fn without_lease(export: &str) -> BTreeMap<String, String> {
     records
 }
 
-fn check_records(endpoints: &str, expected: &BTreeMap<String, String>) {
+pub(super) fn check_records(endpoints: &str, expected: &BTreeMap<String, String>) {
     assert!(expected.len() > 1000 && expected["last"] == "archived");
     assert_same(expected, &without_lease(&succeed(&["export", "--endpoints", endpoints])));
 }

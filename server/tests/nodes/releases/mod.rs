@@ -1,5 +1,5 @@
 //! What programs may rely on, as of every release: the command line, the messages, the settings, the metrics and the
-//! fields of JSON documents. And what a release has written: see `data` and `upgrade`.
+//! fields of JSON documents. And what a release has written: see `data`, `linked_data` and `upgrade`.
 //!
 //! `server/tests/releases` contains a list of each. A list may only grow: what was released once must work with every
 //! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test -p mainstay --test nodes releases::` adds what is new. Run it
@@ -8,6 +8,7 @@
 mod command_line;
 mod data;
 mod documents;
+mod linked_data;
 mod messages;
 mod metadata;
 mod settings;
