@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs, upgrades and scales the Helm chart with a real kube-apiserver and controller-manager. kubelet.py runs the pods.
 #
-# The first installation uses the chart of the last release.
+# It starts from the charts of the releases, and upgrades each one to the current chart.
 source "$(dirname "$0")/common.sh"
 need kube-apiserver kube-controller-manager kubectl helm jq
 # The oldest versions that the chart allows.
@@ -9,7 +9,6 @@ need_version 1.28 kube-apiserver --version
 need_version 3.0 helm version --short
 export HELM_CACHE_HOME=$dir/helm HELM_CONFIG_HOME=$dir/helm HELM_DATA_HOME=$dir/helm
 chart=$here/../../deploy/helm/mainstay
-RELEASE=3da5262
 
 same() { [ "$1" = "$2" ] || { echo "expected '$2', got '$1'"; return 1; }; }
 ok() { echo "ok: $1 (${SECONDS}s)"; }
@@ -56,14 +55,15 @@ stopped_alone() {
   rm "$dir/stops"
 }
 
-mkdir "$dir/image" "$dir/released"
+mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
-if git -C "$here/../.." archive "$RELEASE:deploy/helm/mainstay" | tar -x -C "$dir/released"; then
-  released=$dir/released
-else
-  echo "left out: the chart of the last release, because the history does not go back to $RELEASE"
-  released=$chart
-fi
+for release in 3da5262 582d390; do
+  mkdir "$dir/$release"
+  if ! git -C "$here/../.." archive "$release:deploy/helm/mainstay" | tar -x -C "$dir/$release"; then
+    echo "left out: the chart of $release, because the history does not go back to it"
+    cp -r "$chart/." "$dir/$release"
+  fi
+done
 {
   "$MAINSTAY" cert create-ca --dir "$dir/tls"
   "$MAINSTAY" cert create-client admin --admin --dir "$dir/tls"
@@ -90,7 +90,7 @@ ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
 
 kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
 echo "settings: { archive.repository: 'file://$dir/orders' }" |
-  helm install orders "$released" --values - --set tlsSecret=orders-tls >/dev/null
+  helm install orders "$dir/3da5262" --values - --set tlsSecret=orders-tls >/dev/null
 eventually runs 3
 eventually at 2 put first value --ack archived
 # The old values lack all keys that are new.
@@ -100,7 +100,17 @@ kubectl get statefulset orders -o json | grep '"134217728"' >/dev/null
 eventually runs 3
 eventually has_members "1:voter 2:voter 3:voter"
 stopped_alone "orders-3 orders-2 orders-1"
-ok "an installation of the last release is upgraded, one pod after the other"
+ok "an installation of 3da5262 is upgraded, one pod after the other"
+
+# The chart of the next release takes over the installation, with its own defaults and the values that were set.
+helm get values orders -o yaml | helm upgrade orders "$dir/582d390" --reset-values --values - >/dev/null
+eventually runs 3
+rm -f "$dir/stops"
+upgrade --set settings.storage.scrub_rate=2MiB
+eventually runs 3
+eventually has_members "1:voter 2:voter 3:voter"
+stopped_alone "orders-3 orders-2 orders-1"
+ok "an installation of 582d390 is upgraded, one pod after the other"
 
 same "$(selected orders-read)" "orders-1 orders-2 orders-3"
 scale 5
