@@ -9,7 +9,7 @@ use crate::support::web::{get, http, request};
 use crate::support::{Cluster, PATIENCE, Scratch, mainstay};
 
 /// Adds a line for each field of a document. A field without a value has no type, so it is left out.
-fn describe(document: &Value, path: &str, lines: &mut BTreeSet<String>) {
+pub(super) fn describe(document: &Value, path: &str, lines: &mut BTreeSet<String>) {
     let kind = match document {
         Value::Null => return,
         Value::Object(fields) => return fields.iter().for_each(|(k, v)| describe(v, &format!("{path}.{k}"), lines)),
@@ -22,7 +22,7 @@ fn describe(document: &Value, path: &str, lines: &mut BTreeSet<String>) {
 }
 
 /// Runs a command and adds the fields of what it prints: one document, or one per line.
-fn run(name: &str, args: &[&str], lines: &mut BTreeSet<String>) {
+pub(super) fn run(name: &str, args: &[&str], lines: &mut BTreeSet<String>) {
     let out = mainstay(&[&name.split(' ').collect::<Vec<_>>()[..], args, &["-o", "json"]].concat());
     let text = if out.stdout.is_empty() { out.stderr } else { out.stdout };
     for document in serde_json::Deserializer::from_slice(&text).into_iter() {
@@ -90,7 +90,7 @@ const REQUESTS: [(&str, &str); 6] = [
 ];
 
 /// Adds the names of the metrics with their labels.
-fn describe_metrics(text: &str, lines: &mut BTreeSet<String>) {
+pub(super) fn describe_metrics(text: &str, lines: &mut BTreeSet<String>) {
     for sample in text.lines().filter(|l| !l.starts_with('#')) {
         let series = sample.rsplit_once(' ').unwrap().0;
         let name = series.split('{').next().unwrap();

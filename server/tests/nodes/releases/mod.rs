@@ -8,6 +8,7 @@
 mod command_line;
 mod data;
 mod documents;
+mod features;
 mod linked_data;
 mod messages;
 mod metadata;
