@@ -105,6 +105,8 @@ async fn zones_spares_and_bounded_loss_keep_their_fields_and_metrics() {
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.newcomer(&scratch, 4, "spare");
     for (node, zone) in cluster.nodes.iter_mut().zip(["a", "a", "b", "c"]) {
+        // The mode will change, and a node that restarts with another one exits.
+        node.args.retain(|arg| arg != "--mode" && arg != "quorum");
         node.args.extend(["--zone".to_owned(), zone.to_owned()]);
     }
     cluster.start();
