@@ -2,5 +2,5 @@ apiVersion: v2
 name: mainstay
 description: A cluster of Mainstay, a replicated key-value store
 type: application
-version: 0.3.0
+version: 0.4.0
 kubeVersion: ">=1.28.0-0"
