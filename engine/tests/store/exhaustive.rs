@@ -157,7 +157,8 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
     let total = calm.fs.io_count() - first;
     let mut met = 0;
     let mut ended = 0;
-    for k in (1..=total).step_by(step()) {
+    // Few calls need space, so a short run tries more of them.
+    for k in (1..=total).step_by(step().min(3)) {
         let mut world = World::new(seed);
         world.fs.fail_at_io(world.fs.io_count() + k, kind);
         let what = format!("seed {seed}, no room at I/O {k} of {total}");
