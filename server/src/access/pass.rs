@@ -116,8 +116,8 @@ impl PipelinePass {
         }
     }
 
-    /// Counts a request of this size, applies the quota, and authorizes it. Returns how long it has to wait. After a wait, call
-    /// [`Self::refresh`] and [`Self::authorize`].
+    /// Counts a request of this size, applies the quota, and authorizes it. Returns how long it has to wait. A request that
+    /// waits is not authorized yet: call [`Self::refresh`] and [`Self::authorize`] after the wait.
     ///
     /// # Errors
     /// `QuotaExceeded`, and those of [`Caller::authorize`].
@@ -135,7 +135,10 @@ impl PipelinePass {
         // A write that the client gives up while it waits would have an unknown outcome.
         let patience = timeout.map_or(WAIT_MAX, |timeout| WAIT_MAX.min(timeout / 2));
         let wait = self.tally.admit(bytes, true, patience)?;
-        self.authorize(action, keys)?;
+        // A forbidden request must wait, too. Otherwise its debt would get the next ones refused.
+        if wait.is_zero() {
+            self.authorize(action, keys)?;
+        }
         Ok(wait)
     }
 

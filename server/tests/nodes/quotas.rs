@@ -193,3 +193,16 @@ async fn an_open_scan_is_in_flight_and_a_watch_is_not() {
     check_refusal(&place.run("user quota nobody --requests 7", mainstay), "no user", 1, &["there is no user"]);
     check_refusal(&place.run("user quota noisy", mainstay), "no limit", 2, &["--requests"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forbidden_request_waits_for_the_quota_so_that_the_next_one_is_not_refused() {
+    let place = Place::new(1).await;
+    place.cluster.client().create_user("noisy", "read-write", &[b"own/".to_vec()], true).await.unwrap();
+    place.quota("--requests 4").await;
+    let client = place.builder(&place.noisy).no_retries().connect().unwrap();
+    // That is more than a burst and the longest wait together.
+    for _ in 0..12 {
+        assert_eq!(client.put("other", "v").await.unwrap_err().code(), "PERMISSION_DENIED");
+    }
+    client.put("own/k", "v").await.unwrap();
+}
