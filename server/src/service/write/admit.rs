@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
-use mainstay_engine::store::Store;
+use mainstay_engine::store::{Store, WriteId};
 use mainstay_replication::driver::RoleName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::backlog::Backlog;
+use super::session;
 use crate::config::Config;
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
@@ -63,6 +64,7 @@ pub struct Demand {
     /// Whether the client wants to wait until the write is archived.
     pub(super) needs_archive: bool,
     pub(super) is_empty: bool,
+    pub(super) id: WriteId,
 }
 
 impl Demand {
@@ -74,8 +76,8 @@ impl Demand {
 
     /// Describes a write of about this many bytes. It is not executed after the deadline.
     #[must_use]
-    pub const fn new(source: Source, bytes: usize, deadline: Instant) -> Self {
-        Self { source, bytes, deadline, needs_archive: false, is_empty: false }
+    pub fn new(source: Source, bytes: usize, deadline: Instant) -> Self {
+        Self { source, bytes, deadline, needs_archive: false, is_empty: false, id: WriteId::default() }
     }
 }
 
@@ -180,8 +182,12 @@ impl Service {
                 return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
             }
             // Even a write that changes nothing answers from the data, for example when a condition fails.
-            if demand.source == Source::Client {
-                self.stamps.check_joined(|| store.view())?;
+            // A repeated write only gets its first answer again.
+            if demand.source == Source::Client
+                && let Err(joining) = self.stamps.check_joined(|| store.view())
+                && !session::is_in_log(store, epoch, demand.id)
+            {
+                return Err(joining);
             }
             Ok(Admitted { store, epoch, deadline: demand.deadline, permits })
         };

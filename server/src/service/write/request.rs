@@ -166,6 +166,7 @@ impl Write {
         let mut demand = Demand::new(self.source, bytes, self.deadline);
         demand.needs_archive = self.ack == Ack::Archived;
         demand.is_empty = self.batch.is_empty() && !self.has_results();
+        demand.id = self.id;
         demand
     }
 

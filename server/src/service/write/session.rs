@@ -6,7 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use mainstay_engine::store::{Newest, WriteId};
+use mainstay_engine::batch::Batch;
+use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::{Epoch, Position};
 use parking_lot::Mutex;
 
@@ -60,6 +61,12 @@ impl Sessions {
     }
 }
 
+/// Whether an earlier attempt has appended a write.
+pub(super) fn is_in_log(store: &Store, epoch: Epoch, id: WriteId) -> bool {
+    let look = |newest: &Newest| Ok((None::<Batch>, matches!(earlier_attempt(newest, id), Ok(Some(_)))));
+    id.session != 0 && store.transact(WriteId::default(), epoch, look).is_ok_and(|looked| looked.result)
+}
+
 /// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, or another one
 /// with this number.
 pub(super) fn earlier_attempt(newest: &Newest, id: WriteId) -> Result<Option<Position>, Abort> {
@@ -85,8 +92,7 @@ pub(super) fn earlier_attempt(newest: &Newest, id: WriteId) -> Result<Option<Pos
 
 #[cfg(test)]
 mod tests {
-    use mainstay_engine::batch::Batch;
-    use mainstay_engine::store::{Identity, Store};
+    use mainstay_engine::store::Identity;
     use mainstay_engine::{ClusterId, Env, Options, TimelineId};
 
     use super::*;

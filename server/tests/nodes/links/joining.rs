@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::Region;
 use crate::etcd;
 use crate::support::Cluster;
+use crate::support::web::{http, request};
 
 /// Returns an address that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
 async fn only_for_the_join(node: String) -> String {
@@ -36,12 +37,15 @@ async fn a_joining_cluster_answers_no_write_from_its_old_data() {
     })
     .await;
     us.client.put("old", "text").await.unwrap();
+    let node = &us.cluster.nodes[0];
+    let increment = || request(&http(node), "POST", "/v1/kv/n?increment=5", &["idempotency-key: once"], "");
+    let first = increment();
+    assert_eq!(first.0, 200, "{first:?}");
     let mut invitation = eu.invite().await;
     invitation.contact.as_mut().unwrap().addresses = vec![only_for_the_join(eu.cluster.nodes[0].client.clone()).await];
     us.join(&invitation, true).await.unwrap();
     assert!(us.list().await.joining);
 
-    let node = &us.cluster.nodes[0];
     let hasty = Client::builder().endpoints([&node.client]).no_retries().connect().unwrap();
     // The last two would fail because of the old value, and so change nothing.
     let put = || Write::new().put("new", "value");
@@ -56,6 +60,8 @@ async fn a_joining_cluster_answers_no_write_from_its_old_data() {
     let answer = KvClient::new(etcd::channel(node)).txn(TxnRequest { success, ..Default::default() }).await;
     assert_eq!(answer.unwrap_err().code(), tonic::Code::Unavailable);
 
+    // A repeated write gets its first answer.
+    assert_eq!(increment(), first);
     // Users and leases are no data of the group.
     us.client.create_user("app", "read-only", &[], false).await.unwrap();
     us.client.lease(Duration::from_secs(60)).await.unwrap();
