@@ -27,6 +27,13 @@ pub fn free_port() -> u16 {
     mainstay::drill::ports::unused(1).unwrap()[0]
 }
 
+/// Whether each thread of a process has stopped, or is in a system call that it cannot leave without stopping.
+fn is_stopped(pid: &str) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+    states.all(|status| !status.contains("State:\tR") && !status.contains("State:\tS"))
+}
+
 /// Reports that the current test is skipped, and why.
 pub fn skip(why: &str) {
     let line = format!("skipped {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
@@ -177,6 +184,12 @@ impl Node {
     pub fn signal(&self, name: &str) {
         let pid = self.child.as_ref().unwrap().id().to_string();
         assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
+        // A process goes on until one of its threads is scheduled and takes the signal. On a busy machine, that takes a while.
+        let end = Instant::now() + PATIENCE;
+        while name == "-STOP" && !is_stopped(&pid) {
+            assert!(Instant::now() < end, "node {} does not stop", self.id);
+            std::thread::yield_now();
+        }
     }
 
     pub fn pid(&self) -> u32 {
