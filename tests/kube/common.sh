@@ -40,7 +40,8 @@ spawn() {
   disown
 }
 
-has_ended() { ! ps -o stat= -p "$1" | grep -qv Z; }
+# A process keeps its ports until its last thread has ended.
+has_ended() { ! ps -L -o stat= -p "$1" | grep -qv Z; }
 
 # crash NAME: kills a program, and waits for its end.
 crash() {
