@@ -24,6 +24,15 @@ pub const OUTSTANDING_WRITES_MAX: usize = 1 << 14;
 /// and the new history never have the same LSN \[I11\].
 pub const TIMELINE_LSN_JUMP: u64 = 1 << 32;
 
+/// Returns where a timeline begins that continues a log after `last`: far above `used`, the highest LSN that other timelines are
+/// known to have reached.
+#[must_use]
+pub const fn first_lsn_of_timeline(last: crate::Lsn, used: crate::Lsn) -> crate::Lsn {
+    // Whole jumps, so that records can be counted across them. At least half a jump is left for unknown records.
+    let jumps = 1 + used.0.saturating_sub(last.0).saturating_add(TIMELINE_LSN_JUMP / 2) / TIMELINE_LSN_JUMP;
+    crate::Lsn(last.0.saturating_add(jumps.saturating_mul(TIMELINE_LSN_JUMP)))
+}
+
 /// Returns the number of records after LSN `older` up to LSN `newer`, taking new timelines into account. Exact for
 /// fewer than [`TIMELINE_LSN_JUMP`] records.
 #[must_use]

@@ -6,10 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::batch::Keyspace;
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::exec::{Progress, Wake, Worker, WorkerThread};
-use crate::limits::{Options, TIMELINE_LSN_JUMP};
+use crate::limits::{Options, first_lsn_of_timeline};
 use crate::log::Log;
 use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{Record, TimelineStart};
@@ -98,6 +99,14 @@ impl Builder {
         self.tree.applied()
     }
 
+    /// Returns the value of a key with its envelope, as of the last record.
+    ///
+    /// # Errors
+    /// Those of the tree.
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.tree.get_with(keyspace, key, |_, envelope| envelope.to_vec())
+    }
+
     /// Applies one record.
     ///
     /// # Errors
@@ -142,9 +151,7 @@ impl Builder {
         let log = self.create_log()?;
         let landed = log.last();
         let start = TimelineStart { cluster: identity.cluster, timeline: identity.timeline, parent, fork: landed.lsn };
-        // Whole jumps, so that records can be counted across them. At least half a jump is left for unknown records.
-        let jumps = 1 + used.0.saturating_sub(landed.lsn.0).saturating_add(TIMELINE_LSN_JUMP / 2) / TIMELINE_LSN_JUMP;
-        let first = Lsn(landed.lsn.0.saturating_add(jumps.saturating_mul(TIMELINE_LSN_JUMP)));
+        let first = first_lsn_of_timeline(landed.lsn, used);
         let first = log.append_timeline(epoch, self.env.clock.wall(), &start, first)?;
         // No table may be ahead of the log.
         log.sync_to(first.lsn)?;

@@ -1,7 +1,8 @@
 //! The clock of the cluster, which gives records their commit timestamps.
 //!
 //! It continues with the monotonic clock of whichever node is the primary, so that a failover neither ends locks and
-//! sessions early nor lets them last longer. Wall clocks only steer it: it moves toward a target by at most 0.1 %.
+//! sessions early nor lets them last longer. Wall clocks only steer it: it moves toward a target by at most 0.1 %. Only an
+//! operator can let it run 10 % slow, until it is no longer ahead.
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,6 +12,8 @@ use crate::lsn::{CommitTs, Position};
 
 /// The clock runs faster or slower than the monotonic clock by at most 1/1000, until it agrees with its target.
 const SLEW: u32 = 1000;
+/// A clock that is being corrected runs slower by 1/10.
+const SLOWDOWN: u32 = 10;
 /// A store without a target from outside reads its wall clock this often.
 const WALL_PERIOD: Duration = Duration::from_secs(1);
 
@@ -40,6 +43,10 @@ pub(super) struct ClusterClock {
     target: Option<Reading>,
     /// Whether the target came from outside, and not from the own wall clock.
     is_steered: bool,
+    /// Whether the clock runs slow until it has reached its target.
+    is_slowed: bool,
+    /// The clock has not run slow after this time.
+    slowed_until: Duration,
 }
 
 impl ClusterClock {
@@ -71,9 +78,13 @@ impl ClusterClock {
     fn read(&mut self, at: Duration) -> Option<CommitTs> {
         let now = self.now?;
         let free = now.later(at);
-        let slew = at.saturating_sub(now.at) / SLEW;
+        let passed = at.saturating_sub(now.at);
         let aim = self.target.map_or(free, |t| t.later(at));
-        let time = aim.clamp(free.saturating_sub(slew), free.saturating_add(slew));
+        let slower = passed / if self.is_slowed { SLOWDOWN } else { SLEW };
+        let time = aim.clamp(free.saturating_sub(slower), free.saturating_add(passed / SLEW));
+        if self.is_slowed {
+            (self.is_slowed, self.slowed_until) = (time > aim, time);
+        }
         self.now = Some(Reading { time, at: at.max(now.at) });
         Some(micros(time))
     }
@@ -111,6 +122,29 @@ impl Store {
     pub fn set_time(&self, primary: CommitTs) {
         let at = self.env.clock.monotonic();
         self.cluster_clock().set(primary, at);
+    }
+
+    /// Lets the clock run 10 % slow until it has reached its target, or ends that. It never goes back.
+    pub fn slow_down_time(&self, is_slowed: bool) {
+        let at = self.env.clock.monotonic();
+        let mut clock = self.cluster_clock();
+        // Until now, the clock has run as before.
+        clock.read(at);
+        clock.is_slowed = is_slowed;
+    }
+
+    /// Whether the clock runs slow because of [`Store::slow_down_time`].
+    #[must_use]
+    pub fn is_time_slowed(&self) -> bool {
+        self.cluster_clock().is_slowed
+    }
+
+    /// Returns how long ago the cluster had this time, at most. More time has passed than a slowed clock shows.
+    #[must_use]
+    pub fn time_since(&self, ts: CommitTs) -> Duration {
+        let now = self.time();
+        let slowed = micros(self.cluster_clock().slowed_until).0.saturating_sub(ts.0);
+        Duration::from_micros(now.0.saturating_sub(ts.0).saturating_add(slowed.div_ceil(u64::from(SLOWDOWN) - 1)))
     }
 
     /// Notes the commit timestamp of a record from the primary.
@@ -175,6 +209,18 @@ mod tests {
             clock.read(at(us));
         }
         assert_eq!(clock.read(at(1_000_000)), Some(CommitTs(1_001_000)));
+    }
+
+    #[test]
+    fn a_slowed_clock_loses_a_tenth_until_it_has_reached_its_target() {
+        let mut clock = ClusterClock::default();
+        clock.set(CommitTs(2 * HOUR), at(0));
+        clock.set_target(CommitTs(HOUR), at(0));
+        clock.is_slowed = true;
+        assert_eq!(clock.read(at(5 * HOUR)), Some(CommitTs(6 * HOUR + HOUR / 2)));
+        assert!(clock.is_slowed);
+        assert_eq!(clock.read(at(11 * HOUR)), Some(CommitTs(12 * HOUR)));
+        assert!(!clock.is_slowed);
     }
 
     #[derive(Clone, Debug)]
