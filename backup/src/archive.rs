@@ -4,6 +4,7 @@
 //! gap that nobody accepted. The archiver stops when it finds a newer epoch or an object that another
 //! history wrote, because then another node is the primary.
 
+mod compare;
 mod end;
 
 use std::collections::BTreeSet;
@@ -27,8 +28,9 @@ use crate::repository::names::{Listing, ObjectName};
 use crate::repository::{Repository, create_document};
 use crate::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline};
 use crate::wal_object::{WalHeader, WalObjectBuilder, WriterId};
+pub use compare::compare_log;
 use end::archive_end;
-pub use end::archived_lsn;
+pub use end::{archived_lsn, last_upload, time_offset};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
@@ -227,7 +229,7 @@ impl Archiver {
     /// the log keeps the records, up to its size limit.
     ///
     /// # Errors
-    /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogGap`, `AboveCommit`, `Probe` if objects in
+    /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in
     /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
     pub async fn run(mut self, shutdown: CancellationToken) -> Result<()> {
         let mut pause = self.options.interval.max(PAUSE_MIN);
@@ -375,6 +377,7 @@ impl Archiver {
         // Without the first check, this object could start a new repository in the place of an unmounted disk. The second
         // one finds out whether the repository disappeared during the upload: then the object must not count.
         self.repository.check_present(self.writer.cluster).await?;
+        self.repository.state_format(&running.access).await?;
         upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
         if let Some((first, last)) = running.gap {
@@ -489,6 +492,14 @@ impl Archiver {
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
         let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };
+        let mut archive = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
+        if let Some(&newest) = archive.epochs.keys().next_back() {
+            self.writer.check_epoch(newest)?;
+        }
+        let end = archive_end(&access, &mut archive, self.writer.timeline, self.archived.get()).await?;
+        // Before the document of this epoch, which would cut off archived records that the log lacks.
+        compare::compare(&access, &archive, self.writer.timeline, end, Arc::clone(&self.source)).await?;
+        let mut documented: BTreeSet<Epoch> = archive.epochs.keys().copied().collect();
         // An epoch that starts a timeline begins before its `EpochStart` record. Its first object writes its document.
         if let Some(prev) = self.options.epoch_start.filter(|prev| prev.epoch < self.writer.epoch)
             && self.committed.get() > prev.lsn
@@ -496,15 +507,11 @@ impl Archiver {
             // The `EpochStart` record must be committed first: if it were truncated, its document would cut off records
             // that stay in the log.
             ensure_epoch(&access, &self.writer, self.writer.epoch, prev, prev.lsn.next(), now).await?;
-        }
-        let mut archive = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
-        if let Some(&newest) = archive.epochs.keys().next_back() {
-            self.writer.check_epoch(newest)?;
+            documented.insert(self.writer.epoch);
         }
         let source = Arc::clone(&self.source);
         let start = blocking(move || Ok(source.start()?)).await?;
-        let known = self.archived.get();
-        let end = match (archive_end(&access, &mut archive, self.writer.timeline, known).await?, timeline.fork_chain) {
+        let end = match (end, timeline.fork_chain) {
             (Some(end), _) => {
                 self.archived.raise(end.lsn);
                 end
@@ -516,7 +523,6 @@ impl Archiver {
             }
             (None, _) => start,
         };
-        let documented = archive.epochs.keys().copied().collect();
         Ok(Some(Running {
             access,
             end,

@@ -137,6 +137,7 @@ async fn upload_base(
     progress: impl Fn(u64, u64) + Send + Sync,
 ) -> Result<BaseInfo> {
     let access = repository.access().await?;
+    repository.state_format(&access).await?;
     let manifest = BlobRef { blake3: ContentHash::of(&source.manifest), bytes: source.manifest.len() as u64 };
     let total = source.tables.iter().map(|t| t.bytes).fold(manifest.bytes, u64::saturating_add);
     let done = AtomicU64::new(0);
@@ -147,8 +148,7 @@ async fn upload_base(
         let table = *table;
         let access = access.clone();
         let fs = Arc::clone(&repository.env().fs);
-        let advance = &advance;
-        let uploaded = &uploaded;
+        let (advance, uploaded) = (&advance, &uploaded);
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
             if access.size(&name).await? == Some(table.bytes) {

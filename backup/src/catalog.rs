@@ -324,6 +324,14 @@ async fn read_bases(
 }
 
 impl Repository {
+    /// Returns an LSN that no timeline in the repository has passed by much. A new timeline begins far above it.
+    ///
+    /// # Errors
+    /// As [`Catalog::load`].
+    pub async fn used_lsn(&self) -> Result<Lsn> {
+        Ok(Catalog::load(self).await?.highest_lsn())
+    }
+
     /// Returns a base backup.
     ///
     /// # Errors

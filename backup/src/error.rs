@@ -183,6 +183,19 @@ pub enum Error {
         /// What does not match.
         what: String,
     },
+    /// The archive has records that the log lacks.
+    #[error("the archive of timeline {timeline} has writes that the log of this node lacks, up to LSN {archived}")]
+    LogBehind {
+        /// The timeline.
+        timeline: TimelineId,
+        /// Epoch of the last record that the repository knows.
+        epoch: Epoch,
+        /// LSN of that record.
+        archived: Lsn,
+    },
+    /// A cluster with a newer version has written data that this program would misread.
+    #[error("the data in {0} needs a newer version of this program; upgrade it")]
+    NewerData(String),
     /// The log returned a record above the commit LSN, which must not be archived \[I9\].
     #[error("the log returned record {lsn}, which is above the commit LSN {committed}")]
     AboveCommit {

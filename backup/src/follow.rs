@@ -45,7 +45,7 @@ impl ArchiveTail {
     /// Returns the encoded records that follow `after`, at most one log object. Returns nothing at the end of the archive.
     ///
     /// # Errors
-    /// `Gap` if records are missing, `UnknownNames` if a newer program may have written them, `Superseded` if the cluster
+    /// `Gap` if records are missing, `UnknownNames` or `NewerData` if they need a newer program, `Superseded` if the cluster
     /// continues on a new timeline, `Ambiguous` if both are written, `Damaged`, or an error of the store.
     pub async fn next(&mut self, after: Lsn) -> Result<Vec<u8>> {
         let next = after.next();
@@ -85,6 +85,9 @@ impl ArchiveTail {
             if !self.is_named {
                 self.check_timeline(&access).await?;
             }
+        }
+        if !pieces.is_empty() {
+            self.repository.check_format(&access).await?;
         }
         pieces.reverse();
         Ok(pieces)

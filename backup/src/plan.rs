@@ -167,6 +167,7 @@ pub async fn plan(repository: &Repository, target: Target, timeline: Option<Time
     let mut planner = Planner { catalog, access };
     let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
     let planned = planner.plan(target, timeline).await;
+    repository.check_format(&planner.access).await?;
     if let Err(Error::Gap { missing }) = &planned
         && let [missing] = missing[..]
         && missing.timeline == timeline

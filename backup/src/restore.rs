@@ -65,13 +65,15 @@ pub struct RestoreOptions {
     pub instant: bool,
     /// Create a standby, which continues on the same timeline. It then follows the archive; see [`crate::follow`].
     pub standby: bool,
+    /// Called with the restored data, before the new timeline begins.
+    pub inspect: Arc<dyn Fn(&Builder) + Send + Sync>,
 }
 
 impl Default for RestoreOptions {
     fn default() -> Self {
         let progress = Arc::new(|_, _, _| ());
         let engine = Options::default();
-        Self { new_cluster: None, progress, engine, instant: false, standby: false }
+        Self { new_cluster: None, progress, engine, instant: false, standby: false, inspect: Arc::new(|_| ()) }
     }
 }
 
@@ -254,7 +256,9 @@ impl Restore<'_> {
         let used = self.plan.used_lsn;
         let fs = Arc::clone(&self.env.fs);
         let work = self.work.to_owned();
+        let inspect = Arc::clone(&self.options.inspect);
         blocking(move || {
+            inspect(&store);
             let ends = if is_standby {
                 let last = store.position();
                 write_atomic(&*fs, &work, STANDBY, b"")?;

@@ -24,6 +24,8 @@ use crate::window::Missing;
 
 /// Number of objects that are read at the same time.
 const PARALLEL_OBJECTS: usize = 4;
+/// Maximum number of further listings while the findings change.
+const LOOKS_MAX: usize = 3;
 
 /// A problem of one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -153,7 +155,9 @@ impl Verifier {
         self.report(object, "is missing");
     }
 
-    async fn run(&mut self, progress: &(impl Fn(u64, u64) + Send + Sync)) -> Result<()> {
+    /// Checks that no document and no log object is missing. Returns the log objects and the base backups.
+    async fn check_names(&mut self) -> Result<(Vec<(WalName, u64)>, Vec<BaseDoc>)> {
+        self.out = Verified::default();
         let timelines: Vec<TimelineDoc> =
             self.documents(Listing::Timelines, |d: &TimelineDoc| (d.cluster, ObjectName::Timeline(d.timeline))).await?;
         let epochs: Vec<EpochDoc> =
@@ -191,7 +195,20 @@ impl Verifier {
                 self.report_gap(archive, gap, &accepted);
             }
         }
-        let mut objects: Vec<_> = archives.into_values().flat_map(|a| a.objects).collect();
+        Ok((archives.into_values().flat_map(|a| a.objects).collect(), bases))
+    }
+
+    async fn run(&mut self, progress: &(impl Fn(u64, u64) + Send + Sync)) -> Result<()> {
+        let (mut objects, mut bases) = self.check_names().await?;
+        // The listings are not from one moment. A running cluster may have added what seems to be missing.
+        let mut before = Vec::new();
+        for _ in 0..LOOKS_MAX {
+            if self.out.findings.is_empty() || self.out.findings == before {
+                break;
+            }
+            before.clone_from(&self.out.findings);
+            (objects, bases) = self.check_names().await?;
+        }
         let contents = contents(&bases);
         self.out.objects = (objects.len() + contents.len()) as u64;
         objects.retain(|(name, _)| self.sample.contains(&ObjectName::Wal(*name)));

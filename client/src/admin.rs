@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use mainstay_proto::v1::{
-    BoundedModeChange, ChangeClusterRequest, CopyFrom, CreateBackupProgress, CreateBackupRequest, ListDamageRequest,
-    ListDamageResponse, ListLostWritesRequest, LostWrites, MaxLag, ModeChange, PromoteRequest, PromoteResponse,
-    RepairTableRequest, RepairTableResponse, RepairTableStart, ScrubProgress, ScrubRequest, StatusRequest,
-    StatusResponse, SwitchOverRequest, WaitArchivedRequest, change_cluster_request, repair_table_request,
+    BoundedModeChange, ChangeClusterRequest, CopyFrom, CorrectTimeRequest, CorrectTimeResponse, CreateBackupProgress,
+    CreateBackupRequest, ListDamageRequest, ListDamageResponse, ListLostWritesRequest, LostWrites, MaxLag, ModeChange,
+    PromoteRequest, PromoteResponse, RepairTableRequest, RepairTableResponse, RepairTableStart, ScrubProgress,
+    ScrubRequest, StatusRequest, StatusResponse, SwitchOverRequest, TurnOffBackupsRequest, WaitArchivedRequest,
+    change_cluster_request, repair_table_request,
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -177,6 +178,25 @@ impl Client {
     pub async fn set_spare_after(&self, time: Duration) -> Result<()> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.change_cluster(change_cluster_request::Change::SpareAfterMs(ms)).await
+    }
+
+    /// Corrects the time of the cluster if it differs from the clocks of its machines. A late one is set forward, so keys may expire
+    /// at once. An early one runs 10 % slow until it is right. With `dry_run`, only returns what would happen.
+    ///
+    /// # Errors
+    /// The cluster has no primary.
+    pub async fn correct_time(&self, dry_run: bool) -> Result<CorrectTimeResponse> {
+        let call = |a: Attempt| async move { a.admin().correct_time(a.request(CorrectTimeRequest { dry_run })).await };
+        Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+    }
+
+    /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
+    ///
+    /// # Errors
+    /// `REFUSED` if the primary has a repository in its own settings.
+    pub async fn turn_off_backups(&self) -> Result<()> {
+        let call = |a: Attempt| async move { a.admin().turn_off_backups(a.request(TurnOffBackupsRequest {})).await };
+        self.at_primary(Kind::Change, call).await.map(drop)
     }
 
     async fn change_cluster(&self, change: change_cluster_request::Change) -> Result<()> {

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::attempt::{Attempt, answer};
 use crate::breaker::Breaker;
+use crate::doubt::Doubts;
 use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::{Fallback, Side};
 use crate::latency::Percentile;
@@ -188,6 +189,7 @@ impl Builder {
             nodes: Nodes::new(limits, breaker),
             sessions: Sessions::default(),
             outcomes: Outcomes::default(),
+            doubts: Doubts::default(),
             leases: Leases::default(),
             budget: Budget::new(),
             read_latency: Percentile::new(SILENCE),
@@ -208,6 +210,7 @@ struct Inner {
     nodes: Nodes,
     sessions: Sessions,
     outcomes: Outcomes,
+    doubts: Doubts,
     leases: Leases,
     budget: Budget,
     /// 95th percentile of the time that reads from any node take.
@@ -268,6 +271,10 @@ impl Client {
 
     pub(crate) fn outcomes(&self) -> &Outcomes {
         &self.inner.outcomes
+    }
+
+    pub(crate) fn doubts(&self) -> &Doubts {
+        &self.inner.doubts
     }
 
     pub(crate) fn leases(&self) -> &Leases {

@@ -64,6 +64,7 @@ mod clock;
 mod cluster;
 mod compare;
 mod diagnose;
+mod doubt;
 mod error;
 mod fallback;
 mod history;
@@ -95,17 +96,18 @@ mod write;
 pub use admin::{BackupProgress, LossPolicy, Scrubbing};
 pub use breaker::{Breaker, CircuitState};
 pub use client::{Builder, Client};
+pub use doubt::InDoubt;
 pub use error::{Current, Error, ErrorClass, Result};
 pub use fallback::Side;
 pub use lease::Lease;
 pub use mainstay_proto::v1::{
     Conflict, Invitation, JoinLinkResponse, LinkStatus, ListConflictsResponse, ListLinksResponse, TakeConflictResponse,
 };
+pub use mainstay_proto::v1::{CorrectTimeResponse, Quota, SetQuotaRequest};
 pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
     ListUsersResponse, LostWrites, MaxLag, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
 };
-pub use mainstay_proto::v1::{Quota, SetQuotaRequest};
 pub use nodes::Limits;
 pub use read::{Consistency, Entries, Entry, Read, ReadOptions, Scan};
 pub use retry::Retry;

@@ -10,6 +10,7 @@ use prost::Message;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
+use crate::fallback::Side;
 use crate::nodes::Kind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::switch::Period;
@@ -129,6 +130,17 @@ impl Write {
         self.request.ack = ack.into();
         self
     }
+
+    /// Lets the acknowledgement also wait until no failover can lose the write. That makes a difference only in mode `async`, where
+    /// the write must then be on a majority of the nodes with data.
+    ///
+    /// [`Written::level`] is `replicated` or `archived`. Servers up to version 0.3.0 answer `committed`, which in mode `async` without a
+    /// bound needs no replica.
+    #[must_use]
+    pub const fn replicated(mut self) -> Self {
+        self.request.replicated = true;
+        self
+    }
 }
 
 /// An acknowledged write.
@@ -138,7 +150,7 @@ pub struct Written {
     pub epoch: u64,
     /// LSN of the write. It is also the new version of the written keys.
     pub lsn: u64,
-    /// The fulfilled condition: `local`, `committed` or `archived`.
+    /// The fulfilled condition: `local`, `committed`, `replicated` or `archived`.
     pub level: String,
     /// Whether the cluster runs with fewer copies than configured.
     pub degraded: bool,
@@ -177,11 +189,24 @@ impl Client {
             );
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
-        let done = match self.fallback() {
+        let mut done = match self.fallback() {
             None => self.at_primary(kind, |a| async move { a.write(request.clone()).await }).await?,
             Some(fallback) => Box::pin(fallback.write(request, write.lease, kind, self.end())).await?,
         };
-        let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented, skipped } = done;
+        // The LSNs of the second cluster are marked, and its epochs are its own.
+        let is_here = self.fallback().is_none() || Side::First.position(done.lsn).is_ok();
+        if request.replicated && done.level == "local" {
+            // An older server has ignored the field.
+            if !is_here || self.until_committed().await.ok() != Some(done.epoch) {
+                let text = "the outcome is unknown: the primary has acknowledged the write, but it may not have reached the replicas";
+                return Err(Error::new(ErrorClass::Indeterminate, "INDETERMINATE", text));
+            }
+            "committed".clone_into(&mut done.level);
+        }
+        if is_here {
+            self.doubts().note(&done);
+        }
+        let v1::WriteResponse { epoch, lsn, level, degraded, commit_ts_us, incremented, skipped, .. } = done;
         let skipped = skipped.into_iter().map(|n| n as usize).collect();
         Ok((Written { epoch, lsn, level, degraded, commit_ts_us, incremented }, skipped))
     }

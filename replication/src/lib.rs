@@ -187,11 +187,13 @@
 //! | `core/voter.rs` | votes, replies to heartbeats, and the read leases that a node grants |
 //! | `core/election.rs` | the pre-vote, the tally, the start of an epoch, and the creation of a cluster |
 //! | `core/primary.rs` | heartbeats, commits, confirmation, and the read leases that a primary holds |
-//! | `core/change.rs`, `core/spare.rs` | proposals, joining, the in-sync set, switchovers and spares |
+//! | `core/change.rs`, `core/spare.rs` | proposals, joining, the in-sync set and spares |
+//! | `core/successor.rs`, `driver/fitness.rs` | which node leads next, and switchovers |
+//! | `core/committed.rs`, `driver/commit_file.rs` | what shows that a disk was set back |
 //! | `core/early_ack.rs`, `driver/early_ack.rs` | mode `async` with a bound |
 //! | `core/zones.rs`, `core/distance.rs`, `core/times.rs` | preferred zones, round trips and the sets of times |
 //! | `core/format.rs` | which format all members can read during an upgrade |
-//! | `core/claim.rs` | whether a node may lead when another cluster continues its data |
+//! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
 //! | `driver/ship.rs`, `driver/follow.rs` | the primary's and the replica's end of a stream |
 //! | `driver/checkpoint.rs`, `driver/staged_copy.rs`, `driver/lost.rs` | a full copy, its installation, and the records that it lacks |

@@ -292,6 +292,12 @@ impl Rule {
         nodes.and(self.voters()).len() * 2 > self.voters().len()
     }
 
+    /// Whether `nodes` contains a majority of the voters with data.
+    #[must_use]
+    pub fn is_majority_of_data(&self, nodes: Set) -> bool {
+        nodes.and(self.data()).len() * 2 > self.data().len()
+    }
+
     /// Whether a record that is durable on exactly these nodes is committed \[I6\]. More nodes never undo a commit.
     #[must_use]
     pub fn commits(&self, durable: Set) -> bool {
@@ -299,7 +305,7 @@ impl Rule {
         let on_primary = || durable.contains_all(self.set(|d| d == self.primary)) && !durable.is_empty();
         match self.commit_mode() {
             Mode::Sync => durable.contains_all(self.in_sync()) && durable.len() >= usize::from(self.min_in_sync).max(1),
-            Mode::Quorum => durable.len() * 2 > self.data().len(),
+            Mode::Quorum => self.is_majority_of_data(durable),
             Mode::SemiSync { k } => on_primary() && durable.len() > usize::from(k),
             Mode::Async => on_primary(),
         }
@@ -360,18 +366,28 @@ impl Rule {
         self.survives(up.and(self.select(|m| !m.zone.is_empty() && m.zone != zone)))
     }
 
-    /// Whether the cluster goes on by itself with just these nodes.
-    fn survives(&self, left: Set) -> bool {
-        let data = left.and(self.data()).len();
-        let primary_left =
-            self.members.iter().any(|m| m.disk == self.primary) && left.contains_all(self.set(|d| d == self.primary));
-        let can_commit = match self.commit_mode() {
+    /// Whether a primary among these nodes can confirm this rule and commit with them alone.
+    #[must_use]
+    pub fn works_with(&self, up: Set) -> bool {
+        self.is_majority(up) && self.can_commit_with(up)
+    }
+
+    fn can_commit_with(&self, up: Set) -> bool {
+        let data = up.and(self.data()).len();
+        match self.commit_mode() {
             // The in-sync set shrinks by itself.
-            Mode::Sync => data >= usize::from(self.min_in_sync).max(1) && self.is_majority(left),
-            Mode::Quorum => data * 2 > self.data().len() && self.is_majority(left),
+            Mode::Sync => data >= usize::from(self.min_in_sync).max(1) && self.is_majority(up),
+            Mode::Quorum => self.is_majority_of_data(up) && self.is_majority(up),
             Mode::SemiSync { k } => data > usize::from(k),
             Mode::Async => data > 0,
-        };
+        }
+    }
+
+    /// Whether the cluster goes on by itself with just these nodes.
+    fn survives(&self, left: Set) -> bool {
+        let primary_left =
+            self.members.iter().any(|m| m.disk == self.primary) && left.contains_all(self.set(|d| d == self.primary));
+        let can_commit = self.can_commit_with(left);
         let may_replace = self.max_lag().is_none() || self.policy.accepts_loss;
         can_commit && (primary_left || (may_replace && self.is_majority(left) && self.is_blocked_by(left)))
     }

@@ -20,7 +20,7 @@ const PROMISE: &str = "PROMISE";
 pub(crate) const AUDIT_FILE: &str = "audit.jsonl";
 
 /// Files that a node writes before it has data.
-const WITHOUT_DATA: [&str; 6] = [LOCK, PROMISE, "PROMISE.tmp", "LOCK", "DISKTEST", "events.jsonl"];
+const WITHOUT_DATA: [&str; 7] = [LOCK, PROMISE, "PROMISE.tmp", "LOCK", "DISKTEST", "COMMITTED", "events.jsonl"];
 
 /// Returns true if the directory contains the data of a node, and false if it is absent or empty.
 ///

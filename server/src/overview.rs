@@ -6,6 +6,7 @@
 mod bounded_loss;
 pub mod links;
 pub mod spares;
+pub mod time;
 mod zones;
 
 use mainstay_client::Client;
@@ -16,6 +17,7 @@ use serde::Serialize;
 
 use crate::format::size;
 pub use bounded_loss::failover_loss_text;
+pub use time::{clocks_differ, time_differs};
 pub use zones::survives_zone_loss;
 
 /// An endpoint and its answer.
@@ -28,6 +30,10 @@ pub struct Overview {
     pub(crate) primary_loss: Option<String>,
     pub(crate) bounded_loss: Option<bounded_loss::Bound>,
     pub(crate) last_failover: Option<bounded_loss::LastFailover>,
+    /// Earlier ones that have lost writes, or may have.
+    pub(crate) earlier_failovers: Vec<bounded_loss::LastFailover>,
+    /// By how much the time of the cluster is ahead of the clocks of its machines.
+    pub(crate) time_offset_ms: Option<i64>,
     pub(crate) archive_lag_ms: Option<u64>,
     pub(crate) archive_lag_records: Option<u64>,
     /// Size of the log that is not yet archived, and the maximum kept for the archive.
@@ -135,6 +141,8 @@ impl Overview {
             primary_loss: lead.map(primary_loss_text),
             bounded_loss: lead.and_then(bounded_loss::bound),
             last_failover: lead.and_then(bounded_loss::last_failover),
+            earlier_failovers: lead.map(bounded_loss::earlier_failovers).unwrap_or_default(),
+            time_offset_ms: lead.and_then(|s| s.time).map(|time| time.offset_ms),
             archive_lag_ms: archive.map(|a| a.lag_ms),
             archive_lag_records: archive.and(lead).map(unarchived),
             archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
@@ -173,16 +181,6 @@ impl Overview {
 }
 
 const NO_PRIMARY: &str = "no primary";
-/// Difference between two clocks that needs attention. Synchronized clocks differ by milliseconds.
-const CLOCKS_DIFFER_MS: u64 = 1000;
-
-/// Says that the clocks of two nodes differ by too much, as far as the node with this status knows.
-#[must_use]
-pub fn clocks_differ(s: &StatusResponse) -> Option<String> {
-    let c = s.clocks.as_ref().filter(|c| c.difference_ms > CLOCKS_DIFFER_MS)?;
-    let difference = size::millis(c.difference_ms);
-    Some(format!("the clock of node {} is {difference} ahead of that of node {}; synchronize them", c.ahead, c.behind))
-}
 
 /// Says until when the older version can return, if the nodes run different ones.
 fn upgrade(answers: &[Answer], lead: Option<&StatusResponse>) -> Option<String> {
@@ -270,6 +268,9 @@ pub fn site_loss(s: &StatusResponse) -> Loss {
     if archive.gone {
         return Loss::Everything("the repository has disappeared");
     }
+    if archive.diverged {
+        return Loss::Unknown("the archive belongs to another history of this cluster");
+    }
     if archive.no_base {
         return Loss::Everything("there is no base backup to restore from");
     }
@@ -339,6 +340,8 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
         return out;
     };
     out.extend(clocks_differ(lead));
+    out.extend(time_differs(lead));
+    out.extend(answers.iter().filter_map(|(_, answer)| backup_problem(answer.as_ref().ok()?, lead)));
     out.extend(bounded_loss::attention(lead));
     out.extend(links::problems(lead));
     if lead.degraded {
@@ -366,6 +369,14 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     out.extend(lead.archive.as_ref().and_then(archive_backlog));
     out.extend(lead.archive.iter().flat_map(objectives_at_risk).flatten());
     out
+}
+
+/// Says why backups would change or stop if another node became the primary.
+fn backup_problem(s: &StatusResponse, lead: &StatusResponse) -> Option<String> {
+    let own = s.archive.as_ref().filter(|_| lead.archive.is_none() && s.role == "replica");
+    let only_here = own.map(|a| format!("it has the repository {}, but the primary has none", a.repository));
+    let problem = Some(s.backup_problem.clone()).filter(|problem| !problem.is_empty()).or(only_here)?;
+    Some(format!("backups depend on whether node {} is the primary: {problem}", s.node_id))
 }
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.

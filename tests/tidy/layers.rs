@@ -27,7 +27,7 @@ const SERVER: [&str; 19] = [
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 8] = [
+const APPENDS: [&str; 10] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
     "links/copy.rs",
@@ -36,7 +36,9 @@ const APPENDS: [&str; 8] = [
     // The node's own records. No client waits for them, and nothing may hold them back: they free space, or keep the archive going.
     "service/expiry.rs",
     "links/upkeep.rs",
+    "admin/losses.rs",
     "archive/known_repository.rs",
+    "archive/settings.rs",
     "archive/standby.rs",
     "archive/test_restore.rs",
 ];

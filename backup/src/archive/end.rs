@@ -6,6 +6,7 @@ use crate::catalog::TimelineArchive;
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::documents::BaseDoc;
+use crate::repository::listing::Listed;
 use crate::repository::names::{Listing, ObjectName};
 use crate::repository::{Repository, read_document};
 use crate::wal_object::{HEADER_BYTES, WalHeader};
@@ -26,6 +27,54 @@ pub async fn archived_lsn(
     Ok(archive_end(&access, &mut archive, timeline, known).await?.map(|end| end.lsn))
 }
 
+/// Returns by how many microseconds the last commit timestamp in the archive of a timeline is after the moment at which the store
+/// received it, by the store's clock. It is a little below zero if the time of the cluster was right, and the archive was not behind.
+///
+/// # Errors
+/// An error of the store, or `Damaged`.
+pub async fn time_offset(repository: &Repository, cluster: ClusterId, timeline: TimelineId) -> Result<Option<i64>> {
+    let access = repository.access().await?;
+    let Some((end, written_us)) = last_upload(&access, cluster, timeline).await? else { return Ok(None) };
+    Ok(Some(end.ts.0.cast_signed().saturating_sub(written_us.cast_signed())))
+}
+
+/// Returns where the archive of a timeline ends, and when the store received that, in microseconds since the Unix epoch.
+///
+/// # Errors
+/// An error of the store, or `Damaged`.
+pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<(Position, u64)>> {
+    let mut archive = TimelineArchive::load(access, cluster, timeline).await?;
+    let end = archive_end(access, &mut archive, timeline, Lsn::ZERO).await?;
+    let Some((end, epoch)) = end.and_then(|end| Some((end, archive.epochs.get(&end.epoch)?))) else { return Ok(None) };
+    let (log, _) = access.list_log(epoch, end.lsn, |_| false).await?;
+    Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| (end, written_us)))
+}
+
+/// Returns the position of the newest base backup of a timeline that can be read.
+pub(super) async fn newest_base(access: &Access, timeline: TimelineId) -> Result<Option<Position>> {
+    let (timelines, _) = access.list(Listing::Timelines).await?;
+    if !timelines.iter().any(|listed| listed.name == ObjectName::Timeline(timeline)) {
+        // A new timeline need not read the base backups of all others.
+        return Ok(None);
+    }
+    next_base(access, &mut access.list(Listing::Bases).await?.0, timeline).await
+}
+
+/// Removes base backups from the end of a listing until one belongs to the timeline. Returns its position.
+async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineId) -> Result<Option<Position>> {
+    // The names of base backups sort by time.
+    while let Some(base) = bases.pop() {
+        match read_document::<BaseDoc>(access, &base.name).await {
+            Ok(base) if base.timeline == timeline => return Ok(Some(base.at.into())),
+            Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => {}
+            // A prune has deleted it.
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the position where the usable archive of a timeline ends.
 ///
 /// This lists only the objects after `known`, or after the newest base backup. The archive may end before that base
@@ -39,19 +88,9 @@ pub(super) async fn archive_end(
     if known > Lsn::ZERO {
         archive.list(access, timeline, known, Lsn::MAX).await?;
     }
-    // The names of base backups sort by time.
     let mut bases = if archive.last().is_some() { Vec::new() } else { access.list(Listing::Bases).await?.0 };
     while archive.last().is_none() && !archive.epochs.is_empty() {
-        let from = match bases.pop() {
-            None => Lsn(1),
-            Some(base) => match read_document::<BaseDoc>(access, &base.name).await {
-                Ok(base) if base.timeline == timeline => base.at.lsn.max(Lsn(1)),
-                Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => continue,
-                // A prune has deleted it.
-                Err(e) if e.is_not_found() => continue,
-                Err(e) => return Err(e),
-            },
-        };
+        let from = next_base(access, &mut bases, timeline).await?.map_or(Lsn(1), |base| base.lsn.max(Lsn(1)));
         archive.list(access, timeline, from, Lsn::MAX).await?;
         if from == Lsn(1) {
             break;

@@ -101,6 +101,16 @@ pub struct RepoDoc {
     pub cipher: Option<String>,
 }
 
+/// `format/<number>.json`: the data needs a program that reads this format of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DataFormatDoc {
+    /// Format version of this document.
+    pub format: u32,
+    /// The format of the cluster.
+    pub data_format: u32,
+}
+
 /// `keys/<number>`: the data keys, encrypted with the operator's key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -350,6 +360,7 @@ pub struct TableRef {
 pub struct TableId(pub u128);
 
 impl Document for RepoDoc {}
+impl Document for DataFormatDoc {}
 impl Document for KeysDoc {}
 impl Document for TimelineDoc {}
 impl Document for EpochDoc {}

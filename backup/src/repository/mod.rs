@@ -5,6 +5,7 @@
 
 pub mod access;
 mod credentials;
+mod data_format;
 mod directory;
 pub mod documents;
 mod encryption;
@@ -18,11 +19,11 @@ mod upload_checksum;
 pub(crate) mod url;
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use mainstay_engine::{ClusterId, Env};
+use mainstay_engine::{ClusterId, Env, TimelineId};
 use object_store::ObjectStore;
 use tokio::sync::OnceCell;
 
@@ -30,11 +31,12 @@ use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use crate::pace::Pace;
 use access::{Access, Created, RetryPolicy};
+pub use data_format::NEWEST_DATA_FORMAT;
 use directory::Directory;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
 pub use encryption::Key;
 use failure::{full_text, kind_of, kind_of_local};
-use names::ObjectName;
+use names::{Listing, ObjectName};
 pub(crate) use probe::new_ulid;
 
 /// Parts of the messages of S3, Google Cloud Storage and Azure that say that a bucket does not exist.
@@ -60,6 +62,9 @@ struct Inner {
     uploads: Pace,
     /// The repository was created earlier, so that writers must not create it again.
     exists: AtomicBool,
+    /// The format of the cluster that writes here, and the newest one that the repository is known to state.
+    data_format: OnceLock<Arc<AtomicU32>>,
+    stated_format: AtomicU32,
 }
 
 /// A repository. Clones are cheap, and opening one does no I/O.
@@ -116,6 +121,9 @@ impl Repository {
             max_rate: None,
             uploads: Pace::new(0),
             exists: AtomicBool::new(false),
+            data_format: OnceLock::new(),
+            // Every program reads the first format.
+            stated_format: AtomicU32::new(1),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -179,6 +187,16 @@ impl Repository {
             (Err(e), _) => return Err(e),
         };
         Ok(self.inner.access.get_or_init(|| async { access }).await.clone())
+    }
+
+    /// Lists the timelines in the order in which the store received their documents. This needs no key.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn timelines_by_age(&self) -> Result<Vec<TimelineId>> {
+        let (mut listed, _) = self.stored(false).await?.list(Listing::Timelines).await?;
+        listed.sort_by_key(|l| l.written_us);
+        Ok(listed.iter().filter_map(|l| if let ObjectName::Timeline(t) = l.name { Some(t) } else { None }).collect())
     }
 
     /// Returns access to the objects as they are stored.

@@ -154,6 +154,8 @@ pub enum ObjectName {
     Repo,
     /// The data keys of an encrypted repository.
     Keys(u64),
+    /// Says that the data needs a program which reads this format of a cluster. Never deleted.
+    DataFormat(u32),
     /// The document that says how a timeline began.
     Timeline(TimelineId),
     /// The start of an epoch on a timeline. Never deleted.
@@ -181,6 +183,7 @@ impl fmt::Display for ObjectName {
         match self {
             ObjectName::Repo => f.write_str("repo.json"),
             ObjectName::Keys(n) => write!(f, "keys/{n:016x}"),
+            ObjectName::DataFormat(n) => write!(f, "format/{n}.json"),
             ObjectName::Timeline(t) => write!(f, "timeline/{t}.json"),
             ObjectName::Epoch(t, e) => write!(f, "fence/{t}/{:016x}.json", e.0),
             ObjectName::Gap(t, first, last) => write!(f, "gap/{t}/{:016x}-{:016x}.json", first.0, last.0),
@@ -203,6 +206,7 @@ impl ObjectName {
         let name = match *parts.as_slice() {
             ["repo.json"] => ObjectName::Repo,
             ["keys", n] => ObjectName::Keys(hex_u64(n)?),
+            ["format", n] => ObjectName::DataFormat(n.strip_suffix(".json")?.parse().ok()?),
             ["timeline", t] => ObjectName::Timeline(TimelineId(hex_u64(t.strip_suffix(".json")?)?)),
             ["fence", t, e] => ObjectName::Epoch(TimelineId(hex_u64(t)?), Epoch(hex_u64(e.strip_suffix(".json")?)?)),
             ["gap", t, range] => {

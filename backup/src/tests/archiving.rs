@@ -8,8 +8,10 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{archive_all, archiver, drain, options, primary};
 use crate::WriterId;
-use crate::archive::{ArchiverOptions, ArchiverState, Step, archived_lsn};
+use crate::archive::{ArchiverOptions, ArchiverState, Step, archived_lsn, compare_log};
 use crate::error::Error;
+use crate::follow::ArchiveTail;
+use crate::repository::NEWEST_DATA_FORMAT;
 use crate::repository::documents::Cause;
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, range_of, remove, repository, ts_of,
@@ -160,17 +162,54 @@ async fn a_deposed_primary_stops_at_the_new_epoch_and_readers_ignore_what_it_wro
 }
 
 #[tokio::test]
-async fn a_new_epoch_cuts_off_what_a_deposed_primary_archived_before() {
-    let store = FaultStore::new(1);
+async fn a_log_that_was_set_back_adds_nothing_to_the_archive() {
     let common = History::new().epoch(1, 20);
-    // The old primary archives the records 1 to 30. The last ten of them are a fork.
-    archive_all(&store, &common.clone().fork(1, 10), primary(1), 1 << 20).await;
-    let new = common.clone().epoch(2, 15);
-    let log = MemoryLog::new(&new);
-    let start = ArchiverOptions { epoch_start: Some(common.position(20)), ..options(1 << 20) };
-    let mut primary = archiver(&store, &log, primary(2), Lsn(35), start);
-    drain(&mut primary.archiver).await.unwrap();
-    assert_eq!(contiguous(&store, 35).await, [(1, 20), (21, 35)]);
+    let archived = common.clone().fork(1, 10);
+    // The archive has one epoch, or the log repeats the number of the second one. The log may have more records than the archive.
+    for (archived, epoch, records) in
+        [(archived.clone(), 1, 3), (archived.epoch(2, 1), 2, 3), (common.clone().epoch(1, 1), 1, 15)]
+    {
+        let store = FaultStore::new(1);
+        archive_all(&store, &archived, primary(epoch), 1 << 20).await;
+        let before = (names(&store, "fence").await, names(&store, "wal").await);
+        let own = common.clone().epoch(2, records);
+        let start = ArchiverOptions { epoch_start: Some(common.position(20)), ..options(1 << 20) };
+        let mut r = archiver(&store, &MemoryLog::new(&own), primary(2), own.end().lsn, start);
+        let error = r.archiver.step().await.unwrap_err();
+        assert!(matches!(error, Error::LogBehind { archived: lsn, .. } if lsn == archived.end().lsn), "{error}");
+        assert_eq!(r.archived.get(), Lsn::ZERO, "no write of this log counts as archived");
+        assert_eq!((names(&store, "fence").await, names(&store, "wal").await), before);
+    }
+}
+
+#[tokio::test]
+async fn a_base_backup_shows_that_a_log_was_set_back() {
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, 20);
+    archive_all(&store, &history.cut(10), WRITER, 1 << 20).await;
+    super::opaque_base(&store, history.position(15), WRITER).await;
+    let compare = async |log: History| compare_log(&repository(&store), CLUSTER, T1, MemoryLog::new(&log)).await;
+    assert!(matches!(compare(history.cut(12)).await, Err(Error::LogBehind { archived: Lsn(15), .. })));
+    compare(history.from(17)).await.unwrap();
+    compare(history).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_repository_states_the_format_of_its_data_and_older_readers_refuse_it() {
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, 20);
+    archive_all(&store, &history, WRITER, 1 << 20).await;
+    super::opaque_base(&store, history.position(5), WRITER).await;
+    for (format, is_read) in [(NEWEST_DATA_FORMAT, true), (NEWEST_DATA_FORMAT + 2, false)] {
+        let writer = repository(&store);
+        writer.follow_data_format(Arc::new(format.into()));
+        writer.state_format(&writer.access().await.unwrap()).await.unwrap();
+        let planned = crate::plan(&repository(&store), crate::Target::Latest, None).await.map(drop);
+        let followed = ArchiveTail::new(repository(&store), CLUSTER, T1).next(Lsn(5)).await.map(drop);
+        for result in [planned, followed] {
+            assert!(if is_read { result.is_ok() } else { matches!(result, Err(Error::NewerData(_))) }, "{result:?}");
+        }
+    }
 }
 
 /// The first record of a timeline comes before the `EpochStart` record, but has the same epoch.
@@ -222,7 +261,7 @@ async fn a_log_with_another_history_stops_the_archiver() {
     archive_all(&store, &History::new().epoch(1, 10).fork(1, 2), WRITER, 1 << 20).await;
     let log = MemoryLog::new(&History::new().epoch(1, 20));
     let mut r = archiver(&store, &log, WRITER, Lsn(20), options(1 << 20));
-    assert!(matches!(r.archiver.step().await, Err(Error::Diverged { after: Lsn(12), .. })));
+    assert!(matches!(r.archiver.step().await, Err(Error::LogBehind { archived: Lsn(12), .. })));
 }
 
 #[tokio::test]

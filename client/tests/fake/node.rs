@@ -326,6 +326,20 @@ impl Admin for FakeApi {
         Err(Status::unimplemented(""))
     }
 
+    async fn correct_time(
+        &self,
+        _: Request<v1::CorrectTimeRequest>,
+    ) -> Result<Response<v1::CorrectTimeResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn turn_off_backups(
+        &self,
+        _: Request<v1::TurnOffBackupsRequest>,
+    ) -> Result<Response<v1::TurnOffBackupsResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn switch_over(&self, _: Request<v1::SwitchOverRequest>) -> Result<Response<v1::SwitchOverResponse>, Status> {
         Err(Status::unimplemented(""))
     }

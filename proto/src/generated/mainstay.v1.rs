@@ -186,6 +186,10 @@ pub struct WriteRequest {
     /// Number of the write in its session. It must be higher than that of the write before.
     #[prost(uint64, tag = "5")]
     pub sequence: u64,
+    /// Also wait until no failover can lose the write. That makes a difference only in mode async, where the write must then be on
+    /// a majority of the nodes with data. Releases up to 0.3.0 ignore this field, so check `level` in the response.
+    #[prost(bool, tag = "6")]
+    pub replicated: bool,
 }
 /// The acknowledgement of a write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -194,7 +198,7 @@ pub struct WriteResponse {
     pub epoch: u64,
     #[prost(uint64, tag = "2")]
     pub lsn: u64,
-    /// The fulfilled condition: "local", "committed" or "archived".
+    /// The fulfilled condition: "local", "committed", "replicated" or "archived".
     #[prost(string, tag = "3")]
     pub level: ::prost::alloc::string::String,
     /// Whether the cluster runs with fewer copies than configured.
@@ -209,6 +213,9 @@ pub struct WriteResponse {
     /// The rewrites that were skipped because their lease has ended. The first rewrite has the number 0.
     #[prost(uint32, repeated, tag = "7")]
     pub skipped: ::prost::alloc::vec::Vec<u32>,
+    /// The writes of this epoch are committed at least up to here. 0: not known.
+    #[prost(uint64, tag = "8")]
+    pub commit_lsn: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseRequest {
@@ -2891,9 +2898,12 @@ pub struct StatusResponse {
     /// On a primary with such a bound: writes up to here may be acknowledged, although they are not committed yet.
     #[prost(uint64, tag = "61")]
     pub acknowledged_lsn: u64,
-    /// On a primary that took over without the former one: what that may have lost.
+    /// On a primary: what the last failover without the former primary may have lost.
     #[prost(message, optional, tag = "62")]
     pub failover_loss: ::core::option::Option<FailoverLoss>,
+    /// On a primary: earlier failovers that have lost writes, or may have. The newest one is first.
+    #[prost(message, repeated, tag = "63")]
+    pub earlier_losses: ::prost::alloc::vec::Vec<FailoverLoss>,
     /// Tables and log files that are known to be damaged.
     #[prost(uint64, tag = "24")]
     pub damaged_files: u64,
@@ -2929,7 +2939,47 @@ pub struct StatusResponse {
     /// The two nodes whose wall clocks differ the most. Absent if this node knows only its own clock.
     #[prost(message, optional, tag = "35")]
     pub clocks: ::core::option::Option<ClockDifference>,
+    /// On a primary: how the time of the cluster relates to the clocks of its machines.
+    #[prost(message, optional, tag = "36")]
+    pub time: ::core::option::Option<ClusterTime>,
+    /// In mode sync, the minimum number of copies of an acknowledged write.
+    #[prost(uint32, tag = "37")]
+    pub min_in_sync: u32,
+    /// Why backups would change or stop if this node became the primary. Empty if they would not, and on the primary.
+    #[prost(string, tag = "38")]
+    pub backup_problem: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterTime {
+    /// By how much it is ahead of the median of the machines' clocks. Negative if it is behind.
+    #[prost(sint64, tag = "1")]
+    pub offset_ms: i64,
+    /// Whether it runs 10 % slow until it is right.
+    #[prost(bool, tag = "2")]
+    pub slowed: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CorrectTimeRequest {
+    /// Only say what would happen.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CorrectTimeResponse {
+    /// As in `ClusterTime`, before the correction.
+    #[prost(sint64, tag = "1")]
+    pub offset_ms: i64,
+    /// Number of keys that expire at once because the time is set forward.
+    #[prost(uint64, tag = "2")]
+    pub expiring_keys: u64,
+    /// The count has ended at its limit, so there may be more.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TurnOffBackupsRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TurnOffBackupsResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClockDifference {
     #[prost(uint64, tag = "1")]
@@ -2984,6 +3034,14 @@ pub struct FailoverLoss {
     /// The records that only it had, acknowledged or not. Absent until it has returned.
     #[prost(uint64, optional, tag = "3")]
     pub records: ::core::option::Option<u64>,
+    /// It has returned with less than it had on its disk, so the number of records stays unknown.
+    #[prost(bool, tag = "4")]
+    pub set_back: bool,
+    /// The node that took over, and when, in microseconds since the Unix epoch. 0: not known.
+    #[prost(uint64, tag = "5")]
+    pub to_node_id: u64,
+    #[prost(uint64, tag = "6")]
+    pub time_us: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyStatus {
@@ -3108,6 +3166,9 @@ pub struct ArchiveStatus {
     /// Commit timestamp of the last archived record, or 0 if it is not known.
     #[prost(uint64, tag = "17")]
     pub archived_ts_us: u64,
+    /// The archive has writes that the log lacks, so nothing is archived until an operator decides. `last_error` explains it.
+    #[prost(bool, tag = "18")]
+    pub diverged: bool,
 }
 /// A restore of the newest backup into a scratch directory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3630,6 +3691,56 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mainstay.v1.Admin", "ChangeCluster"));
             self.inner.unary(req, path, codec).await
         }
+        /// Corrects the time of the cluster if it differs from the clocks of its machines.
+        pub async fn correct_time(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CorrectTimeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectTimeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/CorrectTime",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "CorrectTime"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
+        pub async fn turn_off_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TurnOffBackupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TurnOffBackupsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/TurnOffBackups",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "TurnOffBackups"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the files with lost writes: records that only this node had when another node became the primary.
         pub async fn list_lost_writes(
             &mut self,
@@ -3868,6 +3979,22 @@ pub mod admin_server {
             request: tonic::Request<super::ChangeClusterRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ChangeClusterResponse>,
+            tonic::Status,
+        >;
+        /// Corrects the time of the cluster if it differs from the clocks of its machines.
+        async fn correct_time(
+            &self,
+            request: tonic::Request<super::CorrectTimeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectTimeResponse>,
+            tonic::Status,
+        >;
+        /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
+        async fn turn_off_backups(
+            &self,
+            request: tonic::Request<super::TurnOffBackupsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TurnOffBackupsResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the ListLostWrites method.
@@ -4193,6 +4320,94 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ChangeClusterSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/CorrectTime" => {
+                    #[allow(non_camel_case_types)]
+                    struct CorrectTimeSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::CorrectTimeRequest>
+                    for CorrectTimeSvc<T> {
+                        type Response = super::CorrectTimeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CorrectTimeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::correct_time(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CorrectTimeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/TurnOffBackups" => {
+                    #[allow(non_camel_case_types)]
+                    struct TurnOffBackupsSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::TurnOffBackupsRequest>
+                    for TurnOffBackupsSvc<T> {
+                        type Response = super::TurnOffBackupsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TurnOffBackupsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::turn_off_backups(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TurnOffBackupsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5504,9 +5719,12 @@ pub struct Letter {
     /// The wall clock of the sender, in microseconds since the Unix epoch. 0: not known.
     #[prost(uint64, tag = "17")]
     pub wall_us: u64,
-    /// From the primary: the time of the cluster, as commit timestamps use it. 0: not known.
+    /// The time of the cluster, as commit timestamps use it. 0: not known.
     #[prost(uint64, tag = "18")]
     pub time_us: u64,
+    /// Whether that time runs slow, because an operator corrects it.
+    #[prost(bool, tag = "19")]
+    pub time_slowed: bool,
     #[prost(oneof = "letter::Message", tags = "5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
     pub message: ::core::option::Option<letter::Message>,
 }
@@ -5593,6 +5811,12 @@ pub struct Report {
     /// Encoded as in the file PROMISE, or empty if the node has none.
     #[prost(bytes = "bytes", tag = "9")]
     pub configuration: ::prost::bytes::Bytes,
+    /// The last record that the node knows to be committed, whether or not it has that record.
+    #[prost(message, optional, tag = "10")]
+    pub committed: ::core::option::Option<LogEnd>,
+    /// Whether another node should lead before it, for example because its data is damaged.
+    #[prost(bool, tag = "11")]
+    pub unfit: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestVote {
@@ -5621,6 +5845,11 @@ pub struct Heartbeat {
     pub configuration: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "4")]
     pub sync_age_ms: u64,
+    /// The last committed record, and the last one on the primary's disk. 0: not known.
+    #[prost(uint64, tag = "5")]
+    pub commit_lsn: u64,
+    #[prost(uint64, tag = "6")]
+    pub durable_lsn: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatReply {
@@ -5639,6 +5868,9 @@ pub struct HeartbeatReply {
     pub lease: bool,
     #[prost(uint64, tag = "7")]
     pub sync_age_ms: u64,
+    /// As in `Report`.
+    #[prost(bool, tag = "8")]
+    pub unfit: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stale {

@@ -1,10 +1,8 @@
-//! Changes of the configuration by a sitting primary: members, commit mode, the in-sync set, and handing over.
+//! Changes of the configuration by a sitting primary: members, commit mode, and the in-sync set.
 
 use std::time::Duration;
 
-use mainstay_engine::Lsn;
-
-use super::primary::{HandOver, PeerState};
+use super::primary::PeerState;
 use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
 use crate::configuration::{Configuration, Number, add_predecessor};
 use crate::policy::MaxLag;
@@ -55,12 +53,32 @@ pub enum Change {
 pub struct Refused(pub String);
 
 impl Core {
-    fn refuse(&mut self, why: impl Into<String>) {
+    pub(super) fn refuse(&mut self, why: impl Into<String>) {
         self.effects.push(Effect::Refused(Refused(why.into())));
     }
 
     pub(super) fn propose(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
         self.propose_in(self.configuration().map_or(1, |c| c.format), change)
+    }
+
+    /// Proposes an operator's change, unless the nodes that answer now could not go on under the new rule (R35).
+    pub(super) fn propose_if_workable(&mut self, change: impl FnOnce(&mut Rule)) -> Result<(), Refused> {
+        let (Role::Primary(state), Some(old)) = (&self.role, self.rule()) else { return self.propose(change) };
+        let mut new = old.clone();
+        change(&mut new);
+        let answers = |disk| {
+            let heard = state.peers.get(&disk).and_then(|peer| peer.heard);
+            disk == self.me.disk || heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout)
+        };
+        if new != *old && new.check().is_ok() && !new.works_with(new.set(answers)) {
+            let silent = new.members.iter().filter(|m| m.kind.votes() && !answers(m.disk));
+            let silent = silent.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
+            return Err(Refused(format!(
+                "this change would stop the cluster, because the nodes {silent} do not answer; start them first, or remove \
+                 them with `mainstay cluster remove`"
+            )));
+        }
+        self.propose(|rule| *rule = new)
     }
 
     /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
@@ -119,7 +137,7 @@ impl Core {
         let me = self.me.disk;
         let commit = state.commit;
         let peers = state.peers.clone();
-        self.propose(|rule| {
+        self.propose_if_workable(|rule| {
             (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
             (rule.policy.max_lag, rule.policy.accepts_loss) = (max_lag, accepts_loss);
             let keeps_up = |d| {
@@ -142,7 +160,7 @@ impl Core {
                 Err(Refused("this node is the primary; hand over first (`mainstay cluster switchover`)".into()))
             }
             Change::Remove(node) => match self.rule().and_then(|r| r.by_node(node)) {
-                Some(_) => self.propose(|rule| rule.members.retain(|m| m.node != node)),
+                Some(_) => self.propose_if_workable(|rule| rule.members.retain(|m| m.node != node)),
                 None => Err(Refused(format!("there is no node {node} in this cluster"))),
             },
         });
@@ -322,77 +340,6 @@ impl Core {
         if let Some(disk) = rule.members.iter().find(is_back).map(|m| m.disk) {
             let _ =
                 self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = true));
-        }
-    }
-
-    pub(super) fn on_hand_over(&mut self, to: Option<NodeId>) {
-        if let Err(Refused(why)) = self.may_change() {
-            return self.refuse(why);
-        }
-        let best = self.successor(to);
-        let now = self.facts.now;
-        let me = self.me;
-        let Role::Primary(state) = &mut self.role else { return };
-        match best {
-            Some(disk) => {
-                state.hand_over = Some(HandOver { to: disk, since: now, sent: None });
-                self.continue_hand_over();
-            }
-            None if to == Some(me.node) => self.refuse("this node is the primary already"),
-            None => self.refuse(match to {
-                Some(node) => format!("node {node} does not follow this primary, or holds no data"),
-                None => "no other node with data follows this primary".into(),
-            }),
-        }
-    }
-
-    /// The replica that should lead next: the wanted one, or the best.
-    pub(super) fn successor(&self, wanted: Option<NodeId>) -> Option<DiskId> {
-        let times = self.times();
-        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
-        let now = self.facts.now;
-        let me = self.me.disk;
-        let durable = |m: &Member| state.peers.get(&m.disk).map_or(Lsn::ZERO, |p| p.durable);
-        let is_here = |m: &Member| {
-            let heard = state.peers.get(&m.disk).and_then(|p| p.heard);
-            heard.is_some_and(|at| now.saturating_sub(at) < times.read_lease)
-        };
-        let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node);
-        let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != me && is_here(m);
-        let candidates = rule.members.iter().filter(is_wanted).filter(is_able);
-        let keeps_up = |m: &Member| state.peers.get(&m.disk).is_some_and(|p| p.kept_up_since.is_some());
-        let goes_first = |m: &Member| self.is_preferred(rule, m) && keeps_up(m);
-        candidates.max_by_key(|m| (m.in_sync, goes_first(m), durable(m), std::cmp::Reverse(m.node))).map(|m| m.disk)
-    }
-
-    /// Asks a replica to lead. From now on this node must not use its read leases.
-    pub(super) fn ask_to_take_over(&mut self, disk: DiskId) {
-        let epoch = self.promise.epoch;
-        let addr = self.rule().and_then(|r| r.member(disk)).map(|m| m.addr.clone()).unwrap_or_default();
-        self.send(addr, Some(disk), Message::TakeOver { epoch });
-    }
-
-    /// Asks the next primary to take over once it has everything (R25).
-    pub(super) fn continue_hand_over(&mut self) {
-        let times = self.times();
-        let now = self.facts.now;
-        let last = self.facts.last.lsn;
-        let Role::Primary(state) = &mut self.role else { return };
-        let Some(hand_over) = &mut state.hand_over else { return };
-        if let Some(sent) = hand_over.sent {
-            if now.saturating_sub(sent) > 2 * times.read_lease {
-                self.step_down();
-            }
-            return;
-        }
-        let has_everything = state.peers.get(&hand_over.to).is_some_and(|p| p.durable >= last);
-        if has_everything && state.commit >= last {
-            hand_over.sent = Some(now);
-            let disk = hand_over.to;
-            self.ask_to_take_over(disk);
-        } else if now.saturating_sub(hand_over.since) > times.timeout {
-            state.hand_over = None;
-            self.refuse("the next primary did not catch up in time");
         }
     }
 }

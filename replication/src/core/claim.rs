@@ -1,4 +1,4 @@
-//! Whether this node may lead, as far as the server knows of other clusters with the same data.
+//! Whether this node may lead, as far as the server knows of its archive and of other clusters with the same data.
 //!
 //! The server also uses this to keep an empty node from creating a cluster while it may belong to one (R0).
 
@@ -15,12 +15,49 @@ pub enum Claim {
     /// Another cluster has taken over, for this reason. This node may follow, but it neither creates a cluster nor leads
     /// until an operator decides for it by force.
     Denied(String),
+    /// The server still compares the log with the archive. Until then, the node does not lead (R38).
+    Unchecked,
+    /// The archive has records that the log lacks, as the text explains. The node does not lead until it has seen a primary, or an
+    /// operator decides for it by force (R38).
+    Behind(String),
+}
+
+impl Claim {
+    /// Whether the node may become a candidate without an operator.
+    pub(super) const fn may_lead(&self) -> bool {
+        matches!(self, Self::Undisputed | Self::Disputed)
+    }
+
+    /// Why the node does not lead, if an operator has to know.
+    pub(super) const fn refusal(&self) -> Option<&String> {
+        match self {
+            Self::Denied(why) | Self::Behind(why) => Some(why),
+            Self::Undisputed | Self::Disputed | Self::Unchecked => None,
+        }
+    }
 }
 
 impl Core {
+    /// Whether this node has led or followed since its start.
+    #[must_use]
+    pub const fn has_seen_primary(&self) -> bool {
+        self.has_seen_primary
+    }
+
+    /// Notes that there is a primary. From now on, no failover waits for the archive.
+    pub(super) fn note_primary(&mut self) {
+        self.has_seen_primary = true;
+        if matches!(self.claim, Claim::Unchecked | Claim::Behind(_)) {
+            self.claim = Claim::Undisputed;
+        }
+    }
+
     pub(super) fn on_claim(&mut self, claim: Claim) {
         self.claim = claim;
-        if matches!(self.claim, Claim::Denied(_)) {
+        if self.has_seen_primary {
+            self.note_primary();
+        }
+        if !self.claim.may_lead() {
             match &self.role {
                 Role::Primary(_) => self.resign(),
                 Role::Candidate(c) if !c.accepts_loss() => self.step_down(),

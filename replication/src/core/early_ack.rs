@@ -12,7 +12,7 @@ use mainstay_engine::Lsn;
 use super::{Core, Effect, Facts, Peer, Report, Role, omits};
 use crate::configuration::{Configuration, Number};
 use crate::policy::MaxLag;
-use crate::rule::{DiskId, Rule};
+use crate::rule::{DiskId, Mode, Rule};
 
 /// Maximum number of acknowledged records that are not committed. A new primary leaves this many LSNs unused, so that no
 /// other write gets the version of a lost one. It is a part of the protocol: all nodes must use the same number.
@@ -46,6 +46,8 @@ pub struct Failover {
     pub from: Peer,
     /// The bound that it kept.
     pub max_lag: MaxLag,
+    /// Its log was on its disk at least up to here. If it returns with less, its disk was set back.
+    pub durable: Lsn,
 }
 
 /// What a primary knows about the records that are not committed.
@@ -99,6 +101,20 @@ impl Core {
             Role::Primary(state) => state.early_acks.acknowledged,
             _ => Acknowledged { lsn: Lsn::ZERO, holds_writes: false },
         }
+    }
+
+    /// On a primary: a record up to here survives a failover once it is committed. That restricts only mode `async` without a bound,
+    /// where a commit needs no replica: there, a majority of the voters with data must have the record.
+    #[must_use]
+    pub fn replicated(&self) -> Lsn {
+        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return Lsn::ZERO };
+        let on_majority = |rule: &Rule| {
+            let durable = |disk| state.durable_on(disk, self.me.disk);
+            let quorum = |lsn: &Lsn| rule.is_majority_of_data(rule.set(|disk| durable(disk) >= *lsn));
+            rule.members.iter().map(|m| durable(m.disk)).filter(quorum).max().unwrap_or_default()
+        };
+        let unbounded = configuration.active().filter(|rule| rule.commit_mode() == Mode::Async);
+        unbounded.map(on_majority).min().unwrap_or(Lsn::MAX)
     }
 
     /// The failover that made this node the primary, if it may have lost acknowledged writes.
@@ -157,7 +173,8 @@ impl Core {
         // The first configuration of a cluster never had a primary.
         let rule = newest.active().find(|r| self.misses_primary(r, votes) && newest.number != Number::default())?;
         let from = Peer { node: rule.member(rule.primary)?.node, disk: rule.primary };
-        Some(Failover { from, max_lag: rule.max_lag()? })
+        let durable = self.primary_durable.filter(|(primary, _)| *primary == from).map_or(Lsn::ZERO, |(_, lsn)| lsn);
+        Some(Failover { from, max_lag: rule.max_lag()?, durable })
     }
 
     /// Leaves the LSNs unused that a former primary may have given to writes. Even if it has voted, the primary before it may

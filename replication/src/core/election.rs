@@ -104,6 +104,8 @@ pub(super) enum VoteResult {
     NoMajority,
     /// A committed record could be on the missing voters only.
     NotBlocked,
+    /// This record is known to be committed, and no voter has it (R37).
+    LacksCommit(LogEnd),
 }
 
 impl Core {
@@ -145,6 +147,7 @@ impl Core {
         }
         // A learner takes no part in commits, so nothing proves that it has every record.
         let mut lossy = learners_lead;
+        let missing = self.missing_commit(own, votes);
         let active = if omits!(self, Pending) { 1 } else { usize::MAX };
         for rule in configuration.active().take(active) {
             let is_destroyed = |disk| rule.member(disk).is_some_and(|m| force.destroyed.contains(&m.node));
@@ -167,7 +170,10 @@ impl Core {
                 lossy = true;
             }
         }
-        VoteResult::Leads { lossy }
+        match missing {
+            Some(record) if !force.accept_loss => VoteResult::LacksCommit(record),
+            _ => VoteResult::Leads { lossy: lossy || missing.is_some() },
+        }
     }
 
     /// Looks for a primary, and stands for election if there is none.
@@ -218,7 +224,7 @@ impl Core {
                        --join";
             return self.effects.push(Effect::Refused(Refused(why.into())));
         }
-        if let Claim::Denied(why) = &self.claim {
+        if let Some(why) = self.claim.refusal() {
             return self.effects.push(Effect::Refused(Refused(why.clone())));
         }
         self.maybe_campaign();
@@ -266,7 +272,7 @@ impl Core {
         let alone = self.rule().is_some_and(|r| r.voters() == r.set(|d| d == self.me.disk));
         let may_stand = is_able || alone && self.facts.has_data;
         if !matches!(self.role, Role::Following)
-            || matches!(self.claim, Claim::Denied(_))
+            || !self.claim.may_lead()
             || self.primary_is_alive()
             || now < self.pre_vote.wait_until
             || !may_stand
@@ -275,8 +281,10 @@ impl Core {
         }
         let own = self.facts.last;
         let replies = self.pre_vote.recent_replies(now, times);
-        if !matches!(self.tally_votes(own, &replies, &Force::default()), VoteResult::Leads { .. }) {
-            return;
+        match self.tally_votes(own, &replies, &Force::default()) {
+            VoteResult::Leads { .. } => {}
+            lacks @ VoteResult::LacksCommit(_) => return self.refuse(self.refusal_reason(&lacks).unwrap_or_default()),
+            _ => return,
         }
         let Some(configuration) = self.newest_configuration(&replies) else { return };
         let sees_none = |d| d == self.me.disk || replies.get(&d).is_some_and(|r| !r.primary_alive);
@@ -284,10 +292,10 @@ impl Core {
             return;
         }
         let Some(me) = configuration.rule.member(self.me.disk) else { return };
-        let rank = |m: &Member| (!m.in_sync, !self.is_preferred(&configuration.rule, m), m.node);
+        let rank = |m: &Member, is_unfit| (self.precedence(&configuration.rule, m, is_unfit, true), m.node);
         let is_better = |m: &&Member| {
-            let able = replies.get(&m.disk).is_some_and(|r| r.has_data && r.can_vouch && r.last == own);
-            able && m.kind == MemberKind::Voter && rank(m) < rank(me)
+            let able = replies.get(&m.disk).filter(|r| r.has_data && r.can_vouch && r.last == own);
+            m.kind == MemberKind::Voter && able.is_some_and(|r| rank(m, r.is_unfit) < rank(me, self.is_unfit()))
         };
         let better = configuration.rule.members.iter().filter(is_better).count();
         // The read lease of the old primary ends for all candidates at about the same time. Count from there, so that they
@@ -305,7 +313,7 @@ impl Core {
 
     pub(super) fn on_take_over(&mut self, from: Peer, epoch: Epoch) {
         let of_primary = (self.promise.epoch, self.promise.primary) == (epoch, Some(from));
-        let may_lead = matches!(self.role, Role::Following) && !matches!(self.claim, Claim::Denied(_));
+        let may_lead = matches!(self.role, Role::Following) && self.claim.may_lead();
         if of_primary && may_lead && self.facts.has_data {
             self.become_candidate(Some(epoch), Force::default());
         }
@@ -319,11 +327,17 @@ impl Core {
             // The operator decides for this cluster. This node gives up its read leases, so the voters need not wait for them.
             return self.become_candidate(Some(self.promise.epoch), force);
         }
-        if let (Claim::Denied(why), false) = (&self.claim, force.accept_loss) {
+        if let Some(why) = self.claim.refusal().filter(|_| !force.accept_loss) {
             return refuse(self, why.clone());
         }
         if self.primary_is_alive() {
             return refuse(self, "there is a primary; `mainstay cluster switchover` hands over without a loss".into());
+        }
+        let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
+        let members = self.configuration().into_iter().flat_map(Configuration::everybody);
+        let answering = members.filter(|m| m.disk == self.me.disk || replies.contains_key(&m.disk));
+        if let Some(node) = answering.map(|m| m.node).filter(|node| force.destroyed.contains(node)).min() {
+            return refuse(self, format!("node {node} answers, so it is not destroyed; remove it from --destroyed"));
         }
         if !self.read_lease_has_ended() {
             return refuse(self, "the old primary may answer reads for another moment; try again".into());
@@ -371,6 +385,10 @@ impl Core {
                 "committed records could be on the nodes {}, which do not answer, lack data, or are being removed; start \
                  one that does not answer, or promote with --accept-loss",
                 names(&|r| r.can_vouch && r.last <= self.facts.last)
+            ),
+            VoteResult::LacksCommit(LogEnd { lsn, .. }) => format!(
+                "the record with LSN {lsn} was committed, but no node that answers has it, so a disk was set back to an earlier \
+                 state; start the other nodes, or give up these writes with `mainstay cluster promote --accept-loss`"
             ),
         })
     }
@@ -457,7 +475,7 @@ impl Core {
             VoteResult::NoCandidate | VoteResult::Learner => {
                 self.abandon_candidacy("this node is no voter with data in the newest configuration");
             }
-            VoteResult::NoMajority | VoteResult::NotBlocked => {}
+            VoteResult::NoMajority | VoteResult::NotBlocked | VoteResult::LacksCommit(_) => {}
         }
     }
 
@@ -526,6 +544,10 @@ impl Core {
         self.role = Role::Primary(Box::new(state));
         self.pre_vote.reset();
         self.effects.push(Effect::StartEpoch { epoch, lossy });
+        self.note_primary();
+        if lossy {
+            self.committed = LogEnd::default();
+        }
         self.tick_primary();
         // After the first heartbeats, because it takes a moment.
         self.skip_lost_versions();

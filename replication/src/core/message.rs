@@ -25,6 +25,15 @@ pub struct LogEnd {
     pub lsn: Lsn,
 }
 
+/// How far the log of a primary has come. Zero means that it does not say.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The last committed record. It belongs to the primary's epoch.
+    pub commit: Lsn,
+    /// The last record on the primary's own disk.
+    pub durable: Lsn,
+}
+
 /// What a node knows, for other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
@@ -36,6 +45,10 @@ pub struct Report {
     pub last: LogEnd,
     /// Whether it can vouch for its log. It cannot after losing data, until it has caught up.
     pub can_vouch: bool,
+    /// The last record that it knows to be committed, whether or not it has that record (R37).
+    pub committed: LogEnd,
+    /// Whether another node should lead before it (R36).
+    pub is_unfit: bool,
     /// Whether it has data.
     pub has_data: bool,
     /// Whether it considers the primary alive.
@@ -81,6 +94,8 @@ pub enum Message {
         configuration: Option<Configuration>,
         /// Age of the oldest unfinished sync on the primary.
         sync_age: Duration,
+        /// How far its log has come.
+        progress: Progress,
     },
     /// The answer to a heartbeat.
     HeartbeatReply {
@@ -94,6 +109,8 @@ pub enum Message {
         read_lease: bool,
         /// Age of the oldest unfinished sync on this node.
         sync_age: Duration,
+        /// Whether another node should lead before it (R36).
+        is_unfit: bool,
     },
     /// The receiver's epoch is over.
     Stale {

@@ -7,6 +7,7 @@
 
 mod change;
 mod claim;
+mod committed;
 mod distance;
 mod early_ack;
 mod election;
@@ -17,6 +18,7 @@ mod silence;
 #[cfg(test)]
 mod sim;
 mod spare;
+mod successor;
 mod times;
 mod voter;
 mod zones;
@@ -30,7 +32,7 @@ pub use change::{Change, Refused};
 pub use claim::Claim;
 pub use early_ack::{Acknowledged, Failover, UNCOMMITTED_MAX};
 pub use election::{Candidate, Force};
-pub use message::{Envelope, LogEnd, Message, Peer, Report};
+pub use message::{Envelope, LogEnd, Message, Peer, Progress, Report};
 pub use primary::{Leadership, PeerState, PrimaryState};
 pub use spare::{SPARE_AFTER, SPARE_AFTER_RANGE};
 pub use times::Times;
@@ -81,6 +83,8 @@ pub struct Facts {
     pub has_data: bool,
     /// Age of the oldest unfinished sync.
     pub sync_age: Duration,
+    /// Whether the data is damaged, or the disk too full for writes.
+    pub is_unfit: bool,
 }
 
 /// Something that happened.
@@ -115,8 +119,8 @@ pub enum Event {
     Ack {
         /// The replica's disk.
         disk: DiskId,
-        /// How often the replica had been started when it opened the stream.
-        starts: u64,
+        /// The number of its stream.
+        stream: u64,
         /// The epoch that it follows.
         epoch: Epoch,
         /// The LSN.
@@ -131,8 +135,8 @@ pub enum Event {
     Connected {
         /// The replica's disk.
         disk: DiskId,
-        /// How often the replica has been started.
-        starts: u64,
+        /// A number that is higher than that of any stream from before the replica's last start.
+        stream: u64,
         /// The last LSN that it has.
         last: Lsn,
     },
@@ -146,11 +150,15 @@ pub enum Event {
     HandOver {
         /// The next primary; `None`: the best replica.
         to: Option<NodeId>,
+        /// How long writes may wait for it in mode `async`, where it can be far behind.
+        patience: Duration,
     },
     /// An operator accepts that records are lost.
     Force(Force),
     /// The server has compared this node's data with other clusters.
     Claim(Claim),
+    /// This node's disk or the archive shows that a record was committed.
+    Committed(LogEnd),
 }
 
 /// Something the driver must do. Effects are carried out in order.
@@ -257,6 +265,12 @@ pub struct Core {
     voting_for: Option<voter::VoteRequest>,
     pre_vote: election::PreVote,
     claim: Claim,
+    /// Whether this node has led or followed since its start.
+    has_seen_primary: bool,
+    /// The last record that this node knows to be committed (R37).
+    committed: LogEnd,
+    /// The last primary that this node followed, and how far its log was on its disk.
+    primary_durable: Option<(Peer, Lsn)>,
     random: u64,
     /// The newest format that this node reads.
     reads: u32,
@@ -374,6 +388,9 @@ impl Core {
             voting_for: None,
             pre_vote: election::PreVote::default(),
             claim: Claim::default(),
+            has_seen_primary: false,
+            committed: LogEnd::default(),
+            primary_durable: None,
             random,
             reads: NEWEST_FORMAT,
             start,
@@ -481,6 +498,7 @@ impl Core {
         let mut core = Self::new(self.start.clone(), stored, now);
         (core.random, core.reads) = (self.random, self.reads);
         core.claim = self.claim.clone();
+        (core.has_seen_primary, core.committed) = (self.has_seen_primary, self.committed);
         // The next attempt may fail as well.
         core.pre_vote.postpone(now, core.times());
         #[cfg(any(test, feature = "sim"))]
@@ -498,10 +516,10 @@ impl Core {
             Event::LogSynced { epoch, last } => self.on_log_synced(epoch, last),
             Event::EpochStarted { epoch, start } => self.on_epoch_started(epoch, start),
             Event::Durable(lsn) => self.on_own_durable(lsn),
-            Event::Ack { disk, starts, epoch, durable } => self.on_ack(disk, starts, epoch, durable),
+            Event::Ack { disk, stream, epoch, durable } => self.on_ack(disk, stream, epoch, durable),
             Event::EpochFailed { epoch } if epoch == self.promise.epoch => self.resign(),
             Event::EpochFailed { .. } => {}
-            Event::Connected { disk, starts, last } => self.on_connected(disk, starts, last),
+            Event::Connected { disk, stream, last } => self.on_connected(disk, stream, last),
             Event::CaughtUp if self.promise.catch_up_to > Lsn::ZERO => {
                 self.promise.catch_up_to = Lsn::ZERO;
                 self.save();
@@ -509,9 +527,10 @@ impl Core {
             Event::CaughtUp => {}
             Event::PrimaryGone => self.primary_heard_at = None,
             Event::Change(change) => self.on_change(change),
-            Event::HandOver { to } => self.on_hand_over(to),
+            Event::HandOver { to, patience } => self.on_hand_over(to, patience),
             Event::Force(force) => self.on_force(force),
             Event::Claim(claim) => self.on_claim(claim),
+            Event::Committed(end) => self.committed = self.committed.max(end),
         }
         self.acknowledge_early();
         std::mem::take(&mut self.effects)
@@ -549,11 +568,13 @@ impl Core {
             Message::Report(report) => self.on_report(from, report, reads),
             Message::RequestVote { epoch, take_over } => self.on_request_vote(from, from_addr, epoch, take_over),
             Message::Vote { epoch, granted, report } => self.on_vote(from, epoch, granted, report),
-            Message::Heartbeat { epoch, sent, configuration, sync_age } => {
+            Message::Heartbeat { epoch, sent, configuration, sync_age, progress } => {
                 self.on_heartbeat(from, from_addr, epoch, sent, configuration, sync_age);
+                self.note_progress(from, epoch, progress);
             }
-            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age } => {
+            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit } => {
                 self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
+                self.note_fitness(from.disk, is_unfit);
             }
             Message::Stale { epoch } => {
                 if epoch > self.promise.epoch && matches!(self.role, Role::Primary(_)) {
@@ -594,6 +615,8 @@ impl Core {
             primary: self.promise.primary,
             last,
             can_vouch: last.lsn >= self.promise.catch_up_to,
+            committed: self.committed,
+            is_unfit: self.is_unfit(),
             has_data: self.facts.has_data,
             primary_alive: self.primary_is_alive(),
             kind: Some(self.start.kind),

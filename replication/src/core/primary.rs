@@ -7,7 +7,8 @@ use mainstay_engine::{Epoch, Lsn};
 
 use super::distance::RoundTrips;
 use super::early_ack::EarlyAcks;
-use super::{Core, Effect, Message, Role, STALL, Times, omits};
+use super::successor::HandOver;
+use super::{Core, Effect, LogEnd, Message, Progress, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
 use crate::rule::{DiskId, MemberKind, Rule, Set};
 
@@ -16,8 +17,10 @@ use crate::rule::{DiskId, MemberKind, Rule, Set};
 pub struct PeerState {
     /// The node has this primary's log on disk up to here.
     pub durable: Lsn,
-    /// How often the node had been started when it opened its newest stream.
-    starts: u64,
+    /// The number of its newest stream.
+    stream: u64,
+    /// Whether it says that another node should lead before it.
+    pub(super) is_unfit: bool,
     /// When the node was last heard from; `None`: not in this epoch.
     pub heard: Option<Duration>,
     /// Since when this primary expects answers from the node as a voter.
@@ -44,21 +47,6 @@ impl PeerState {
     /// led since `since`.
     pub(super) fn is_stuck(&self, own: Lsn, since: Duration, now: Duration) -> bool {
         self.durable < own && now.saturating_sub(self.advanced.max(since)) >= STALL
-    }
-}
-
-/// A primary that gives its role to another node (R25).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct HandOver {
-    pub(super) to: DiskId,
-    pub(super) since: Duration,
-    /// When the other node was asked to take over. From then on this primary neither reads nor sends heartbeats.
-    pub(super) sent: Option<Duration>,
-}
-
-impl HandOver {
-    pub(super) const fn is_sent(&self) -> bool {
-        self.sent.is_some()
     }
 }
 
@@ -161,7 +149,7 @@ impl PrimaryState {
         }
     }
 
-    fn durable_on(&self, disk: DiskId, me: DiskId) -> Lsn {
+    pub(super) fn durable_on(&self, disk: DiskId, me: DiskId) -> Lsn {
         if disk == me { self.durable } else { self.peers.get(&disk).map_or(Lsn::ZERO, |p| p.durable) }
     }
 
@@ -310,10 +298,11 @@ impl Core {
         let epoch = state.epoch;
         let sent = self.facts.now;
         let sync_age = self.facts.sync_age;
+        let progress = Progress { commit: state.commit, durable: state.durable };
         let heartbeat = |disk: DiskId| {
             let held = state.peers.get(&disk).and_then(|p| p.held);
             let configuration = (held != Some(configuration.held())).then(|| configuration.clone());
-            Message::Heartbeat { epoch, sent, configuration, sync_age }
+            Message::Heartbeat { epoch, sent, configuration, sync_age, progress }
         };
         let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
         let messages: Vec<_> = others.map(|m| (m.addr.clone(), m.disk, heartbeat(m.disk))).collect();
@@ -368,19 +357,19 @@ impl Core {
     }
 
     /// A replica has opened a stream. Its data may have been replaced since its last acknowledgement.
-    pub(super) fn on_connected(&mut self, disk: DiskId, starts: u64, last: Lsn) {
+    pub(super) fn on_connected(&mut self, disk: DiskId, stream: u64, last: Lsn) {
         let Role::Primary(state) = &mut self.role else { return };
         let peer = state.peers.entry(disk).or_default();
-        if starts >= peer.starts {
-            (peer.starts, peer.durable) = (starts, peer.durable.min(last));
+        if stream >= peer.stream {
+            (peer.stream, peer.durable) = (stream, peer.durable.min(last));
         }
     }
 
-    pub(super) fn on_ack(&mut self, disk: DiskId, starts: u64, epoch: Epoch, durable: Lsn) {
+    pub(super) fn on_ack(&mut self, disk: DiskId, stream: u64, epoch: Epoch, durable: Lsn) {
         let Role::Primary(state) = &self.role else { return };
         // An acknowledgement from another epoch says nothing about this log [I5]. One that was sent before the replica was
         // started again can arrive late. It says nothing about the data that the replica has now.
-        let is_current = state.peers.get(&disk).is_some_and(|p| p.starts == starts) || omits!(self, Restart);
+        let is_current = state.peers.get(&disk).is_some_and(|p| p.stream == stream) || omits!(self, Restart);
         if self.leads() == Some(epoch) && is_current {
             self.on_durable(disk, durable);
         }
@@ -449,6 +438,7 @@ impl Core {
             };
             if let Some(commit) = marks.into_iter().find(is_committed).filter(|lsn| *lsn > state.commit) {
                 state.commit = commit;
+                self.committed = LogEnd { epoch: state.epoch, lsn: commit };
                 self.effects.push(Effect::Commit(commit));
             }
         }

@@ -108,7 +108,7 @@ impl Core {
             return Ok(());
         }
         let disk = self.next_voter(node)?;
-        self.propose(|rule| set_kind(rule, disk, MemberKind::Voter))
+        self.propose_if_workable(|rule| set_kind(rule, disk, MemberKind::Voter))
     }
 
     /// Makes `new` a voter, unless it is one, and removes the voter `old`.
@@ -127,7 +127,7 @@ impl Core {
             return Err(Refused(format!("node {old} is the primary; hand over first (`mainstay cluster switchover`)")));
         }
         let disk = self.next_voter(new)?;
-        self.propose(|rule| {
+        self.propose_if_workable(|rule| {
             set_kind(rule, disk, MemberKind::Voter);
             rule.members.retain(|m| m.node != old);
         })

@@ -52,6 +52,7 @@ impl Core {
             (self.deferred_vote, self.voting_for) = (None, None);
         }
         self.role = Role::Following;
+        self.note_primary();
         let held = |c: &Option<Configuration>| c.as_ref().map(Configuration::held);
         if held(&configuration) > held(&self.promise.configuration) {
             self.promise.configuration = configuration;
@@ -77,7 +78,8 @@ impl Core {
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        self.send(addr, Some(from.disk), Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age });
+        let is_unfit = self.is_unfit();
+        self.send(addr, Some(from.disk), Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit });
     }
 
     /// The local log is on disk up to `lsn`.

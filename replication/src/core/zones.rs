@@ -90,7 +90,8 @@ impl Core {
         let next = rule.members.iter().find(|m| preferred.contains(&m.zone) && is_steady(m) && is_able(m));
         if let Some(node) = next.map(|m| m.node) {
             self.returns.push(now);
-            self.on_hand_over(Some(node));
+            // A preference is not worth a long pause.
+            self.on_hand_over(Some(node), Duration::ZERO);
         }
     }
 

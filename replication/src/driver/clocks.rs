@@ -1,4 +1,4 @@
-//! Compares the wall clocks of the nodes, and steers the clock of the cluster toward their median.
+//! Compares the wall clocks of the nodes, passes on the time of the cluster, and steers it toward their median.
 //!
 //! Each message carries the wall clock of its sender. It is old when it arrives, so a clock seems to be behind by the time of
 //! the transfer. The message that arrived fastest is the best measurement.
@@ -16,6 +16,8 @@ use crate::rule::NodeId;
 
 /// Time in which the fastest message counts. Until the end of the next period, its result stays in use.
 const PERIOD: Duration = Duration::from_secs(5);
+/// Clocks agree if they differ by at most this many microseconds.
+const AGREE_US: i64 = 1_000_000;
 
 /// What a node says about itself with each message about elections, heartbeats and the configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,8 +26,10 @@ pub struct Sender {
     pub reads: u32,
     /// Its wall clock; 0 if its release does not say.
     pub wall: CommitTs,
-    /// The time of the cluster if it is the primary; otherwise 0.
+    /// The time of the cluster; 0 if it does not know that.
     pub time: CommitTs,
+    /// Whether that time runs slow, because an operator corrects it.
+    pub is_slowed: bool,
 }
 
 /// The two nodes whose wall clocks differ the most.
@@ -48,17 +52,21 @@ struct Measured {
     at: Duration,
 }
 
-/// The clocks of the other nodes.
+/// What a node knows about time.
 #[derive(Debug, Default)]
-pub(super) struct Clocks(BTreeMap<NodeId, Measured>);
+pub(super) struct Clocks {
+    /// The clocks of the other nodes.
+    others: BTreeMap<NodeId, Measured>,
+    /// The time of the cluster as the node last learned it, and its monotonic clock then. A store continues that time by itself.
+    learned: Option<(CommitTs, Duration)>,
+}
 
 impl Clocks {
     /// Notes a message with the clock of its sender. `own` is the wall clock of this node, and `now` its monotonic clock.
     fn note(&mut self, node: NodeId, wall: CommitTs, own: CommitTs, now: Duration) {
-        let signed = |t: CommitTs| i64::try_from(t.0).unwrap_or(i64::MAX);
-        let ahead = signed(wall).saturating_sub(signed(own));
+        let ahead = minus(wall, own);
         let new = Measured { ahead, since: now, previous: None, at: now };
-        let known = self.0.entry(node).or_insert(new);
+        let known = self.others.entry(node).or_insert(new);
         if now.saturating_sub(known.at) > PERIOD {
             *known = new;
         } else if now.saturating_sub(known.since) > PERIOD {
@@ -70,29 +78,53 @@ impl Clocks {
 
     /// Returns by how much each clock is ahead of the own one, in order. Nodes that were silent lately do not count.
     fn differences(&self, me: NodeId, now: Duration) -> Vec<(i64, NodeId)> {
-        let recent = self.0.iter().filter(|(_, m)| now.saturating_sub(m.at) <= PERIOD);
+        let recent = self.others.iter().filter(|(_, m)| now.saturating_sub(m.at) <= PERIOD);
         let others = recent.map(|(node, m)| (m.previous.map_or(m.ahead, |previous| previous.max(m.ahead)), *node));
         let mut all: Vec<_> = others.chain([(0, me)]).collect();
         all.sort_unstable();
         all
     }
 
-    /// Returns the median of all clocks: by how much it is ahead of the own one. With an even number of clocks, it is in the
-    /// middle between two of them.
-    fn median(&self, me: NodeId, now: Duration) -> i64 {
+    /// Returns the median of all clocks: by how much it is ahead of the own one. With an even number of clocks, every time between
+    /// the middle two is one, and the nearest to `cluster` counts. So one wrong clock of two does not move the cluster.
+    fn median(&self, me: NodeId, cluster: i64, now: Duration) -> i64 {
         let all = self.differences(me, now);
         let at = |i: usize| all.get(i).map_or(0, |(ahead, _)| *ahead);
-        let low = at((all.len() - 1) / 2);
-        low + (at(all.len() / 2) - low) / 2
+        cluster.clamp(at((all.len() - 1) / 2), at(all.len() / 2))
     }
+
+    /// Chooses the time of a cluster in which no node knows it: that on which a majority of the voters agrees, or else the earliest
+    /// that is not before the last record. All times are differences to the own clock.
+    fn first_time(&self, me: NodeId, voters: &[NodeId], last: i64, now: Duration) -> i64 {
+        let all = self.differences(me, now).into_iter().filter(|(_, node)| voters.contains(node) || *node == me);
+        let all: Vec<i64> = all.map(|(ahead, _)| ahead).collect();
+        let majority = voters.len() / 2 + 1;
+        let agreed = all.windows(majority).find(|w| w[majority - 1].saturating_sub(w[0]) <= AGREE_US);
+        let earliest = || all.iter().copied().find(|ahead| *ahead >= last.saturating_sub(AGREE_US));
+        agreed.map(|w| w[majority / 2]).or_else(earliest).unwrap_or(last).max(last)
+    }
+}
+
+fn later(time: CommitTs, by: Duration) -> CommitTs {
+    CommitTs(time.0.saturating_add(u64::try_from(by.as_micros()).unwrap_or(u64::MAX)))
+}
+
+/// Microseconds by which `a` is after `b`.
+fn minus(a: CommitTs, b: CommitTs) -> i64 {
+    let signed = |t: CommitTs| i64::try_from(t.0).unwrap_or(i64::MAX);
+    signed(a).saturating_sub(signed(b))
 }
 
 impl Driver {
     /// What this node says about itself now.
     pub(super) fn sender(&self) -> Sender {
-        let is_primary = self.role.borrow().role == RoleName::Primary;
-        let time = self.store().filter(|_| is_primary).map_or(CommitTs(0), |store| store.time());
-        Sender { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time }
+        let learned = self.clocks.lock().learned;
+        let time = learned.map_or(CommitTs(0), |(time, at)| match self.store() {
+            Some(store) => store.time(),
+            None => later(time, self.now().saturating_sub(at)),
+        });
+        let is_slowed = self.store().is_some_and(|store| store.is_time_slowed());
+        Sender { reads: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
     }
 
     /// Compares the clock of another node with the own one, and lets the clock of the cluster follow.
@@ -102,30 +134,95 @@ impl Driver {
         if sender.wall == CommitTs(0) || !is_member {
             return;
         }
-        let own = self.env.clock.wall();
-        let now = self.now();
-        let median = {
-            let mut clocks = self.clocks.lock();
-            clocks.note(from.node, sender.wall, own, now);
-            clocks.median(self.me(), now)
-        };
-        let Some(store) = self.store() else { return };
-        store.set_time_target(CommitTs(own.0.saturating_add_signed(median)));
         let follows = {
             let role = self.role.borrow();
-            role.role == RoleName::Replica && role.primary == Some(from.node)
+            role.role != RoleName::Primary && role.primary == Some(from.node)
         };
-        if follows && sender.time > CommitTs(0) {
+        let mut clocks = self.clocks.lock();
+        clocks.note(from.node, sender.wall, self.env.clock.wall(), self.now());
+        let learns = sender.time > CommitTs(0) && (follows || clocks.learned.is_none());
+        if learns {
+            clocks.learned = Some((sender.time, self.now()));
+        }
+        let Some(store) = self.store() else { return };
+        if learns {
             store.set_time(sender.time);
+        }
+        store.set_time_target(self.median_time(&clocks, store));
+        if learns {
+            store.slow_down_time(sender.is_slowed);
+        }
+    }
+
+    /// Keeps the target of the clock current, also on a node that gets no messages.
+    pub(super) async fn steer_clock(self: Arc<Self>, store: Arc<Store>) {
+        loop {
+            store.set_time_target(self.median_time(&self.clocks.lock(), &store));
+            tokio::time::sleep(PERIOD / 5).await;
+        }
+    }
+
+    /// The time of the machines.
+    fn median_time(&self, clocks: &Clocks, store: &Store) -> CommitTs {
+        let own = self.env.clock.wall();
+        // Without the time of the cluster, the earlier of two clocks hides no key too early.
+        let cluster = if clocks.learned.is_some() { minus(store.time(), own) } else { i64::MIN };
+        CommitTs(own.0.saturating_add_signed(clocks.median(self.me(), cluster, self.now())))
+    }
+
+    /// Gives a store the time that this node learned before it had data.
+    pub(super) fn pass_time_to(&self, store: &Store) {
+        if let Some((time, at)) = self.clocks.lock().learned {
+            store.set_time(later(time, self.now().saturating_sub(at)));
+        }
+    }
+
+    /// Chooses the time of the cluster for a new primary, unless it has learned that.
+    pub(super) fn start_clock(&self, store: &Store) {
+        let mut clocks = self.clocks.lock();
+        if clocks.learned.is_some() {
+            return;
+        }
+        let cluster = self.cluster();
+        let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
+        let voters: Vec<_> = members.filter(|m| m.kind.votes()).map(|m| m.node).collect();
+        let (own, now) = (self.env.clock.wall(), self.now());
+        let ahead = clocks.first_time(self.me(), &voters, minus(store.log().last().ts, own), now);
+        let time = CommitTs(own.0.saturating_add_signed(ahead));
+        clocks.learned = Some((time, now));
+        store.set_time(time);
+    }
+
+    /// On a primary: microseconds by which the time of the cluster is ahead of the median of its machines.
+    #[must_use]
+    pub fn time_offset(&self) -> Option<i64> {
+        let store = self.store().filter(|_| self.role.borrow().role == RoleName::Primary)?;
+        let median = self.median_time(&self.clocks.lock(), store);
+        Some(minus(store.time(), median))
+    }
+
+    /// Corrects the time of the cluster, on its primary. A late one is set forward. An early one runs slow, because it must never
+    /// go back.
+    pub fn correct_time(&self) {
+        let Some(store) = self.store() else { return };
+        let clocks = self.clocks.lock();
+        let median = self.median_time(&clocks, store);
+        store.set_time_target(median);
+        if median > store.time() {
+            store.set_time(median);
+        } else {
+            store.slow_down_time(true);
         }
     }
 
     /// Learns the time of the cluster from a primary whose release does not name it. Such a primary gives records the time of
     /// its wall clock, which also comes with the records.
     pub(super) fn follow_silent_clock(&self, store: &Store, primary: Peer, sent_at_us: u64) {
-        let is_silent = !self.clocks.lock().0.contains_key(&primary.node);
-        if is_silent && sent_at_us > 0 {
-            store.set_time(CommitTs(sent_at_us).max(store.log().last().ts));
+        let mut clocks = self.clocks.lock();
+        if !clocks.others.contains_key(&primary.node) && sent_at_us > 0 {
+            let time = CommitTs(sent_at_us).max(store.log().last().ts);
+            clocks.learned = Some((time, self.now()));
+            store.set_time(time);
         }
     }
 
@@ -156,14 +253,37 @@ mod tests {
     fn one_wrong_clock_does_not_move_the_median_of_three() {
         let mut clocks = Clocks::default();
         clocks.note(NodeId(2), CommitTs(10 * HOUR), CommitTs(HOUR), at(0));
-        assert_eq!(clocks.median(ME, at(0)), i64::try_from(9 * HOUR).unwrap() / 2);
+        assert_eq!(clocks.median(ME, 20, at(0)), 20, "with two clocks, the time of the cluster decides");
         clocks.note(NodeId(3), CommitTs(HOUR + 50), CommitTs(HOUR), at(0));
-        assert_eq!(clocks.median(ME, at(0)), 50);
+        assert_eq!(clocks.median(ME, 0, at(0)), 50);
         // The wrong clock belongs to this node.
         let mut clocks = Clocks::default();
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(10 * HOUR), at(0));
         clocks.note(NodeId(3), CommitTs(HOUR), CommitTs(10 * HOUR), at(0));
-        assert_eq!(clocks.median(ME, at(0)), -i64::try_from(9 * HOUR).unwrap());
+        assert_eq!(clocks.median(ME, 0, at(0)), -i64::try_from(9 * HOUR).unwrap());
+    }
+
+    #[test]
+    fn a_cluster_starts_with_the_time_of_a_majority_or_else_the_earliest() {
+        const S: i64 = 1_000_000;
+        // The other clocks and the last record, in seconds after the own clock.
+        let first = |others: &[i64], last: i64| {
+            let mut clocks = Clocks::default();
+            for (node, ahead) in (2..).zip(others) {
+                clocks.note(
+                    NodeId(node),
+                    CommitTs((100 * HOUR).saturating_add_signed(ahead * S)),
+                    CommitTs(100 * HOUR),
+                    at(0),
+                );
+            }
+            clocks.first_time(ME, &[1, 2, 3].map(NodeId), last * S, at(0)) / S
+        };
+        assert_eq!(first(&[-7200, -7200], -9000), -7200, "this node is wrong");
+        assert_eq!(first(&[-7200, 0], -9000), 0, "another node is wrong");
+        assert_eq!(first(&[-7200], -9000), -7200, "without a majority, no key may expire early");
+        assert_eq!(first(&[-7200], -10), 0, "a clock that is before the last record is wrong");
+        assert_eq!(first(&[0, 0], 50), 50, "the time never goes back");
     }
 
     #[test]

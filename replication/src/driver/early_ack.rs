@@ -1,8 +1,6 @@
-//! Mode `async` with `max_lag`: publishes how far writes are acknowledged, and what a failover has lost.
-//!
-//! The core decides both. A new primary knows only the bound at first. It counts the lost records when the former primary
-//! says where its log ends.
+//! Mode `async`: publishes how far writes are acknowledged and replicated, and what is needed to tell what a failover has lost.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,18 +12,8 @@ use tokio::sync::watch;
 
 use super::freshness::Freshness;
 use super::{Driver, Hello};
-use crate::core::{Core, Failover};
-
-/// What the failover to this primary has lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FailoverLoss {
-    /// The epoch that began with it.
-    pub epoch: Epoch,
-    /// The former primary and its bound.
-    pub failover: Failover,
-    /// Number of records that only the former primary had, once it has returned. Not all of them were acknowledged.
-    pub records: Option<u64>,
-}
+use crate::core::{Core, Failover, LogEnd};
+use crate::rule::{DiskId, MEMBERS_MAX};
 
 /// What other tasks may know without the core's lock.
 #[derive(Debug, Default)]
@@ -34,7 +22,11 @@ pub(super) struct Published {
     holds_writes: watch::Sender<bool>,
     /// How old the data of a primary is while it has not applied all acknowledged writes.
     freshness: Mutex<Freshness>,
-    loss: watch::Sender<Option<FailoverLoss>>,
+    replicated: Watermark,
+    /// The epoch that this node leads or has led last, and the failover that began it.
+    failover: Mutex<Option<(Epoch, Failover)>>,
+    /// For each member, the end of its log when it first said hello to this node as the primary of an epoch.
+    log_ends: Mutex<(Epoch, BTreeMap<DiskId, LogEnd>)>,
     cut: watch::Sender<Option<CutTail>>,
     /// Whether the end of the local log may have been acknowledged although it is not committed.
     may_be_acknowledged: AtomicBool,
@@ -60,10 +52,23 @@ impl Driver {
         let _ = self.early_acks.holds_writes.subscribe().wait_for(|holds| !holds).await;
     }
 
-    /// On a primary: what the failover to it has lost, if it may have lost anything.
+    /// On a primary: a record up to here survives a failover once it is committed. It returns to zero when the node stops leading.
     #[must_use]
-    pub fn failover_loss(&self) -> watch::Receiver<Option<FailoverLoss>> {
-        self.early_acks.loss.subscribe()
+    pub const fn replicated(&self) -> &Watermark {
+        &self.early_acks.replicated
+    }
+
+    /// The last failover to this node that may have lost acknowledged writes, and the epoch that began with it.
+    #[must_use]
+    pub fn failover(&self) -> Option<(Epoch, Failover)> {
+        *self.early_acks.failover.lock()
+    }
+
+    /// Where the log of a member ended when it first connected to this node as the primary of `epoch`.
+    #[must_use]
+    pub fn log_end_of(&self, disk: DiskId, epoch: Epoch) -> Option<LogEnd> {
+        let ends = self.early_acks.log_ends.lock();
+        ends.1.get(&disk).copied().filter(|_| ends.0 == epoch)
     }
 
     /// The newest records that this node has cut although they may have been acknowledged.
@@ -75,12 +80,8 @@ impl Driver {
     /// Publishes how far the core has acknowledged writes. Runs after every event.
     pub(super) fn publish_acknowledged(&self, core: &Core) {
         let new = core.acknowledged();
-        let old = self.early_acks.acknowledged.get();
-        if new.lsn < old {
-            self.early_acks.acknowledged.reset_after_truncation(new.lsn);
-        } else if new.lsn > old {
-            self.early_acks.acknowledged.raise(new.lsn);
-        }
+        set(&self.early_acks.acknowledged, new.lsn);
+        set(&self.early_acks.replicated, core.replicated());
         if self.holds_writes() != new.holds_writes {
             self.early_acks.holds_writes.send_replace(new.holds_writes);
         }
@@ -96,13 +97,8 @@ impl Driver {
                 freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
             }
         }
-        let loss = core.leads().zip(core.failover());
-        if self.early_acks.loss.borrow().map(|l| (l.epoch, l.failover)) != loss {
-            self.early_acks.loss.send_replace(loss.map(|(epoch, failover)| FailoverLoss {
-                epoch,
-                failover,
-                records: None,
-            }));
+        if let Some(failover) = core.leads().zip(core.failover()) {
+            *self.early_acks.failover.lock() = Some(failover);
         }
     }
 
@@ -114,15 +110,13 @@ impl Driver {
         self.early_acks.freshness.lock().current_at(applied).unwrap_or_default()
     }
 
-    /// Counts the lost records if the former primary says hello. `epochs` are those of this log, with their first LSNs.
-    pub(super) fn measure_loss(&self, hello: &Hello, epochs: &[(Epoch, Lsn)]) {
-        self.early_acks.loss.send_if_modified(|loss| {
-            let is_awaited = |l: &&mut FailoverLoss| l.failover.from == hello.from && l.epoch == hello.epoch;
-            let Some(loss) = loss.as_mut().filter(is_awaited).filter(|l| l.records.is_none()) else { return false };
-            let next = epochs.iter().find(|(epoch, _)| *epoch > hello.last.epoch);
-            loss.records = next.map(|(_, start)| hello.last.lsn.0.saturating_sub(start.prev().0));
-            loss.records.is_some()
-        });
+    /// Notes where the log of a member ends, before it cuts anything.
+    pub(super) fn note_log_end(&self, hello: &Hello) {
+        let mut ends = self.early_acks.log_ends.lock();
+        if ends.0 < hello.epoch || ends.1.len() > MEMBERS_MAX {
+            *ends = (hello.epoch, BTreeMap::new());
+        }
+        ends.1.entry(hello.from.disk).or_insert(LogEnd { epoch: hello.last.epoch, lsn: hello.last.lsn });
     }
 
     /// Whether records at the end of the local log may have been acknowledged although they are not committed.
@@ -139,5 +133,14 @@ impl Driver {
     /// Reports records that were cut although they may have been acknowledged.
     pub(super) fn report_lost_tail(&self, tail: CutTail) {
         self.early_acks.cut.send_replace(Some(tail));
+    }
+}
+
+fn set(watermark: &Watermark, lsn: Lsn) {
+    let old = watermark.get();
+    if lsn < old {
+        watermark.reset_after_truncation(lsn);
+    } else if lsn > old {
+        watermark.raise(lsn);
     }
 }

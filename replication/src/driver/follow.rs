@@ -18,9 +18,9 @@ use crate::core::{Event, Peer, Times};
 const SMALL_BYTES: usize = 64 << 10;
 /// Maximum size of records in the log's buffers at which appending does not wait for the disk, in bytes.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
-/// Maximum time between two messages of a primary. A large write needs longer than heartbeats, which have a connection of
-/// their own. The transport notices a dead connection earlier.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time between two acknowledgements. While a large record is on its way, they show the primary's side of the connection
+/// that the replica is alive.
+const ACK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a stream from the primary ended.
 enum StreamEnd {
@@ -117,10 +117,14 @@ impl Driver {
         loop {
             let message = tokio::time::timeout(patience, messages.recv()).await;
             let Ok(Some(Ok(message))) = message else { return Ok(StreamEnd::TryAgain) };
-            patience = MESSAGE_TIMEOUT;
+            // A large record can take any time on a slow line. The transport ends a connection on which no byte arrives.
+            patience = Duration::MAX;
             match message {
                 FromPrimary::Welcome(welcome) => match self.on_welcome(store, primary, epoch, last, welcome).await? {
-                    Ok(from) => matched = from,
+                    Ok(from) => {
+                        matched = from;
+                        received.send_replace(Received { last: matched, sent_at_us: 0, messages: 1 });
+                    }
                     Err(end) => return Ok(end),
                 },
                 FromPrimary::Append { records, commit, sent_at_us, current_at } => {
@@ -276,7 +280,8 @@ impl Driver {
             // Before the first message, it is not known how much of the log is the primary's.
             let is_new = newest.messages > answered;
             let is_due = on_disk >= newest.last || Instant::now() >= late_at;
-            if is_new && is_due || newest.messages > 0 && durable > acked {
+            let is_silent = Instant::now() >= late_at + ACK_INTERVAL;
+            if is_new && is_due || newest.messages > 0 && (durable > acked || is_silent) {
                 if !self.inner().core.accepts(epoch, primary.disk) {
                     // These may be the records of another primary already.
                     return;
@@ -294,6 +299,7 @@ impl Driver {
                 at = store.durable().reached(on_disk.next()) => at.is_ok(),
                 changed = received.changed() => changed.is_ok(),
                 () = tokio::time::sleep_until(late_at), if is_new => true,
+                () = tokio::time::sleep_until(late_at + ACK_INTERVAL), if newest.messages > 0 => true,
             };
             if !goes_on {
                 return;

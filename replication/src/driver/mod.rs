@@ -7,9 +7,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 mod checkpoint;
 mod clocks;
+mod commit_file;
 mod damaged;
 mod disk;
 mod early_ack;
+mod fitness;
 mod follow;
 mod freshness;
 mod lost;
@@ -28,7 +30,7 @@ mod transport;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,10 +41,9 @@ use tokio::sync::watch;
 
 pub use clocks::{ClockDifference, Sender};
 pub use damaged::{give_up_disk, readable_promise};
-pub use early_ack::FailoverLoss;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
-pub use requests::RequestError;
+pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
 pub use signs::Sign;
 pub use staged_copy::kept_data;
@@ -129,6 +130,12 @@ pub struct Driver {
     receiving: Arc<tokio::sync::Mutex<()>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
+    /// Whether the data is damaged, or the disk too full for writes.
+    is_unfit: AtomicBool,
+    /// The highest LSN that other timelines are known to have used. A new one begins far above it.
+    used_lsn: AtomicU64,
+    /// The format of the cluster.
+    format: Arc<AtomicU32>,
     /// The core wants a new, empty log.
     wants_log: watch::Sender<bool>,
     /// Address of a node that sent a message for another disk, while this node belonged to no cluster.
@@ -192,6 +199,9 @@ impl Driver {
             failed_copies: AtomicU32::new(0),
             receiving: Arc::default(),
             is_open: AtomicBool::new(false),
+            is_unfit: AtomicBool::new(false),
+            used_lsn: AtomicU64::new(0),
+            format: Arc::default(),
             wants_log: watch::Sender::new(false),
             missed_by: watch::Sender::default(),
             settings,

@@ -1,11 +1,18 @@
 //! An operator's requests: another configuration, a switchover, and a forced promotion.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
 
 use super::Driver;
 use super::status::RoleName;
-use crate::core::{Change, Claim, Event, Force, Refused, Times};
+use crate::core::{Change, Claim, Event, Force, LogEnd, Refused, Times};
 use crate::rule::NodeId;
+
+/// How long writes wait for a switchover in mode `async`. Clients wait longer by default.
+pub const HAND_OVER_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Why an operator's request was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +32,19 @@ impl Driver {
         let _ = self.step(Event::Claim(claim));
     }
 
+    /// Says that the archive has this record, so that it was committed (R37).
+    pub fn set_archived(self: &Arc<Self>, record: LogEnd) {
+        if !self.has_seen_primary() {
+            let _ = self.step(Event::Committed(record));
+        }
+    }
+
+    /// Whether this node has led or followed since its start.
+    #[must_use]
+    pub fn has_seen_primary(&self) -> bool {
+        self.inner().core.has_seen_primary()
+    }
+
     /// Changes the configuration. Returns when a majority has stored that the change is in force.
     ///
     /// # Errors
@@ -41,19 +61,18 @@ impl Driver {
         waited.map_err(|_| RequestError::Unknown("too few nodes have stored the change; it may still come into force"))
     }
 
-    /// Gives the primary's role to another node. Returns when that node leads.
+    /// Gives the primary's role to another node. Returns when that node leads. In mode `async`, writes wait for up to `patience`
+    /// until it has caught up.
     ///
     /// # Errors
     /// Why that did not happen.
-    pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, RequestError> {
+    pub async fn hand_over(self: &Arc<Self>, to: Option<NodeId>, patience: Duration) -> Result<NodeId, RequestError> {
         let times = self.times();
         let mut role = self.role();
-        self.step(Event::HandOver { to })?;
+        self.step(Event::HandOver { to, patience })?;
         let me = self.me();
-        let done = role.wait_for(|r| {
-            r.role != RoleName::Primary && r.primary.is_some_and(|p| p != me)
-                || r.role == RoleName::Primary && !r.is_handing_over
-        });
+        let _ = tokio::time::timeout(patience + 2 * times.timeout, role.wait_for(|r| !r.is_handing_over)).await;
+        let done = role.wait_for(|r| r.role == RoleName::Primary || r.primary.is_some_and(|p| p != me));
         match tokio::time::timeout(5 * times.timeout, done).await {
             Ok(Ok(view)) if view.role != RoleName::Primary => Ok(view.primary.unwrap_or_default()),
             Ok(_) => {
@@ -64,11 +83,13 @@ impl Driver {
         }
     }
 
-    /// Makes this node primary although committed records may be missing. Returns when it leads.
+    /// Makes this node primary although committed records may be missing. Returns when it leads. If a new timeline
+    /// begins, it stays clear of the LSNs up to `used`.
     ///
     /// # Errors
     /// Why it cannot lead, or that the outcome is not known.
-    pub async fn force(self: &Arc<Self>, force: Force) -> Result<(), RequestError> {
+    pub async fn force(self: &Arc<Self>, force: Force, used: Lsn) -> Result<(), RequestError> {
+        self.used_lsn.fetch_max(used.0, Ordering::Relaxed);
         let times = self.times();
         let mut role = self.role();
         let end = tokio::time::Instant::now() + 2 * times.timeout;

@@ -4,21 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_engine::space::Room;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Error, Lsn, Result};
 use tokio_util::sync::CancellationToken;
 
+use super::fitness::until_damaged;
 use super::staged_copy::StagedCopy;
-use super::status::RoleName;
 use super::{AbortOnDrop, Driver, SCRATCH_DIR, blocking};
 use crate::core::{Event, Refused, Times};
 use crate::rule::MemberKind;
 
 /// Interval of the core's clock ticks.
 const TICK: Duration = Duration::from_millis(10);
-/// Time between two checks for damaged files.
-const DAMAGE_GRACE: Duration = Duration::from_secs(3);
 
 /// Why [`Driver::run`] ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +59,8 @@ impl Driver {
         let there = there.await?;
         if there.is_some() {
             self.open_store(Self::open_existing).await?;
+        } else {
+            self.recall_commit();
         }
         self.is_open.store(true, Ordering::Release);
         let this = Arc::clone(self);
@@ -77,14 +76,17 @@ impl Driver {
         });
         let _ticks = AbortOnDrop(ticks.abort_handle());
         let _testing = AbortOnDrop(tokio::spawn(Arc::clone(self).test_disk()).abort_handle());
+        let _remembering = AbortOnDrop(tokio::spawn(Arc::clone(self).remember_commits()).abort_handle());
         let mut role = self.role();
         let mut wants_log = self.wants_log.subscribe();
         let mut watcher = None;
         loop {
             role.mark_unchanged();
             if let Some(store) = self.store().filter(|_| watcher.is_none()) {
-                let task = tokio::spawn(Arc::clone(self).watch_durable(Arc::clone(store)));
-                watcher = Some(AbortOnDrop(task.abort_handle()));
+                let durable = tokio::spawn(Arc::clone(self).watch_durable(Arc::clone(store)));
+                let fitness = tokio::spawn(Arc::clone(self).watch_fitness(Arc::clone(store)));
+                let clock = tokio::spawn(Arc::clone(self).steer_clock(Arc::clone(store)));
+                watcher = Some([durable, fitness, clock].map(|task| AbortOnDrop(task.abort_handle())));
             }
             let follows = self.inner().core.follows().map(|(primary, m)| (primary, m.addr.clone()));
             let is_witness = self.settings.start.kind == MemberKind::Witness;
@@ -103,9 +105,8 @@ impl Driver {
                     }
                 }
                 (None, Some((_, addr))) if !is_witness => self.fetch_first_data(&addr).await?,
-                (store, _) => {
+                _ => {
                     tokio::select! {
-                        () = self.hand_over_if_damaged(store.as_ref()) => {}
                         _ = role.changed() => {}
                         _ = wants_log.changed() => {}
                         () = tokio::time::sleep(10 * Times::SITE.timeout) => {}
@@ -147,7 +148,9 @@ impl Driver {
         .await?;
         let history = store.log().slot("history", store.log().oldest().prev());
         *self.history.lock() = Some(history);
+        self.pass_time_to(&store);
         let _ = self.store.set(store);
+        self.recall_commit();
         self.set_trouble(None);
         self.publish(&self.inner());
         self.ready.send_replace(true);
@@ -201,19 +204,6 @@ impl Driver {
         }
     }
 
-    /// A primary whose data is damaged, or whose disk is full, lets another node lead.
-    async fn hand_over_if_damaged(self: &Arc<Self>, store: Option<&Arc<Store>>) {
-        let Some(store) = store.filter(|_| self.role.borrow().role == RoleName::Primary) else {
-            return std::future::pending().await;
-        };
-        while until_unfit(store).await.is_ok() {
-            if let Err(Refused(why)) = self.step(Event::HandOver { to: None }) {
-                tracing::debug!(why, "cannot hand over although the data is damaged or the disk is full");
-            }
-            tokio::time::sleep(10 * Times::SITE.timeout).await;
-        }
-    }
-
     /// Tells the core about every advance of the local durable LSN.
     async fn watch_durable(self: Arc<Self>, store: Arc<Store>) {
         let mut seen = Lsn::ZERO;
@@ -229,32 +219,5 @@ impl Driver {
             }
             seen = at;
         }
-    }
-}
-
-/// Waits until the store has been damaged for a while: a copy of the table from the repository may repair it.
-async fn until_damaged(store: &Arc<Store>) -> Result<()> {
-    let mut seen = false;
-    loop {
-        let looking = Arc::clone(store);
-        let is_damaged = blocking(move || Ok(!looking.damage().is_empty())).await?;
-        if is_damaged && seen {
-            return Ok(());
-        }
-        seen = is_damaged;
-        tokio::time::sleep(DAMAGE_GRACE).await;
-    }
-}
-
-/// Waits until the store is damaged, or rejects writes.
-async fn until_unfit(store: &Arc<Store>) -> Result<()> {
-    let rejects_writes = async {
-        while store.space().room != Room::WritesRefused && !store.open_files().writes_refused {
-            tokio::time::sleep(DAMAGE_GRACE).await;
-        }
-    };
-    tokio::select! {
-        damaged = until_damaged(store) => damaged,
-        () = rejects_writes => Ok(()),
     }
 }

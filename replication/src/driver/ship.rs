@@ -119,7 +119,7 @@ impl Driver {
         let said = hello.clone();
         let decided = blocking(move || {
             let epochs = own_store.epochs()?;
-            this.measure_loss(&said, &epochs);
+            this.note_log_end(&said);
             compare(&StoreLog { store: &own_store, epochs }, said.last, said.commit)
         });
         let has_other_history = hello.timeline != own.timeline;
@@ -131,7 +131,8 @@ impl Driver {
         Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, next }))
     }
 
-    /// Notes that a replica has opened a stream. Returns the number of the stream.
+    /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its starts would go
+    /// back together with its disk.
     fn stream_opened(&self, node: NodeId) -> u64 {
         let mut peers = self.peers.lock();
         let streams = peers.entry(node).or_default();
@@ -159,13 +160,12 @@ impl Driver {
         tx: &mpsc::Sender<FromPrimary>,
     ) {
         let replica = hello.from;
-        let starts = hello.starts;
         let epoch = hello.epoch;
         let stream = self.stream_opened(replica.node);
         tracing::debug!(node = replica.node.0, from = from.0, "replica connected");
         let slot = self.retain_log_for(store, replica.disk, from);
         // What it had on disk beyond that may have been replaced.
-        let _ = self.step(Event::Connected { disk: replica.disk, starts, last: from.prev() });
+        let _ = self.step(Event::Connected { disk: replica.disk, stream, last: from.prev() });
         let newest_ack = NewestAck::default();
         let why = tokio::select! {
             () = self.receive_acks(hello, stream, acks, slot, &newest_ack) => "it closed the stream".to_owned(),
@@ -187,19 +187,19 @@ impl Driver {
         newest: &NewestAck,
     ) {
         let replica = hello.from;
-        let starts = hello.starts;
         let epoch = hello.epoch;
         while let Some(ack) = acks.recv().await {
-            if ack.epoch != epoch {
+            // If a late hello has replaced this stream, its acknowledgements no longer count, and the replica opens another one.
+            if ack.epoch != epoch || self.peers.lock().get(&replica.node).is_none_or(|s| s.opened != stream) {
                 return;
             }
             newest.set(self.now(), ack.time, self.acknowledged().get());
-            let _ = self.step(Event::Ack { disk: replica.disk, starts, epoch, durable: ack.durable });
+            let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable: ack.durable });
             slot.advance(ack.durable);
             self.note_progress(replica.node, stream, |p| {
                 p.durable = p.durable.max(ack.durable);
                 p.applied = p.applied.max(ack.applied);
-                p.acked_at_us = ack.sent_at_us;
+                p.acked_at_us = if ack.sent_at_us > 0 { ack.sent_at_us } else { p.acked_at_us };
             });
         }
     }

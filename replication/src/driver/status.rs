@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
@@ -110,6 +111,12 @@ impl Driver {
         Arc::clone(&self.cluster.borrow())
     }
 
+    /// The format of the cluster. It rises before any other part of the node learns of a new one.
+    #[must_use]
+    pub fn format(&self) -> Arc<AtomicU32> {
+        Arc::clone(&self.format)
+    }
+
     /// The times of the configuration that this node holds.
     pub(super) fn times(&self) -> Times {
         Times::of(self.cluster.borrow().configuration.as_ref())
@@ -137,6 +144,7 @@ impl Driver {
     /// Publishes the role and how long it is certain, where they changed.
     pub(super) fn publish(&self, inner: &Inner) {
         let core = &inner.core;
+        self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
         let held = core.configuration().map(Configuration::held);
         let tolerated_failures = core.tolerated_failures();
         let (critical_zones, round_trips) = (core.critical_zones(), core.round_trips());

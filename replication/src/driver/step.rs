@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_engine::limits::TIMELINE_LSN_JUMP;
+use mainstay_engine::limits::first_lsn_of_timeline;
 use mainstay_engine::log::Slot;
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::store::Store;
@@ -134,7 +134,8 @@ impl Driver {
         }
         inner.durable = durable;
         let sync_age = sync_age.max(age(inner.waits_since));
-        Facts { now, last: LogEnd { epoch: last.epoch, lsn: last.lsn }, log_bytes, has_data: true, sync_age }
+        let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
+        Facts { now, last, log_bytes, has_data: true, sync_age, is_unfit: self.is_unfit.load(Ordering::Relaxed) }
     }
 
     /// Makes everything durable that the log contains, for a vote.
@@ -158,12 +159,14 @@ impl Driver {
         let store = self.store().ok_or_else(|| Error::Stopped("this node has no log".into()))?;
         let last = store.log().last();
         let is_new = last.lsn == Lsn::ZERO;
+        self.start_clock(store);
         if lossy || is_new {
             let old = store.identity();
             let timeline = if is_new { old.timeline } else { TimelineId(self.env.rng.next_u64()) };
             let parent = if is_new { TimelineId(0) } else { old.timeline };
             let start = TimelineStart { cluster: old.cluster, timeline, parent, fork: last.lsn };
-            let lsn = if is_new { Lsn(1) } else { Lsn(last.lsn.0.saturating_add(TIMELINE_LSN_JUMP)) };
+            let used = Lsn(self.used_lsn.load(Ordering::Relaxed));
+            let lsn = if is_new { Lsn(1) } else { first_lsn_of_timeline(last.lsn, used) };
             store.append_timeline_start(epoch, start, lsn)?;
             if !is_new {
                 // The directory must not name a timeline that its log does not contain.

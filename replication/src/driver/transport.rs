@@ -23,7 +23,7 @@ pub struct Hello {
     pub protocol: u32,
     /// The replica.
     pub from: Peer,
-    /// How often the replica has been started. Its data may have been replaced before each start.
+    /// How often the replica has been started. Primaries of releases up to 0.3.0 need that.
     pub starts: u64,
     /// The primary's disk. Any other node refuses the stream.
     pub to: DiskId,

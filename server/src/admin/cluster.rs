@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use mainstay_engine::Epoch;
+use mainstay_engine::{Epoch, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::core::{Change, Force};
-use mainstay_replication::driver::{Driver, RequestError};
+use mainstay_replication::driver::{Driver, HAND_OVER_PATIENCE, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
 use super::max_lag_of;
@@ -36,14 +36,14 @@ fn failure(why: RequestError) -> Failure {
 
 impl Cluster {
     /// Makes this node the primary. With `accept_loss`, it also becomes the primary if committed records may be
-    /// missing. `destroyed` lists nodes that will never return.
+    /// missing. `destroyed` lists nodes that will never return. A new timeline stays clear of the LSNs up to `used`.
     ///
     /// # Errors
     /// The reason why this node cannot become the primary. If the class is `Indeterminate`, it may still become the primary.
-    pub async fn force(&self, accept_loss: bool, destroyed: &[u64]) -> Result<Forced, Failure> {
+    pub async fn force(&self, accept_loss: bool, destroyed: &[u64], used: Lsn) -> Result<Forced, Failure> {
         let before = self.0.store().map(|s| s.identity().timeline);
         let destroyed = destroyed.iter().map(|id| NodeId(*id)).collect();
-        let done = self.0.force(Force { accept_loss, destroyed }).await;
+        let done = self.0.force(Force { accept_loss, destroyed }, used).await;
         let lossy = self.0.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";
@@ -58,7 +58,7 @@ impl Cluster {
     /// # Errors
     /// The reason why no other node has taken over.
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
-        self.0.hand_over((to != 0).then_some(NodeId(to))).await.map_err(failure)
+        self.0.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)
     }
 
     /// Changes the commit mode. Returns when the new mode is in effect.

@@ -3,9 +3,11 @@
 //! [`Node`] has all parts of a running node that protocols and the console use.
 
 mod cluster;
+mod losses;
 mod lost;
 mod repair;
 mod status;
+mod time;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,9 +26,10 @@ use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Addresses, Tls};
 use crate::service::{Class, Code, Failure, Service};
 pub use cluster::{Cluster, Forced};
+pub use losses::Losses;
 pub use lost::Lost;
 pub use repair::Repair;
-pub use status::bounded_loss::{failover_message, max_lag_message, max_lag_of};
+pub use status::bounded_loss::{max_lag_message, max_lag_of};
 use status::{DiskQuery, bounded_loss};
 
 /// A replica has caught up when its data is provably at most this old.
@@ -46,6 +49,8 @@ pub struct Node {
     pub archive: Archive,
     /// Repair of the node's tables.
     pub repair: Repair,
+    /// What the failovers in mode `async` have lost.
+    pub losses: Losses,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
     /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
@@ -83,6 +88,7 @@ impl Node {
             repair: Repair::new(Arc::clone(&driver), archive.clone()),
             archive,
             disk_query: DiskQuery::default(),
+            losses: Losses::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
             cluster: Cluster(Arc::clone(&driver)),
@@ -107,6 +113,7 @@ impl Node {
             status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
         }
         bounded_loss::add_to_status(&self.driver, &mut status);
+        self.losses.add_to_status(&mut status);
         status
     }
 
@@ -120,8 +127,10 @@ impl Node {
         let status = self.report().await;
         let storage = self.storage_facts().await;
         let expires = self.tls.as_ref().map(|t| t.expires());
+        let mut configuration = HashMap::clone(&self.configuration);
+        configuration.extend(self.archive.shared_texts());
         v1::DiagnoseResponse {
-            configuration: HashMap::clone(&self.configuration),
+            configuration,
             events: events::since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
             metrics: self.service.metrics().text(&status, storage.as_ref(), expires),
             status: Some(status),
@@ -156,8 +165,20 @@ impl Node {
         match self.archive.standby() {
             Some(standby) => Ok(Forced { epoch: standby.promote(&self.driver, exercise).await?, lossy: true }),
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
-            None => self.cluster.force(accept_loss, destroyed).await,
+            None => {
+                let timeline = self.driver.store().map(|store| store.identity().timeline).unwrap_or_default();
+                let used = self.archive.prepare_promotion(timeline).await;
+                self.cluster.force(accept_loss, destroyed, used).await
+            }
         }
+    }
+
+    /// See [`Archive::turn_off`].
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn turn_off_backups(&self) -> Result<(), Failure> {
+        self.archive.turn_off(&self.driver, &self.service).await
     }
 
     /// Creates a base backup with every acknowledged write. See [`Archive::create_base`].

@@ -80,7 +80,7 @@ impl Repair {
         let copy = Scratch::new(&store).await?;
         let why = match self.archive.repository() {
             None => "no repository is configured".to_owned(),
-            Some(repository) => match download(repository, &store, &table, &copy.path).await? {
+            Some(repository) => match download(&repository, &store, &table, &copy.path).await? {
                 Ok(()) => return install(&store, &table, copy, repository.url().to_owned()).await,
                 Err(why) => why,
             },

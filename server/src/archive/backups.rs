@@ -123,7 +123,7 @@ impl Archive {
     #[must_use]
     pub fn objectives(&self) -> (u64, u64) {
         let ms = |time: Option<Duration>| time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-        (ms(self.inner.settings.rpo), ms(self.inner.settings.rto))
+        (ms(self.settings().rpo), ms(self.settings().rto))
     }
 
     /// Returns the predicted time to download the newest base backup, and to replay the log after it up to `committed`.
@@ -166,7 +166,7 @@ impl Archive {
             }
             let now = store.env().clock.monotonic();
             let has_base = matches!(self.bases(), Bases::Newest(_));
-            if self.inner.settings.rto.is_some() && has_base {
+            if self.settings().rto.is_some() && has_base {
                 let is_predicted = self.prediction(store.committed().get()).is_some();
                 let interval = if is_predicted { MEASURE_INTERVAL } else { MEASURE_RETRY_PAUSE };
                 if measured.is_none_or(|at| now >= interval + at) {
@@ -174,8 +174,8 @@ impl Archive {
                     self.measure(&repository, &store).await;
                 }
             }
-            if let Some(keep) = self.inner.settings.keep.as_ref().filter(|_| has_base && now >= next_prune) {
-                let pruned = prune(&repository, Some(store.identity()), keep, false).await;
+            if let Some(keep) = self.settings().keep.filter(|_| has_base && now >= next_prune) {
+                let pruned = prune(&repository, Some(store.identity()), &keep, false).await;
                 next_prune = now + if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE };
                 report_prune(pruned, &mut prune_fails);
                 next_oldest = Duration::ZERO;
@@ -217,9 +217,9 @@ impl Archive {
                 is_at_gap,
                 now_us: store.env().clock.wall().0,
                 prediction: self.prediction(store.committed().get()),
-                rto: self.inner.settings.rto,
+                rto: self.settings().rto,
             };
-            due(&self.inner.settings.schedule, &facts)
+            due(&self.settings().schedule, &facts)
         };
         let first = due();
         if !matches!(first, Some(Due::Scheduled | Due::RecoveryTime)) {

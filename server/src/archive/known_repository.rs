@@ -1,20 +1,24 @@
-//! Remembers in the cluster's data that its repository was created.
+//! Remembers in the cluster's data that its repository was created, and shows the repository that the cluster is alive.
 //!
 //! After a restart or a failover, a missing repository is then not created again. This happens when the disk of a
 //! `file://` repository is not mounted. A new, empty repository would take the records that are missing in the old one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_backup::Repository;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
+use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Result};
 
 use crate::service::system_keys::SystemKey;
 
 /// First byte of the keys in the system keyspace. The repository's URL follows.
 const KEY: u8 = SystemKey::Repository as u8;
+/// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
+const IDLE_MAX: Duration = Duration::from_secs(30);
 
 fn key(repository: &Repository) -> Vec<u8> {
     [&[KEY], repository.url().as_bytes()].concat()
@@ -48,8 +52,28 @@ pub(super) fn remember(store: &Store, epoch: Epoch, repository: &Repository) -> 
 ///
 /// # Errors
 /// As [`remember`].
-pub(super) fn touch(store: &Store, epoch: Epoch, repository: &Repository) -> Result<()> {
+fn touch(store: &Store, epoch: Epoch, repository: &Repository) -> Result<()> {
     let mut batch = Batch::new();
     batch.put_with(Keyspace::SYSTEM, &key(repository), &Value::plain(b""))?;
     store.append(epoch, &batch, &[]).map(drop)
+}
+
+/// Writes a record, so that the archive shows that this cluster is running.
+pub(super) async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Repository) {
+    let (store, repository) = (Arc::clone(store), repository.clone());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, &repository)).await {
+        tracing::debug!(%error, "cannot write a record for the archive");
+    }
+}
+
+/// Does that whenever clients have written nothing for a while, and everything is archived.
+pub(super) async fn show_life_when_idle(store: Arc<Store>, epoch: Epoch, repository: Repository, archived: Watermark) {
+    loop {
+        let last = store.log().last();
+        let idle = store.time_since(last.ts);
+        if idle >= IDLE_MAX && archived.get() >= last.lsn && repository.exists() {
+            show_life(&store, epoch, &repository).await;
+        }
+        tokio::time::sleep(IDLE_MAX.saturating_sub(idle).max(IDLE_MAX / 6)).await;
+    }
 }

@@ -7,42 +7,51 @@
 mod backups;
 mod known_repository;
 mod merging;
+mod retention;
+mod settings;
 mod standby;
 pub mod test_restore;
 mod timelines;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mainstay_backup::archive::ArchiverState;
+use mainstay_backup::archive::{ArchiverState, compare_log};
 use mainstay_backup::remote::{Fetching, Remaining};
+use mainstay_backup::repository::NEWEST_DATA_FORMAT;
 use mainstay_backup::speed::Speed;
 use mainstay_backup::{
-    ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions, BaseInfo, BaseSource, Key, LogSource, RemoteTables,
-    Repository, WriterId, archived_lsn, create_base,
+    ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions, BaseInfo, BaseSource, Error, Key, LogSource,
+    RemoteTables, Repository, WriterId, create_base,
 };
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
+use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::driver::{Driver, RoleName, RoleView, SCRATCH_DIR};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::{Channels, Tls};
-use crate::service::{Class, Code, Failure};
-use known_repository::recall;
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use known_repository::{recall, show_life_when_idle};
+pub use settings::Stored as StoredSettings;
+use settings::{Active, Own};
 pub use standby::Standby;
 use test_restore::{TestRestore, Tested, recall as recall_test};
+pub(crate) use timelines::ANSWER_TIMEOUT;
+use timelines::Standing;
 
-/// Time between two checks of a replica for what the primary has archived.
-const LIST_INTERVAL: Duration = Duration::from_secs(30);
+// A repository states the format of the cluster that writes it.
+const _: () = assert!(NEWEST_DATA_FORMAT == NEWEST_FORMAT);
 
 /// Maximum pause of the archiver if writes may be waiting for it.
 const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
@@ -76,20 +85,6 @@ impl Bases {
     }
 }
 
-/// Retains the log that is not archived yet, until it is dropped.
-#[derive(Debug)]
-pub struct LogRetention {
-    advancing: tokio::task::JoinHandle<()>,
-    archive: Archive,
-}
-
-impl Drop for LogRetention {
-    fn drop(&mut self) {
-        self.advancing.abort();
-        *self.archive.inner.slot.lock() = None;
-    }
-}
-
 /// A gap that the operator accepted at the primary of `epoch`. The archive continues after this position.
 #[derive(Clone, Copy, Debug)]
 struct AcceptedGap {
@@ -105,7 +100,16 @@ pub struct Archive {
 
 #[derive(Debug)]
 struct Inner {
-    repository: Option<Repository>,
+    own: Own,
+    active: watch::Sender<Arc<Active>>,
+    /// Held while the primary changes the stored settings.
+    storing: tokio::sync::Mutex<()>,
+    /// How the own settings differ from the stored ones.
+    difference: Mutex<Option<String>>,
+    /// On a replica: why it cannot use the repository.
+    unreachable: Mutex<Option<String>>,
+    /// Set when the log is retained.
+    is_started: watch::Sender<bool>,
     /// File with the repository's key.
     key_file: Option<PathBuf>,
     options: ArchiverOptions,
@@ -127,15 +131,18 @@ struct Inner {
     tested: Mutex<Option<Tested>>,
     /// Whether the last base backup failed.
     backup_fails: AtomicBool,
-    settings: Backups,
     /// How fast this node restored a part of a backup.
     speed: Mutex<Option<Speed>>,
     /// The oldest moment that can be restored.
     oldest: Mutex<Option<CommitTs>>,
     /// Connections to the replicas, which take base backups for the primary.
     others: Channels,
-    /// The timeline that this node may archive, once it has compared it with the repository.
-    may_archive: watch::Sender<Option<TimelineId>>,
+    /// The timeline and the epoch in which this node may archive, once it has compared its log with the repository.
+    may_archive: watch::Sender<Option<(TimelineId, Epoch)>>,
+    /// What that comparison has found.
+    standing: watch::Sender<Standing>,
+    /// The operator says that the cluster from which this node was restored is gone.
+    takes_over: bool,
     /// Another cluster that continues the same data. Empty if there is none.
     other_cluster: Mutex<String>,
     /// The same, as other nodes say it.
@@ -148,19 +155,21 @@ impl Archive {
     /// # Errors
     /// The repository's URL is invalid, or its key file cannot be read.
     pub fn new(config: &Config, tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
-        let key = config.key_file.as_deref().map(Key::read).transpose()?;
-        let repository = config.repository.as_deref().map(|url| Repository::open_with(url, key)).transpose()?;
-        let repository = repository.map(|r| r.with_upload_rate(config.backups.upload_rate));
-        let interval_max = if config.backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let own = Own::new(config)?;
         let object_bytes_max = (config.archive_object_bytes * 4).min(config.memory_limit / 16);
         let options = ArchiverOptions {
-            interval: Duration::from_millis(config.archive_interval_ms).min(interval_max),
+            interval: Duration::from_millis(config.archive_interval_ms),
             object_bytes: usize::try_from(config.archive_object_bytes).unwrap_or(usize::MAX),
             object_bytes_max: usize::try_from(object_bytes_max).unwrap_or(usize::MAX),
             ..ArchiverOptions::default()
         };
         let inner = Inner {
-            repository,
+            active: watch::Sender::new(Arc::new(own.alone())),
+            own,
+            storing: tokio::sync::Mutex::default(),
+            difference: Mutex::default(),
+            unreachable: Mutex::default(),
+            is_started: watch::Sender::default(),
             key_file: config.key_file.clone(),
             options,
             archived: Watermark::default(),
@@ -175,21 +184,27 @@ impl Archive {
             test_interval: Duration::from_secs(config.test_restore_interval_s),
             tested: Mutex::default(),
             backup_fails: AtomicBool::new(false),
-            settings: config.backups.clone(),
             speed: Mutex::default(),
             oldest: Mutex::default(),
             others: Channels::new(tls),
             may_archive: watch::Sender::default(),
+            standing: watch::Sender::default(),
+            // A standby that is no longer one was promoted.
+            takes_over: config.take_over || config.standby,
             other_cluster: Mutex::default(),
             other_peer: Mutex::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The repository, if one is configured.
+    /// The repository of this node or its cluster, if there is one.
     #[must_use]
-    pub fn repository(&self) -> Option<&Repository> {
-        self.inner.repository.as_ref()
+    pub fn repository(&self) -> Option<Repository> {
+        self.inner.active.borrow().repository.clone()
+    }
+
+    fn settings(&self) -> Backups {
+        self.inner.active.borrow().backups.clone()
     }
 
     /// The last LSN in the archive.
@@ -201,12 +216,11 @@ impl Archive {
     /// The repository's URL without credentials, and the archiver's status.
     #[must_use]
     pub fn status(&self) -> Option<(String, ArchiveStatus)> {
-        let url = self.inner.repository.as_ref()?.url().to_owned();
+        let url = self.repository()?.url().to_owned();
         let handle = self.inner.handle.lock().clone();
         let mut status = handle.map(|h| h.status()).unwrap_or_default();
-        if status.last_error.is_none() {
-            status.last_error.clone_from(&self.inner.ended.lock());
-        }
+        let obstacle = self.inner.standing.borrow().obstacle.clone();
+        status.last_error = obstacle.or(status.last_error).or_else(|| self.inner.ended.lock().clone());
         if let (ArchiverState::AtGap, Some(error)) = (status.state, &mut status.last_error) {
             error.push_str("; this node takes a new base backup by itself, and then continues the archive after them");
         }
@@ -238,7 +252,7 @@ impl Archive {
     /// # Errors
     /// Those of [`Standby::open`].
     pub(crate) async fn open_standby(&self, config: &Config, env: &Env) -> anyhow::Result<()> {
-        if let Some(standby) = Standby::open(config, env, self.repository()).await? {
+        if let Some(standby) = Standby::open(config, env, self.inner.own.repository.as_ref()).await? {
             let _ = self.inner.standby.set(standby);
         }
         Ok(())
@@ -283,87 +297,96 @@ impl Archive {
         }
     }
 
-    /// Retains the log that is not archived yet, up to the log's size limit, so that this node can continue the archive
-    /// if it becomes the primary. Returns `None` without a repository.
-    ///
-    /// Call this before the store's workers start, because they delete old log.
-    #[must_use]
-    pub fn retain_log(&self, driver: &Arc<Driver>, store: &Arc<Store>) -> Option<LogRetention> {
-        let repository = self.inner.repository.clone()?;
-        *self.inner.slot.lock() = Some(store.log().slot("archiver", self.inner.archived.get()));
-        let advancing = self.clone().advance(repository, Arc::downgrade(driver), Arc::downgrade(store));
-        Some(LogRetention { advancing: tokio::spawn(advancing), archive: self.clone() })
-    }
-
-    /// Releases log that has been archived. A primary knows what it has archived. A replica lists the repository.
-    async fn advance(self, repository: Repository, driver: Weak<Driver>, store: Weak<Store>) {
-        let mut at = self.inner.archived.get();
-        let mut pause = Duration::ZERO;
-        loop {
-            let archived = tokio::time::timeout(pause, self.inner.archived.reached(at.next())).await;
-            pause = LIST_INTERVAL;
-            let (Some(driver), Some(store)) = (driver.upgrade(), store.upgrade()) else { return };
-            match archived {
-                Ok(Ok(now)) => at = now,
-                Ok(Err(_)) => return,
-                Err(_) if driver.role().borrow().role == RoleName::Primary => {}
-                Err(_) => {
-                    let identity = store.identity();
-                    match archived_lsn(&repository, identity.cluster, identity.timeline, at).await {
-                        Ok(found) => at = at.max(found.unwrap_or_default()),
-                        Err(e) => tracing::debug!(error = %e, "cannot find the end of the archive"),
-                    }
-                }
-            }
-            let mut slot = self.inner.slot.lock();
-            match &*slot {
-                Some(held) if !held.lost() => held.advance(at),
-                // A slot whose log was deleted stays lost, so a new one replaces it.
-                _ => *slot = Some(store.log().slot("archiver", at)),
-            }
-        }
-    }
-
-    /// Archives whenever this node is the primary, until `stop` is canceled. A standby follows the archive instead.
-    pub async fn supervise(self, driver: Arc<Driver>, stop: CancellationToken) {
+    /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
+    pub async fn run(self, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
         if let Some(standby) = self.standby() {
             return standby.follow_archive(&driver, stop).await;
         }
-        let Some(repository) = self.inner.repository.clone() else { return };
+        let started = async {
+            let _ = self.inner.is_started.subscribe().wait_for(|is_started| *is_started).await;
+            let store = driver.store()?;
+            // The newest settings may be only in the log.
+            let _ = store.applied().reached(store.committed().get()).await;
+            self.load_settings(&driver, store, &service).await;
+            Some(store)
+        };
+        if let Some(Some(store)) = stop.run_until_cancelled(started).await {
+            let settings = stop.run_until_cancelled(self.follow_settings(&driver, store, &service));
+            let patience = stop.run_until_cancelled(self.lead_without_answer(&driver));
+            tokio::join!(settings, patience, self.work(&driver, store, &stop));
+        }
+        *self.inner.slot.lock() = None;
+    }
+
+    /// Works with the active settings, and starts again whenever they change.
+    async fn work(&self, driver: &Arc<Driver>, store: &Arc<Store>, stop: &CancellationToken) {
+        let mut active = self.inner.active.subscribe();
+        while !stop.is_cancelled() {
+            let repository = active.borrow_and_update().repository.clone();
+            let end = stop.child_token();
+            let changed = async {
+                end.run_until_cancelled(active.changed()).await;
+                end.cancel();
+            };
+            if let Some(repository) = &repository {
+                repository.follow_data_format(driver.format());
+                let comparing = end.run_until_cancelled(self.compare_timelines(driver, store, repository));
+                let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
+                tokio::join!(changed, comparing, releasing, self.supervise(driver, store, repository, &end));
+            } else {
+                *self.inner.slot.lock() = None;
+                self.lead_without_repository(driver);
+                changed.await;
+            }
+            if !stop.is_cancelled() {
+                self.forget_progress();
+                self.inner.may_archive.send_replace(None);
+                *self.inner.bases.lock() = Bases::Unknown;
+                *self.inner.unreachable.lock() = None;
+            }
+        }
+    }
+
+    /// Archives whenever this node is the primary and may do so, until `stop` is canceled.
+    async fn supervise(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+        stop: &CancellationToken,
+    ) {
         let mut role = driver.role();
-        loop {
-            let view = tokio::select! {
-                r = role.wait_for(|r| r.role == RoleName::Primary) => match r {
-                    Ok(r) => r.clone(),
-                    Err(_) => return,
-                },
-                () = stop.cancelled() => return,
-            };
-            let Some(store) = driver.store().cloned() else { return };
-            // The new primary must have applied what the old one remembered.
-            let prepared = async {
-                let _ = store.applied().reached(view.epoch_start).await;
-                self.until_compared(&store).await;
-            };
-            tokio::select! {
-                () = prepared => {}
-                _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != view.epoch) => continue,
-                () = stop.cancelled() => return,
+        let mut may_archive = self.inner.may_archive.subscribe();
+        while !stop.is_cancelled() {
+            let view = role.borrow_and_update().clone();
+            let term = Some((store.identity().timeline, view.epoch));
+            if view.role != RoleName::Primary || *may_archive.borrow_and_update() != term {
+                tokio::select! {
+                    _ = role.changed() => {}
+                    _ = may_archive.changed(), if view.role == RoleName::Primary => {}
+                    () = stop.cancelled() => {}
+                }
+                continue;
             }
-            recall(&store, &repository).await;
-            let backups = self.clone().back_up(Arc::clone(&driver), Arc::clone(&store), repository.clone(), view.epoch);
-            let backups = tokio::spawn(backups);
-            let testing = tokio::spawn(self.clone().test_restores(Arc::clone(&store), repository.clone(), view.epoch));
-            let writer = self.writer(&driver, &store, view.epoch);
-            let merging = tokio::spawn(merging::merge_log(repository.clone(), writer));
-            self.archive_epoch(&repository, &driver, &store, &view, &stop).await;
-            backups.abort();
-            testing.abort();
-            merging.abort();
-            if stop.is_cancelled() {
-                return;
+            recall(store, repository).await;
+            let (epoch, end) = (view.epoch, stop.child_token());
+            let mut tasks = JoinSet::new();
+            tasks.spawn(self.clone().back_up(Arc::clone(driver), Arc::clone(store), repository.clone(), epoch));
+            tasks.spawn(self.clone().test_restores(Arc::clone(store), repository.clone(), epoch));
+            tasks.spawn(merging::merge_log(repository.clone(), self.writer(driver, store, epoch)));
+            tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
+            let is_allowed = async {
+                tokio::select! {
+                    _ = may_archive.wait_for(|allowed| *allowed != term) => {}
+                    () = driver.until_role_ends(epoch) => {}
+                    () = end.cancelled() => {}
+                }
+                end.cancel();
+            };
+            tokio::join!(is_allowed, self.archive_epoch(repository, driver, store, &view, &end));
+            if !stop.is_cancelled() {
+                self.forget_progress();
             }
-            self.forget_progress();
         }
     }
 
@@ -375,8 +398,7 @@ impl Archive {
         self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
 
-    /// Archives until this node is no longer the primary of this epoch, or until `stop` is canceled. Starts a new archiver
-    /// after each gap that the operator accepts.
+    /// Archives until `stop` is canceled. Starts a new archiver after each gap that the operator accepts.
     async fn archive_epoch(
         &self,
         repository: &Repository,
@@ -385,7 +407,6 @@ impl Archive {
         view: &RoleView,
         stop: &CancellationToken,
     ) {
-        let mut role = driver.role();
         let mut accepted = self.inner.accepted.subscribe();
         let mut gap_end: Option<Position> = None;
         loop {
@@ -398,7 +419,6 @@ impl Archive {
             let ending = end.drop_guard();
             let at = gap_end.map_or(Lsn::ZERO, |end| end.lsn);
             let next = tokio::select! {
-                _ = role.wait_for(|r| r.role != RoleName::Primary || r.epoch != view.epoch) => None,
                 () = stop.cancelled() => None,
                 a = accepted.wait_for(|a| a.is_some_and(|a| a.epoch == view.epoch && a.after.lsn > at)) => {
                     a.ok().and_then(|a| *a)
@@ -432,7 +452,9 @@ impl Archive {
         // Finding these positions in the log may read from the disk.
         let found = move || (origin(&from), from.log().position_at(before).ok().flatten());
         let (origin, epoch_start) = tokio::task::spawn_blocking(found).await.unwrap_or_default();
-        let options = ArchiverOptions { origin, epoch_start, accept_gap, ..self.inner.options.clone() };
+        let interval_max = if self.settings().enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let interval = self.inner.options.interval.min(interval_max);
+        let options = ArchiverOptions { interval, origin, epoch_start, accept_gap, ..self.inner.options.clone() };
         Archiver::new(
             repository.clone(),
             self.writer(driver, store, view.epoch),
@@ -468,10 +490,13 @@ impl Archive {
         store: Arc<Store>,
         request: v1::CreateBackupRequest,
     ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
-        let Some(repository) = self.inner.repository.clone() else {
+        let Some(repository) = self.repository() else {
             let text = "no repository is configured; start the server with --repository URL";
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
         };
+        if let Some(why) = self.inner.standing.borrow().refusal() {
+            return Err(Failure::new(Code::Archive, Class::NeverRetry, why));
+        }
         if driver.role().borrow().role != RoleName::Primary {
             // Only the primary knows whether the repository existed before, so only the primary creates it.
             let present = repository.check_present(store.identity().cluster).await;
@@ -589,6 +614,14 @@ async fn run_base(
     // Before the first record there is no timeline, and no moment that the backup could restore.
     let first = tokio::time::timeout(FIRST_RECORD_TIMEOUT, store.applied().reached(Lsn(1))).await;
     anyhow::ensure!(matches!(first, Ok(Ok(_))), "this node has no committed record yet; try again");
+    repository.prepare_for(writer.cluster).await?;
+    // Restores would prefer this backup to the archived writes that it lacks. A damaged archive needs a new one, though.
+    let log = Arc::new(LogSource::new(Arc::clone(store.log())));
+    if let Err(e @ (Error::LogBehind { .. } | Error::Store { .. })) =
+        compare_log(repository, writer.cluster, writer.timeline, log).await
+    {
+        return Err(e.into());
+    }
     let dir = store.dir().join(SCRATCH_DIR).join(format!("base-{:016x}", store.env().rng.next_u64()));
     let from = Arc::clone(&store);
     let at = dir.clone();

@@ -10,6 +10,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -17,7 +18,7 @@ use mainstay_backup::destination::is_unfinished;
 use mainstay_backup::follow::{ArchiveTail, STANDBY};
 use mainstay_backup::{Repository, RestoreOptions, Target, execute, plan};
 use mainstay_engine::fs::{read_file, write_atomic};
-use mainstay_engine::limits::TIMELINE_LSN_JUMP;
+use mainstay_engine::limits::{TIMELINE_LSN_JUMP, first_lsn_of_timeline};
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
@@ -27,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::timelines::PROMOTION_TIMEOUT;
 use crate::config::Config;
 use crate::directory;
 use crate::events;
@@ -58,6 +60,8 @@ struct Inner {
     appending: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
     promoted: watch::Sender<bool>,
+    /// Whether it was promoted to replace the cluster, and not as an exercise.
+    has_taken_over: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -109,7 +113,16 @@ impl Standby {
         let progress = Mutex::default();
         let promoted = watch::Sender::new(false);
         let named = config.timeline;
-        let inner = Inner { env: env.clone(), repository, marker, named, appending, progress, promoted };
+        let inner = Inner {
+            env: env.clone(),
+            repository,
+            marker,
+            named,
+            appending,
+            progress,
+            promoted,
+            has_taken_over: false.into(),
+        };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }
 
@@ -117,10 +130,11 @@ impl Standby {
         self.inner.progress.lock()
     }
 
-    /// Waits for the promotion.
-    pub(crate) async fn promoted(&self) {
+    /// Waits for the promotion. Returns whether this node replaces the cluster.
+    pub(crate) async fn promoted(&self) -> bool {
         // The sender is never dropped before this.
         let _ = self.inner.promoted.subscribe().wait_for(|p| *p).await;
+        self.inner.has_taken_over.load(Ordering::Relaxed)
     }
 
     /// Appends what the cluster archives, until `stop` is canceled.
@@ -231,14 +245,19 @@ impl Standby {
             }
             tracing::warn!(%error, "promoting the standby without the end of the archive");
         }
+        // An interrupted promotion may have been an exercise.
+        let takes_over = !is_exercise && self.started_timeline(&store)?.is_none();
         let this = self.clone();
-        let epoch = blocking(move || Ok(this.begin_timeline(&store, is_exercise)?)).await?;
+        let used = tokio::time::timeout(PROMOTION_TIMEOUT, self.inner.repository.used_lsn()).await;
+        let used = used.ok().and_then(Result::ok).unwrap_or_default();
+        let epoch = blocking(move || Ok(this.begin_timeline(&store, is_exercise, used)?)).await?;
         let text = if is_exercise {
             "promoted the standby as an exercise; it is a cluster of its own now"
         } else {
             "promoted the standby; writes that were not archived are missing"
         };
         events::emit(events::Kind::PromotedWithLoss, text);
+        self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
         self.inner.promoted.send_replace(true);
         Ok(epoch.next())
     }
@@ -262,8 +281,8 @@ impl Standby {
         Ok(started.map(|(timeline, cluster)| Identity { cluster, timeline: TimelineId(timeline) }))
     }
 
-    /// Starts a new timeline, or finishes the start of one.
-    fn begin_timeline(&self, store: &Store, is_exercise: bool) -> mainstay_engine::Result<Epoch> {
+    /// Starts a new timeline above the LSNs up to `used`, or finishes the start of one.
+    fn begin_timeline(&self, store: &Store, is_exercise: bool, used: Lsn) -> mainstay_engine::Result<Epoch> {
         let env = &self.inner.env;
         let marker = &self.inner.marker;
         let identity = match self.started_timeline(store)? {
@@ -274,7 +293,9 @@ impl Standby {
                 let new = Identity::random(env);
                 let cluster = if is_exercise { new.cluster } else { old.cluster };
                 let timeline = TimelineId(new.timeline.0 | 1);
-                let first = Lsn(last.lsn.0.saturating_add(TIMELINE_LSN_JUMP));
+                // The old region may be promoted as well, with one jump, and without seeing this timeline.
+                let old_region = Lsn(last.lsn.0.saturating_add(TIMELINE_LSN_JUMP));
+                let first = first_lsn_of_timeline(last.lsn, used.max(old_region));
                 // Earlier releases can finish a promotion if there is no third word.
                 let separate = if is_exercise { format!(" {cluster}") } else { String::new() };
                 write_atomic(&*env.fs, store.dir(), STANDBY, format!("{timeline} {first}{separate}").as_bytes())
@@ -341,11 +362,12 @@ mod tests {
             appending: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
             promoted: watch::Sender::new(false),
+            has_taken_over: false.into(),
         };
         let standby = Standby { inner: Arc::new(inner) };
         write_atomic(&*env.fs, &data, STANDBY, b"").unwrap();
         assert_eq!(standby.started_timeline(&store).unwrap(), None);
-        standby.begin_timeline(&store, true).unwrap();
+        standby.begin_timeline(&store, true, Lsn::ZERO).unwrap();
         assert!(!env.fs.exists(&marker).unwrap());
         // As if the process had been killed before it removed the file.
         let last = store.log().last();
@@ -359,7 +381,7 @@ mod tests {
         {
             write_atomic(&*env.fs, &data, STANDBY, text.as_bytes()).unwrap();
             assert_eq!(standby.started_timeline(&store).unwrap(), Some(expected));
-            assert_eq!(standby.begin_timeline(&store, false).unwrap(), last.epoch);
+            assert_eq!(standby.begin_timeline(&store, false, Lsn::ZERO).unwrap(), last.epoch);
             assert_eq!((store.log().last(), Identity::read(&env, &data).unwrap()), (last, Some(expected)));
             assert!(!env.fs.exists(&marker).unwrap());
         }

@@ -1,45 +1,60 @@
-//! Compares the timeline of this node with the repository, to notice that another cluster continues the same data.
+//! Compares the log of this node with the repository, to notice that another cluster continues the same data, or that the disk was
+//! set back to an earlier state \[I14\].
 //!
-//! That happens when a lost region returns after its standby was promoted, or when production is restored on a test machine.
-//! A node starts without waiting for the repository. But it archives nothing before the first comparison, because its own
-//! objects would then look as if this cluster had always been there. The clock of the object store decides what came first.
+//! There are two clusters when a lost region returns after its standby was promoted, or when production is restored on a test machine.
+//! A node archives nothing before the comparison, because its own objects would then look as if this cluster had always been there.
+//! The clock of the object store decides what came first.
+//!
+//! A node that has seen no primary since its start does not lead before the comparison either, unless the repository does not answer.
+//! An ordinary failover never waits for it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::catalog::TimelineArchive;
-use mainstay_backup::repository::names::{Listing, ObjectName};
-use mainstay_backup::{Error, Repository, Target, archived_lsn, plan};
+use mainstay_backup::archive::{compare_log, last_upload};
+use mainstay_backup::{Error, LogSource, Repository, Target, plan};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Lsn, TimelineId};
-use mainstay_replication::core::Claim;
-use mainstay_replication::driver::{Driver, RoleName};
-use tokio_util::sync::CancellationToken;
+use mainstay_engine::{Epoch, Lsn, TimelineId};
+use mainstay_replication::core::{Claim, LogEnd};
+use mainstay_replication::driver::{Driver, RoleName, RoleView};
 
 use super::Archive;
-use super::known_repository::touch;
+use super::known_repository::show_life;
 use crate::directory::identity_written_us;
+use crate::service::RoleChecks;
 
+/// How long a node that has seen no primary waits for the repository before it leads.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a forced promotion waits for the repository.
+pub(super) const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two comparisons if this timeline continues the cluster.
 const INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two comparisons while another cluster continues the same data.
 const DISPUTED_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between two comparisons while it is not known whether this node may archive.
 const SHORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two checks whether this node has another timeline or epoch.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two comparisons after the repository has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Time between two checks whether this node has another timeline.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// If the older timeline is not written for this long, its cluster counts as stopped.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
-/// How the timeline of this node relates to the others in the repository.
+/// How the log of this node relates to the repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Relation {
     /// It continues the cluster.
     Newest,
-    /// The repository says nothing about it. The archiver reports why.
-    Unknown,
+    /// There is no repository. The archiver creates it, or reports why not.
+    Missing,
+    /// The repository cannot be read, for this reason, and shows no newer timeline.
+    Unreadable(String),
+    /// The repository belongs to another cluster, as the text says. This one is an exercise or a copy.
+    Foreign(String),
     /// This timeline is not applied yet.
     NotReady,
+    /// The archive of this timeline has records that the log lacks, as the text says.
+    Behind(String),
     /// This newer timeline began after this one had been written for the last time.
     Replaced(TimelineId),
     /// Both this timeline and another one are written.
@@ -47,6 +62,64 @@ enum Relation {
     /// This timeline is not in the repository yet. The one that it continues was written after this one began, the last time
     /// at this moment.
     ParentIsWritten(TimelineId, u64),
+    /// The same, but it was written shortly before, so its cluster may only be idle.
+    ParentMayBeIdle(TimelineId),
+}
+
+/// Whether clients should use this cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Whose {
+    /// The repository has not said yet.
+    #[default]
+    Unknown,
+    /// It is the cluster that the repository belongs to.
+    Own,
+    /// It is an exercise or a copy, or was replaced.
+    Other,
+}
+
+/// What the last comparison has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    whose: Whose,
+    is_answered: bool,
+    /// Why this node archives nothing, unless another cluster explains it.
+    pub(super) obstacle: Option<String>,
+    is_behind: bool,
+    /// An operator has promoted this node while it had this timeline.
+    decided_after: Option<TimelineId>,
+}
+
+impl Standing {
+    /// Why this node must not write a base backup.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let other = "another cluster uses the repository; `mainstay status` says which";
+        (self.whose == Whose::Other).then(|| self.obstacle.clone().unwrap_or_else(|| other.to_owned()))
+    }
+}
+
+/// What follows from a [`Relation`].
+#[derive(Debug, PartialEq, Eq)]
+struct Verdict {
+    claim: Claim,
+    may_archive: bool,
+    whose: Whose,
+    other_cluster: String,
+    obstacle: Option<String>,
+}
+
+impl Verdict {
+    const OWN: Self = Self {
+        claim: Claim::Undisputed,
+        may_archive: true,
+        whose: Whose::Own,
+        other_cluster: String::new(),
+        obstacle: None,
+    };
+
+    fn archives_nothing(claim: Claim, whose: Whose, obstacle: Option<String>) -> Self {
+        Self { claim, may_archive: false, whose, other_cluster: String::new(), obstacle }
+    }
 }
 
 /// What the node has learned since it started.
@@ -54,178 +127,320 @@ enum Relation {
 struct Comparison {
     /// Its cluster was the newest one while this process was running. So it cannot have been dead when another one began.
     was_newest: bool,
+    /// An operator says that the cluster is gone whose data this one continues.
+    takes_over: bool,
+    has_seen_primary: bool,
     /// When the parent was last written, and since when this node has seen nothing newer.
     parent: Option<(u64, Duration)>,
+    /// The timeline and the epoch in which the log was found to have everything that is archived.
+    checked: Option<(TimelineId, Epoch)>,
 }
 
 impl Comparison {
-    /// Returns whether the node may lead, and whether it may archive. `now` is a monotonic clock.
-    fn judge(&mut self, relation: Relation, now: Duration) -> (Claim, bool, String) {
+    /// `now` is a monotonic clock.
+    fn judge(&mut self, relation: Relation, now: Duration) -> Verdict {
+        let disputed = |other_cluster| Verdict { claim: Claim::Disputed, other_cluster, ..Verdict::OWN };
         match relation {
-            Relation::Newest => {
-                self.was_newest = true;
-                (Claim::Undisputed, true, String::new())
+            // This cluster has begun the timeline itself, after an operator accepted a loss.
+            Relation::ParentIsWritten(..) | Relation::ParentMayBeIdle(_) if self.was_newest => Verdict::OWN,
+            Relation::Missing => Verdict::OWN,
+            Relation::Unreadable(why) => Verdict::archives_nothing(Claim::Undisputed, Whose::Unknown, Some(why)),
+            Relation::Foreign(why) => Verdict::archives_nothing(Claim::Undisputed, Whose::Other, Some(why)),
+            Relation::NotReady => Verdict::archives_nothing(Claim::Undisputed, Whose::Unknown, None),
+            Relation::Behind(what) if self.has_seen_primary => {
+                let why =
+                    format!("{what}, so it archives nothing. Its disk was set back to an earlier state. {CHOOSE}");
+                Verdict::archives_nothing(Claim::Disputed, Whose::Unknown, Some(why))
             }
-            Relation::Unknown => (Claim::Undisputed, true, String::new()),
-            Relation::NotReady => (Claim::Undisputed, false, String::new()),
+            Relation::Behind(what) => {
+                let why = format!(
+                    "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was \
+                     set back to an earlier state. {CHOOSE}"
+                );
+                Verdict::archives_nothing(Claim::Behind(why), Whose::Unknown, None)
+            }
             Relation::Replaced(newer) if !self.was_newest => {
                 let why = format!(
                     "another cluster has taken over with timeline {newer}, after this one had stopped. To let this node join it, \
                      use --join HOST:PORT --replace-data {newer}. To continue with this cluster instead, stop the other one, \
                      and run `mainstay cluster promote --accept-loss`"
                 );
-                (Claim::Denied(why.clone()), false, why)
+                let denied = Verdict::archives_nothing(Claim::Denied(why.clone()), Whose::Other, None);
+                Verdict { other_cluster: why, ..denied }
             }
-            Relation::Replaced(newer) => (
-                Claim::Disputed,
-                true,
-                format!(
-                    "another cluster continues the same data with timeline {newer}, although this one is running; {STOP_ONE}"
-                ),
-            ),
+            Relation::Replaced(newer) => disputed(format!(
+                "another cluster continues the same data with timeline {newer}, although this one is running; {STOP_ONE}"
+            )),
             Relation::Disputed(which) => {
                 self.was_newest = true;
-                (Claim::Disputed, true, format!("two clusters continue the same data: {which}. {STOP_ONE}"))
+                disputed(format!("two clusters continue the same data: {which}. {STOP_ONE}"))
             }
-            // This cluster has begun the timeline itself, after an operator accepted a loss.
-            Relation::ParentIsWritten(..) if self.was_newest => (Claim::Undisputed, true, String::new()),
-            Relation::ParentIsWritten(parent, at) => {
-                let since = match self.parent {
-                    Some((seen, since)) if seen == at => since,
-                    _ => now,
-                };
-                self.parent = Some((at, since));
-                if now.saturating_sub(since) >= QUIET_TIME {
-                    self.was_newest = true;
-                    return (Claim::Undisputed, true, String::new());
-                }
+            Relation::ParentMayBeIdle(parent) if !self.takes_over => {
                 let why = format!(
+                    "this node archives nothing until the cluster whose data it continues has not written to timeline {parent} \
+                     for a minute. If that cluster is gone, --take-over ends the wait. If this node is a copy, restore it with \
+                     --new-cluster"
+                );
+                Verdict::archives_nothing(Claim::Disputed, Whose::Other, Some(why))
+            }
+            Relation::ParentIsWritten(parent, at) if !self.is_quiet(at, now) => {
+                let other_cluster = format!(
                     "the cluster whose data this node continues is still writing to timeline {parent}, so this node archives \
                      nothing. If this node is a copy, restore it with --new-cluster. If it replaces that cluster, stop the \
                      old nodes: archiving begins a minute later"
                 );
-                (Claim::Disputed, false, why)
+                Verdict { other_cluster, ..Verdict::archives_nothing(Claim::Disputed, Whose::Other, None) }
+            }
+            Relation::Newest | Relation::ParentIsWritten(..) | Relation::ParentMayBeIdle(_) => {
+                self.was_newest = true;
+                Verdict::OWN
             }
         }
+    }
+
+    /// Notes when the parent was last written. Returns whether that has not changed for long enough.
+    fn is_quiet(&mut self, written: u64, now: Duration) -> bool {
+        let since = self.parent.filter(|(seen, _)| *seen == written).map_or(now, |(_, since)| since);
+        self.parent = Some((written, since));
+        now.saturating_sub(since) >= QUIET_TIME
+    }
+
+    /// Finds the relation. A primary must have applied the first record of its epoch.
+    async fn relate(
+        &mut self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+        role: &RoleView,
+    ) -> Result<Relation, Error> {
+        let own = store.identity();
+        let leads = role.role == RoleName::Primary;
+        let opened = async {
+            repository.verify_owner(Some(own.cluster)).await?;
+            repository.access().await
+        };
+        let unreadable = match opened.await {
+            Ok(_) => None,
+            Err(Error::NoRepository(_)) => return Ok(Relation::Missing),
+            Err(e @ Error::ForeignCluster { .. }) => return Ok(Relation::Foreign(e.to_string())),
+            Err(e @ Error::Store { .. }) => return Err(e),
+            Err(e) => Some(Relation::Unreadable(e.to_string())),
+        };
+        let timelines = repository.timelines_by_age().await?;
+        let Some(&last) = timelines.last().filter(|_| timelines.contains(&own.timeline)) else {
+            return if let Some(unreadable) = unreadable {
+                Ok(unreadable)
+            } else {
+                relate_to_parent(repository, store, leads).await
+            };
+        };
+        // The cluster that took over may have changed the key. The names of the objects can still be read.
+        let by_names = |same: Relation| if last == own.timeline { same } else { Relation::Replaced(last) };
+        let relation = match unreadable {
+            Some(unreadable) => return Ok(by_names(unreadable)),
+            None if timelines.len() == 1 => Relation::Newest,
+            None => match plan(repository, Target::Latest, None).await.map(|plan| plan.timeline) {
+                Ok(newest) | Err(Error::NoBase { timeline: newest }) if newest == own.timeline => Relation::Newest,
+                Ok(newer) | Err(Error::NoBase { timeline: newer }) => Relation::Replaced(newer),
+                Err(Error::Ambiguous(which)) => Relation::Disputed(which),
+                Err(e @ Error::Store { .. }) => return Err(e),
+                Err(_) => by_names(Relation::Newest),
+            },
+        };
+        let term = Some((own.timeline, role.epoch));
+        let must_check = if leads { self.checked != term } else { !driver.has_seen_primary() };
+        if !must_check || matches!(relation, Relation::Replaced(_)) && !self.was_newest {
+            return Ok(relation);
+        }
+        let log = Arc::new(LogSource::new(Arc::clone(store.log())));
+        match compare_log(repository, own.cluster, own.timeline, log).await {
+            Ok(()) => self.checked = term.filter(|_| leads),
+            Err(e @ Error::LogBehind { epoch, archived, .. }) => {
+                driver.set_archived(LogEnd { epoch, lsn: archived });
+                return Ok(Relation::Behind(e.to_string()));
+            }
+            Err(e @ Error::Store { .. }) => return Err(e),
+            // The archiver compares again, and reports what is damaged.
+            Err(_) => {}
+        }
+        Ok(relation)
     }
 }
 
 const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
                         right one, so that restores use it";
+const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with the data of this node by \
+                      `mainstay cluster promote --accept-loss --node ADDRESS`";
 
-/// `is_applied` says that this node leads and has applied the first record of its epoch.
-async fn relate(repository: &Repository, store: &Arc<Store>, is_applied: bool) -> Result<Relation, Error> {
-    let own = store.identity();
-    match repository.verify_owner(Some(own.cluster)).await {
-        Ok(_) => {}
-        // Nothing may be written there.
-        Err(e @ (Error::Store { .. } | Error::ForeignCluster { .. })) => return Err(e),
-        Err(_) => return Ok(Relation::Unknown),
-    }
-    let access = repository.access().await?;
-    let (listed, _) = access.list(Listing::Timelines).await?;
-    if !listed.iter().any(|l| l.name == ObjectName::Timeline(own.timeline)) {
-        return relate_to_parent(repository, store, is_applied).await;
-    }
-    if listed.len() == 1 {
-        return Ok(Relation::Newest);
-    }
-    Ok(match plan(repository, Target::Latest, None).await.map(|plan| plan.timeline) {
-        Ok(newest) | Err(Error::NoBase { timeline: newest }) if newest == own.timeline => Relation::Newest,
-        Ok(newer) | Err(Error::NoBase { timeline: newer }) => Relation::Replaced(newer),
-        Err(Error::Ambiguous(which)) => Relation::Disputed(which),
-        Err(e @ Error::Store { .. }) => return Err(e),
-        Err(_) => Relation::Unknown,
-    })
-}
-
-async fn relate_to_parent(repository: &Repository, store: &Arc<Store>, is_applied: bool) -> Result<Relation, Error> {
+async fn relate_to_parent(repository: &Repository, store: &Arc<Store>, leads: bool) -> Result<Relation, Error> {
     let own = store.identity();
     let Some(start) = store.tree().timeline().filter(|t| t.timeline == own.timeline) else {
-        return Ok(if is_applied { Relation::Newest } else { Relation::NotReady });
+        return Ok(if leads { Relation::Newest } else { Relation::NotReady });
     };
-    let access = repository.access().await?;
-    let archive = TimelineArchive::load(&access, own.cluster, start.parent).await?;
     // There is none if this is the first timeline, or if only the repository is new.
-    let Some(epoch) = archive.epochs.values().next_back() else { return Ok(Relation::Newest) };
-    let end = archived_lsn(repository, own.cluster, start.parent, Lsn::ZERO).await?.unwrap_or_default();
-    let (log, _) = access.list_log(epoch, end, |_| false).await?;
-    let written = log.iter().map(|l| l.written_us).max().unwrap_or_default();
+    let Some((_, written)) = last_upload(&repository.access().await?, own.cluster, start.parent).await? else {
+        return Ok(Relation::Newest);
+    };
     // Commit timestamps continue those of the cluster, so they do not say when this node began the timeline.
     let dir = store.dir().to_owned();
     let began = tokio::task::spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX);
-    Ok(if written > began { Relation::ParentIsWritten(start.parent, written) } else { Relation::Newest })
+    let quiet = Duration::from_micros(store.env().clock.wall().0.saturating_sub(written));
+    Ok(match written > began {
+        true => Relation::ParentIsWritten(start.parent, written),
+        false if quiet < QUIET_TIME => Relation::ParentMayBeIdle(start.parent),
+        false => Relation::Newest,
+    })
+}
+
+fn unanswered(why: &str) -> String {
+    format!(
+        "nothing is archived, and it is not known whether the repository has newer writes or another cluster: {why}"
+    )
+}
+
+/// Waits until this node is no longer the primary that `role` describes. Waits forever for other roles.
+async fn until_role_ends(driver: &Driver, role: &RoleView) {
+    match role.role {
+        RoleName::Primary => driver.until_role_ends(role.epoch).await,
+        _ => std::future::pending().await,
+    }
 }
 
 impl Archive {
-    /// Compares timelines until `stop` is canceled, on every node with data. A standby follows another cluster anyway.
-    pub async fn compare_timelines(self, driver: Arc<Driver>, stop: CancellationToken) {
-        let Some(repository) = self.inner.repository.clone().filter(|_| self.standby().is_none()) else { return };
-        tokio::select! {
-            () = self.compare_all(&driver, &repository) => {}
-            () = stop.cancelled() => {}
+    /// Keeps a node with data from leading until it has compared its log with the archive. Call this before the driver runs.
+    /// `was_promoted`: an operator has made this node the primary just before this start.
+    pub(crate) fn hold_back(&self, driver: &Arc<Driver>, was_promoted: bool) {
+        if was_promoted {
+            self.inner.standing.send_modify(|s| s.decided_after = Some(TimelineId(0)));
+        } else if self.standby().is_none() {
+            driver.set_claim(Claim::Unchecked);
         }
     }
 
-    async fn compare_all(&self, driver: &Arc<Driver>, repository: &Repository) {
-        let mut ready = driver.ready();
-        let _ = ready.wait_for(|r| *r).await;
-        let Some(store) = driver.store() else { return };
-        let mut comparison = Comparison::default();
+    pub(super) fn lead_without_repository(&self, driver: &Arc<Driver>) {
+        driver.set_claim(Claim::Undisputed);
+        self.inner.other_cluster.lock().clear();
+        self.inner.standing.send_replace(Standing { whose: Whose::Own, is_answered: true, ..Standing::default() });
+    }
+
+    /// Lets the node lead if the repository has not answered in time.
+    pub(super) async fn lead_without_answer(&self, driver: &Arc<Driver>) {
+        tokio::time::sleep(ANSWER_TIMEOUT).await;
+        if !self.inner.standing.borrow().is_answered {
+            driver.set_claim(Claim::Undisputed);
+            self.inner.standing.send_modify(|s| s.obstacle = s.obstacle.take().or(Some(unanswered("it is slow"))));
+        }
+    }
+
+    /// Compares again and again, on every node with data.
+    pub(super) async fn compare_timelines(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
+        let mut comparison = Comparison { takes_over: self.inner.takes_over, ..Comparison::default() };
+        let mut roles = driver.role();
         loop {
             let own = store.identity().timeline;
-            let role = driver.role().borrow().clone();
-            let leads = role.role == RoleName::Primary;
-            let is_applied = leads && store.applied().get() >= role.epoch_start;
-            let mut pause = SHORT_INTERVAL;
-            match relate(repository, store, is_applied).await {
-                // It was replaced while it was compared.
-                _ if store.identity().timeline != own => continue,
-                Ok(relation) => {
-                    let is_idle = matches!(relation, Relation::Replaced(_)) && comparison.was_newest;
-                    match relation {
-                        Relation::Newest => pause = INTERVAL,
-                        Relation::Replaced(_) | Relation::Disputed(_) => pause = DISPUTED_INTERVAL,
-                        Relation::NotReady if leads => pause = LOOK_INTERVAL,
-                        _ => {}
-                    }
-                    // A replica may only be about to copy the newer timeline, so its primary raises the alert. It must not
-                    // lead either way: the primary that it remembers may be gone.
-                    let follows = role.role == RoleName::Replica && role.primary.is_some();
-                    let is_silent = follows && matches!(relation, Relation::Replaced(_));
-                    let (claim, may_archive, why) = comparison.judge(relation, driver.now());
-                    driver.set_claim(claim);
-                    *self.inner.other_cluster.lock() = if is_silent { String::new() } else { why };
-                    if self.inner.may_archive.borrow().is_none() {
-                        *self.inner.ended.lock() = None;
-                    }
-                    self.inner.may_archive.send_replace(may_archive.then_some(own));
-                    if is_idle {
-                        show_life(driver, store, repository).await;
-                    }
-                }
-                Err(error) => {
-                    if self.inner.may_archive.borrow().is_none() {
-                        *self.inner.ended.lock() = Some(error.to_string());
-                    }
-                }
-            }
-            let next = driver.now() + pause;
-            let has_changed = || {
-                let now = driver.role().borrow().clone();
-                store.identity().timeline != own || (now.role, now.epoch) != (role.role, role.epoch)
+            let role = roles.borrow_and_update().clone();
+            let has_changed = |now: &RoleView| (now.role, now.epoch) != (role.role, role.epoch);
+            let compared = async {
+                // The new primary must have applied what the old one remembered.
+                let _ = store.applied().reached(role.epoch_start).await;
+                comparison.relate(driver, store, repository, &role).await
             };
-            while driver.now() < next && !has_changed() {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+            let related = tokio::select! {
+                related = compared => related,
+                () = until_role_ends(driver, &role) => continue,
+            };
+            // It was replaced while it was compared.
+            if store.identity().timeline != own {
+                continue;
+            }
+            let pause = match related {
+                Ok(relation) => self.follow_verdict(driver, store, repository, &role, &mut comparison, relation).await,
+                Err(error) => {
+                    let is_archiving = *self.inner.may_archive.borrow() == Some((own, role.epoch));
+                    self.inner.standing.send_if_modified(|s| {
+                        let is_news = !is_archiving && !s.is_behind && s.whose != Whose::Other;
+                        is_news.then(|| s.obstacle = Some(unanswered(&error.to_string()))).is_some()
+                    });
+                    if is_archiving || role.role == RoleName::Replica && driver.has_seen_primary() {
+                        SHORT_INTERVAL
+                    } else {
+                        RETRY_PAUSE
+                    }
+                }
+            };
+            let next = driver.now() + pause;
+            while driver.now() < next && store.identity().timeline == own {
+                let changed = tokio::time::timeout(LOOK_INTERVAL.min(pause), roles.wait_for(has_changed));
+                if changed.await.is_ok() {
+                    break;
+                }
             }
         }
     }
 
-    /// Waits until this node may archive its timeline.
-    pub(super) async fn until_compared(&self, store: &Store) {
-        let mut may_archive = self.inner.may_archive.subscribe();
-        // The sender is never dropped before this.
-        let _ = may_archive.wait_for(|t| *t == Some(store.identity().timeline)).await;
+    /// Tells the other parts of the node what a relation means. Returns the time until the next comparison.
+    async fn follow_verdict(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+        role: &RoleView,
+        comparison: &mut Comparison,
+        relation: Relation,
+    ) -> Duration {
+        let own = store.identity().timeline;
+        let leads = role.role == RoleName::Primary;
+        comparison.has_seen_primary = driver.has_seen_primary();
+        comparison.takes_over |= self.is_decided(own);
+        let pause = match relation {
+            Relation::Newest => INTERVAL,
+            Relation::Replaced(_) | Relation::Disputed(_) => DISPUTED_INTERVAL,
+            _ => SHORT_INTERVAL,
+        };
+        let is_replaced = matches!(relation, Relation::Replaced(_));
+        let is_behind = matches!(relation, Relation::Behind(_)) && leads;
+        // Without a sign of life in the archive, the nodes of an idle cluster would not lead after their next start.
+        let shows_life = is_replaced && comparison.was_newest && leads;
+        // A replica may only be about to copy the newer timeline, so its primary raises the alert. It must not
+        // lead either way: the primary that it remembers may be gone.
+        let is_silent = is_replaced && role.role == RoleName::Replica && role.primary.is_some();
+        let Verdict { claim, may_archive, whose, other_cluster, obstacle } = comparison.judge(relation, driver.now());
+        *self.inner.other_cluster.lock() = if is_silent { String::new() } else { other_cluster };
+        self.inner.standing.send_modify(|s| *s = Standing { whose, is_answered: true, obstacle, is_behind, ..*s });
+        driver.set_claim(claim);
+        self.inner.may_archive.send_replace((may_archive && leads).then_some((own, role.epoch)));
+        if shows_life {
+            show_life(store, role.epoch, repository).await;
+        }
+        pause
+    }
+
+    fn is_decided(&self, timeline: TimelineId) -> bool {
+        self.inner.standing.borrow().decided_after.is_some_and(|before| before != timeline)
+    }
+
+    /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
+    /// the repository says that in time.
+    pub(crate) async fn prepare_promotion(&self, timeline: TimelineId) -> Lsn {
+        self.inner.standing.send_modify(|s| s.decided_after = Some(timeline));
+        let Some(repository) = self.repository() else { return Lsn::ZERO };
+        let used = tokio::time::timeout(PROMOTION_TIMEOUT, repository.used_lsn()).await;
+        used.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Whether the archive has writes that the log of this primary lacks.
+    #[must_use]
+    pub fn is_ahead_of_log(&self) -> bool {
+        self.inner.standing.borrow().is_behind
+    }
+
+    /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
+    /// the repository.
+    #[must_use]
+    pub fn may_announce(&self, driver: &Driver) -> bool {
+        let whose = self.inner.standing.borrow().whose;
+        let is_decided = driver.store().is_some_and(|store| self.is_decided(store.identity().timeline));
+        whose == Whose::Own || whose == Whose::Unknown && (is_decided || driver.followed_until().is_some())
     }
 
     /// Another cluster that continues the same data, and what to do. Empty if there is none.
@@ -241,20 +456,6 @@ impl Archive {
     }
 }
 
-/// Writes a record, so that the archive shows that this cluster is running. Otherwise, its nodes would not lead after their
-/// next start.
-async fn show_life(driver: &Driver, store: &Arc<Store>, repository: &Repository) {
-    let role = driver.role().borrow().clone();
-    if role.role != RoleName::Primary {
-        return;
-    }
-    let to = Arc::clone(store);
-    let repository = repository.clone();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&to, role.epoch, &repository)).await {
-        tracing::debug!(%error, "cannot write a record for the archive");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -264,21 +465,21 @@ mod tests {
     #[test]
     fn only_a_cluster_that_was_dead_stops_leading() {
         let at = Duration::from_secs;
-        let mut returned = Comparison::default();
-        let denied = returned.judge(Relation::Replaced(T), at(1));
-        assert!(matches!(&denied, (Claim::Denied(why), false, _) if why.contains("--replace-data")), "{denied:?}");
+        let denied = Comparison::default().judge(Relation::Replaced(T), at(1));
+        assert!(matches!(&denied.claim, Claim::Denied(why) if why.contains("--replace-data")), "{denied:?}");
+        assert!(!denied.may_archive);
         // Production that nobody writes to goes on when somebody promotes a standby.
         let mut running = Comparison::default();
-        assert_eq!(running.judge(Relation::Newest, at(1)), (Claim::Undisputed, true, String::new()));
+        assert_eq!(running.judge(Relation::Newest, at(1)), Verdict::OWN);
         let disputed = running.judge(Relation::Replaced(T), at(2));
-        assert!(matches!(disputed, (Claim::Disputed, true, _)), "{disputed:?}");
+        assert!(disputed.claim == Claim::Disputed && disputed.may_archive, "{disputed:?}");
     }
 
     #[test]
     fn a_copy_archives_nothing_while_the_original_is_written() {
-        let mut copy = Comparison::default();
+        let mut copy = Comparison { takes_over: true, ..Comparison::default() };
         let mut may_archive =
-            |written, now| copy.judge(Relation::ParentIsWritten(T, written), Duration::from_secs(now)).1;
+            |written, now| copy.judge(Relation::ParentIsWritten(T, written), Duration::from_secs(now)).may_archive;
         assert!(!may_archive(5, 0));
         assert!(!may_archive(5, 59));
         assert!(!may_archive(6, 60));

@@ -3,11 +3,13 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
 use mainstay_client::{Client, Consistency, ReadOptions, Tls};
 use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use mainstay_replication::driver::HAND_OVER_PATIENCE;
 
 use super::Global;
 use super::data::get::ReadArgs;
@@ -15,6 +17,7 @@ use super::failure::usage;
 use super::notation::Notation;
 use crate::format::time::{self, Moment};
 use crate::net::{TlsFiles, read};
+use crate::overview;
 
 /// The certificate of a node or a client. The variables for clients are not read by clap, because a node must not use
 /// the certificate of the administrator who starts it.
@@ -59,12 +62,21 @@ fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
 
 /// Returns a client for the cluster named by the global options. It connects on first use.
 pub(super) fn client(global: &Global) -> anyhow::Result<Client> {
+    client_with(global, global.timeout)
+}
+
+/// The same for a switchover, which in mode `async` waits until the next primary has caught up.
+pub(super) fn patient_client(global: &Global) -> anyhow::Result<Client> {
+    client_with(global, global.timeout + HAND_OVER_PATIENCE)
+}
+
+fn client_with(global: &Global, timeout: Duration) -> anyhow::Result<Client> {
     let endpoints: Vec<String> =
         global.endpoints.iter().map(|e| e.trim().to_owned()).filter(|e| !e.is_empty()).collect();
     if endpoints.is_empty() {
         return Err(usage("no endpoint given; use --endpoints HOST:PORT or set MAINSTAY_ENDPOINTS"));
     }
-    let mut builder = Client::builder().endpoints(endpoints).timeout(global.timeout);
+    let mut builder = Client::builder().endpoints(endpoints).timeout(timeout);
     if let Some(tls) = global.tls.client()? {
         builder = builder.tls(tls);
     }
@@ -94,10 +106,17 @@ pub(super) async fn lsn(client: &Client, moment: Moment) -> anyhow::Result<u64> 
             }
             Ok(lsn)
         }
-        Moment::Time(us) => match client.lsn_at(us).await? {
-            0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
-            lsn => Ok(lsn),
-        },
+        Moment::Time(us) => {
+            // Not every user may see the status.
+            let answers = overview::ask(client).await;
+            if let Some(differs) = overview::primary(&answers).and_then(|(_, s)| overview::time_differs(s)) {
+                super::output::eprint(format!("warning: this may be another moment than you mean, because {differs}"));
+            }
+            match client.lsn_at(us).await? {
+                0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
+                lsn => Ok(lsn),
+            }
+        }
     }
 }
 

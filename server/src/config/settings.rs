@@ -8,7 +8,7 @@
 //! The default and the flag are optional, and `switch("name")` is a flag without a value. The syntax is a function of
 //! `syntax.rs`. Rules between several settings are in `rules.rs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -43,6 +43,8 @@ macro_rules! settings {
             pub backups: Backups,
             /// The files of the node's certificate. `None` turns off TLS.
             pub tls: Option<TlsFiles>,
+            /// The keys that the operator has set.
+            pub explicit: BTreeSet<&'static str>,
         }
 
         /// The settings for backups.
@@ -59,7 +61,8 @@ macro_rules! settings {
                     _ => $syntax.read(layers, $path)?,
                 };)?)+
                 let backups = Backups { $($($backups_field: $backups_syntax.read(layers, $path)?,)?)+ };
-                Ok(Self { $($($field,)?)+ backups, tls: tls_files(layers) })
+                let explicit = KEYS.iter().map(|key| key.path).filter(|path| layers.is_explicit(path)).collect();
+                Ok(Self { $($($field,)?)+ backups, tls: tls_files(layers), explicit })
             }
 
             /// Returns the value of a key as text, including derived values.
@@ -97,6 +100,8 @@ settings! {
     "node.zone", flag("zone", "ZONE") => config.zone: Option<String> = optional(zone_name());
     /// the data directory was moved here, and the original no longer exists
     "node.moved" = "false", switch("moved") => config.moved: bool = plain();
+    /// the cluster from which this node was restored is gone, so archive at once instead of waiting until it has been quiet for a minute
+    "node.take_over" = "false", switch("take-over") => config.take_over: bool = plain();
     /// timeline of a restored cluster: this node may set its own data aside to join it; no effect with other timelines
     "node.replace_data", flag("replace-data", "TIMELINE")
         => config.replace_data: Option<TimelineId> = optional(parsed_by(parse_timeline));
@@ -155,17 +160,17 @@ settings! {
 
     /// when the primary takes a base backup: "every 6h", or a cron expression in UTC such as "0 3 * * *"
     "backup.schedule" = "every 24h" => backups.schedule: Schedule = plain();
-    /// backups to keep, such as "7d, 30 daily, 12 monthly"; by default, nothing is ever deleted
-    "backup.keep" => backups.keep: Option<Policy> = optional(plain());
+    /// backups to keep, such as "7d, 30 daily, 12 monthly"; by default, and with "all", nothing is ever deleted
+    "backup.keep" => backups.keep: Option<Policy> = unless("all", plain());
     /// maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit
     "backup.upload_rate" = "0" => backups.upload_rate: u64 = transfer_rate();
 
     /// objective: maximum age of writes that the loss of all nodes may lose, such as 10s
-    "recovery.rpo" => backups.rpo: Option<Duration> = optional(duration());
+    "recovery.rpo" => backups.rpo: Option<Duration> = unless("none", duration());
     /// slow down writes, and stop them if necessary, before recovery.rpo is violated
     "recovery.enforce_rpo" = "false" => backups.enforce_rpo: bool = plain();
     /// objective: maximum time to restore from the repository, such as 15m
-    "recovery.rto" => backups.rto: Option<Duration> = optional(duration());
+    "recovery.rto" => backups.rto: Option<Duration> = unless("none", duration());
 
     /// command to run, or http:// or https:// URL to call, for each chosen event
     "events.hook" => config.hook: Option<Hook> = optional(secret());

@@ -60,6 +60,11 @@ impl Layers {
         !self.text(path).is_empty()
     }
 
+    /// Whether a key has a value that is not just its default.
+    pub(super) fn is_explicit(&self, path: &str) -> bool {
+        self.is_set(path) && self.get(path).is_some_and(|value| value.origin != Origin::Default)
+    }
+
     /// Returns the error for the value of a key. It names the origin and shows no secrets.
     pub(super) fn invalid(&self, path: &str, what: impl Into<String>) -> ConfigError {
         let value = self.get(path);

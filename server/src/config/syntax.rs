@@ -53,6 +53,12 @@ pub(super) fn optional<T: 'static>(Syntax { parse, print }: Syntax<T>) -> Syntax
     )
 }
 
+/// A value that may be missing, or be turned off with a word. That overrides a value which the cluster has stored.
+pub(super) fn unless<T: 'static>(word: &'static str, syntax: Syntax<T>) -> Syntax<Option<T>> {
+    let Syntax { parse, print } = optional(syntax);
+    Syntax { parse: Box::new(move |text| parse(if text == word { "" } else { text })), print }
+}
+
 /// A value with its own parser, printed with `Display`.
 pub(super) fn parsed_by<T: Display + 'static>(parse: impl Fn(&str) -> Result<T, String> + 'static) -> Syntax<T> {
     Syntax::new(parse, T::to_string)

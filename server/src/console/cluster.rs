@@ -161,7 +161,7 @@ impl Cluster {
             Some(r) => {
                 // The timeline of this node, and not that of a trial in the same repository.
                 let timeline = self.node.service.timeline().ok();
-                let coverage = match mainstay_backup::coverage_of(r, timeline, CommitTs(gaps_since_us)).await {
+                let coverage = match mainstay_backup::coverage_of(&r, timeline, CommitTs(gaps_since_us)).await {
                     Ok(coverage) => coverage,
                     // The first base backup creates the repository.
                     Err(mainstay_backup::Error::NoRepository(_)) if !r.exists() => Coverage::default(),

@@ -325,6 +325,8 @@ impl Cluster {
             }
             if let Some(repository) = &options.repository {
                 flag("--repository", repository.clone());
+                // A scenario restores a cluster only after it has ended the old one.
+                flag("--set", "node.take_over=true".to_owned());
                 flag("--archive-interval-ms", options.archive_interval_ms.to_string());
             }
             let log = scratch.join(&format!("{name}.log"));

@@ -139,6 +139,12 @@ kinds! {
     ClocksDiffer "clocks_differ" Warning,
     /// The clocks of the nodes agree again.
     ClocksAgree "clocks_agree" Info,
+    /// The time of the cluster differs from the clocks of its machines.
+    TimeDiffers "time_differs" Warning,
+    /// It agrees with them again.
+    TimeAgrees "time_agrees" Info,
+    /// An operator corrects the time of the cluster.
+    TimeCorrected "time_corrected" Info,
     /// Another cluster continues the same data.
     OtherCluster "other_cluster" Error,
     /// No other cluster continues the same data any more.
@@ -163,6 +169,14 @@ kinds! {
     ArchiveStuck "archive_stuck" Warning,
     /// The archive has caught up again.
     ArchiveRecovered "archive_recovered" Info,
+    /// The archive has writes that the log of the primary lacks, so nothing is archived.
+    ArchiveDiverged "archive_diverged" Error,
+    /// The settings for backups have changed, or a restored cluster has none.
+    BackupSettingsChanged "backup_settings_changed" Warning,
+    /// Backups would change or stop if this replica became the primary.
+    BackupProblem "backup_problem" Warning,
+    /// That problem is over.
+    BackupProblemEnded "backup_problem_ended" Info,
     /// A base backup is complete.
     BackupCreated "backup_created" Info,
     /// A base backup failed.

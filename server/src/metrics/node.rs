@@ -19,6 +19,8 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     m.gauge("has_trouble", "1 if this node cannot do its part; `mainstay status` says why", is(!s.trouble.is_empty()));
     let other = is(!s.other_cluster.is_empty());
     m.gauge("other_cluster", "1 if another cluster continues the same data; `mainstay status` says which", other);
+    let help = "1 if backups would change or stop if this node became the primary; `mainstay status` says why";
+    m.gauge("backup_problem", help, is(!s.backup_problem.is_empty()));
     m.gauge("damaged_files", "Tables and log files that are known to be damaged", s.damaged_files as f64);
     let remote = s.remote_data.as_ref().map_or(0, |r| r.bytes);
     m.gauge("remote_bytes", "Data that is still in the repository after an instant restore", remote as f64);
@@ -85,6 +87,19 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "Largest difference between the clocks of two nodes",
         s.clocks.as_ref().map(|c| seconds(c.difference_ms)),
     );
+    m.gauge(
+        "time_offset_seconds",
+        "By how much the time of the cluster is ahead of the clocks of its machines; negative if it is behind",
+        s.time.map(|time| time.offset_ms as f64 / 1000.0),
+    );
+    add_losses(m, s);
+    if let Some(archive) = &s.archive {
+        add_archive(m, s, archive);
+    }
+}
+
+/// Adds what a failure would lose now.
+fn add_losses(m: &mut Samples<'_>, s: &StatusResponse) {
     let losses = [("primary", primary_loss(s)), ("all_nodes", site_loss(s))];
     let losses = |value: fn(Loss) -> Option<f64>| {
         losses.into_iter().filter_map(move |(failure, l)| Some((vec![("failure", failure.to_owned())], value(l)?)))
@@ -109,9 +124,6 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
             Loss::Unknown(_) => None,
         }),
     );
-    if let Some(archive) = &s.archive {
-        add_archive(m, s, archive);
-    }
 }
 
 /// Adds what concerns mode `async` with a bound.
@@ -151,7 +163,8 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
         "Time between the newest base backup and the newest write, whose log a restore has to replay",
         (archive.base_ts_us > 0).then(|| s.commit_ts_us.saturating_sub(archive.base_ts_us) as f64 / 1e6),
     );
-    let moment = |us: u64| (us > 0 && archive.base_ts_us > 0 && !archive.gone).then_some(us as f64 / 1e6);
+    let moment =
+        |us: u64| (us > 0 && archive.base_ts_us > 0 && !archive.gone && !archive.diverged).then_some(us as f64 / 1e6);
     m.gauge(
         "oldest_restorable_timestamp_seconds",
         "Commit time of the oldest base backup, before which nothing can be restored, as Unix time",
@@ -164,6 +177,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
     );
     let is_failing = !archive.last_error.is_empty();
     m.gauge("archive_failing", "1 if the last upload to the repository failed", if is_failing { 1.0 } else { 0.0 });
+    m.gauge("archive_diverged", "1 if the archive has writes that the log lacks", f64::from(archive.diverged));
     m.gauge("archive_pending_log_bytes", "Size of the log that is not archived yet", archive.needed_log_bytes as f64);
     m.gauge(
         "archive_pending_log_max_bytes",

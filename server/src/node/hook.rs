@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, RoleName};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use url::Url;
 
+use crate::archive::Archive;
 use crate::config::{Config, Hook};
 use crate::events::{self, Event, Kind};
 use crate::format::time;
@@ -27,6 +28,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// Pause before the first retry. It doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// Time between two checks whether the event of a new primary still has to wait.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that a stopping node leaves the hook for the last events.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -39,7 +42,7 @@ enum Failed {
 }
 
 /// What the hook gets. The role and the primary are those at the time of the attempt, so that a late attempt does not point
-/// clients to an old primary.
+/// clients to an old primary. While clients should not use this cluster, no primary is named.
 #[derive(Serialize)]
 struct Notice<'a> {
     event: &'a str,
@@ -47,6 +50,8 @@ struct Notice<'a> {
     text: String,
     time: String,
     node: u64,
+    cluster: Option<String>,
+    timeline: Option<String>,
     role: &'static str,
     epoch: u64,
     primary: Option<u64>,
@@ -54,8 +59,10 @@ struct Notice<'a> {
 }
 
 impl<'a> Notice<'a> {
-    fn new(event: &'a Event, driver: &Driver) -> Self {
+    fn new(event: &'a Event, driver: &Driver, archive: &Archive) -> Self {
         let role = driver.role().borrow().clone();
+        let identity = driver.store().map(|store| store.identity());
+        let names_primary = identity.is_none() || archive.may_announce(driver);
         Self {
             event: &event.event,
             level: event.level.as_str(),
@@ -63,10 +70,12 @@ impl<'a> Notice<'a> {
             text: format!("node {}: {}", event.node, event.text),
             time: time::utc(event.time_us),
             node: event.node,
-            role: role.role.as_str(),
+            cluster: identity.map(|i| i.cluster.to_string()),
+            timeline: identity.map(|i| i.timeline.to_string()),
+            role: if role.role == RoleName::Primary && !names_primary { "unconfirmed" } else { role.role.as_str() },
             epoch: role.epoch.0,
-            primary: role.primary.map(|node| node.0),
-            primary_addr: role.primary_client_addr,
+            primary: role.primary.filter(|_| names_primary).map(|node| node.0),
+            primary_addr: role.primary_client_addr.filter(|_| names_primary),
         }
     }
 }
@@ -75,6 +84,7 @@ impl<'a> Notice<'a> {
 pub(super) fn call_for_events(
     config: &Config,
     driver: Arc<Driver>,
+    archive: Archive,
     end: CancellationToken,
 ) -> impl Future<Output = ()> + Send + use<> {
     let hook = config.hook.clone().map(|hook| (hook, events::subscribe()));
@@ -82,10 +92,17 @@ pub(super) fn call_for_events(
     async move {
         let Some((hook, mut new)) = hook else { return };
         let client = OnceCell::new();
+        let is_unconfirmed = || driver.role().borrow().role == RoleName::Primary && !archive.may_announce(&driver);
         let work = async {
+            // The event of a new primary waits until it is known that clients should use this cluster.
+            let mut held_back = None;
             loop {
                 let received = tokio::select! {
                     received = new.recv() => received,
+                    () = sleep(CONFIRM_INTERVAL), if held_back.is_some() => match held_back.take_if(|_| !is_unconfirmed()) {
+                        Some(event) => Ok(Event { time_us: time::now_us(), ..event }),
+                        None => continue,
+                    },
                     () = end.cancelled() => match new.try_recv() {
                         Ok(event) => Ok(event),
                         Err(TryRecvError::Lagged(n)) => Err(RecvError::Lagged(n)),
@@ -94,8 +111,14 @@ pub(super) fn call_for_events(
                 };
                 let failure = match received {
                     Ok(event) if chosen.contains(&event) => {
+                        if event.event == Kind::RoleChanged.as_str() {
+                            held_back = is_unconfirmed().then(|| event.clone());
+                            if held_back.is_some() {
+                                continue;
+                            }
+                        }
                         let age = Duration::from_micros(time::now_us().saturating_sub(event.time_us));
-                        let once = || attempt(&hook, &client, Notice::new(&event, &driver));
+                        let once = || attempt(&hook, &client, Notice::new(&event, &driver, &archive));
                         let Err(why) = retry(RETRY_FOR.saturating_sub(age), once).await else { continue };
                         format!("the hook failed for the event {}: {why}", event.event)
                     }

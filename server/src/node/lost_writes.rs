@@ -6,35 +6,16 @@ use mainstay_engine::log::CutTail;
 use mainstay_replication::driver::Driver;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{Node, failover_message};
+use crate::admin::Node;
 use crate::events::{Kind, emit};
 use crate::format::size;
-use crate::overview::failover_loss_text;
 
 /// Emits events until `end` is canceled.
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
-        () = report_failovers(&driver) => {}
+        () = node.losses.follow(&driver) => {}
         () = report_tails(&node, &driver) => {}
         () = end.cancelled() => {}
-    }
-}
-
-/// The new primary's part.
-async fn report_failovers(driver: &Driver) {
-    let mut losses = driver.failover_loss();
-    let mut reported = None;
-    losses.mark_changed();
-    while losses.changed().await.is_ok() {
-        let Some(loss) = *losses.borrow_and_update() else { continue };
-        let mut message = failover_message(loss);
-        let records = message.records.take();
-        if reported.replace(loss.epoch) != Some(loss.epoch) {
-            emit(Kind::FailedOverWithLoss, failover_loss_text(&message));
-        }
-        if records.is_some() {
-            emit(Kind::LossMeasured, failover_loss_text(&failover_message(loss)));
-        }
     }
 }
 

@@ -14,12 +14,14 @@ mod observer;
 mod ports;
 mod servers;
 mod signs;
+mod stop;
 mod systemd;
 mod takeover;
 
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -30,10 +32,11 @@ use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
-use crate::archive::{Archive, LogRetention, Standby};
+use crate::archive::{ANSWER_TIMEOUT, Archive, Standby};
 use crate::config::Config;
 use crate::directory;
 use crate::events;
@@ -49,11 +52,23 @@ use servers::Servers;
 
 /// Maximum time for an orderly stop. After that, the process ends anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time that a stopping primary waits for another node to take over.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that the only voter waits to become the primary before it reports that it has started. It may be waiting for
 /// an operator, and systemd must not kill it then.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const LEAD_TIMEOUT: Duration = ANSWER_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// Time between two checks whether the node knows the present mode of its cluster.
+const MODE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The value of [`signs::RESTARTED`] after a standby was promoted to replace its cluster.
+const PROMOTED: &str = "promoted";
+
+/// How a node has ended.
+#[derive(Debug, Default)]
+struct Ending {
+    /// It was a standby, and was promoted to replace its cluster.
+    has_taken_over: AtomicBool,
+    /// It has stopped as the primary.
+    is_last_primary: AtomicBool,
+}
 
 /// Runs a node until SIGTERM or SIGINT.
 ///
@@ -67,7 +82,8 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
         signaled.cancel();
     });
     heal::rejoin(&mut config)?;
-    let ended = match run_once(&config, stop.clone()).await {
+    let ending = Ending::default();
+    let ended = match run_once(&config, stop.clone(), &ending).await {
         Ok(ended) => ended,
         Err(error) => heal::after(error, &config, stop).await?,
     };
@@ -75,18 +91,19 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
         ExitReason::Stopped => Ok(()),
         ExitReason::Replaced => {
             tracing::info!("the data was replaced or promoted; restarting with it");
-            Err(restart())
+            Err(restart(ending.has_taken_over.load(Ordering::Relaxed)))
         }
     }
 }
 
 /// Replaces this process with a new one that has the same arguments, so that no thread and no open file of the old data
 /// remains. Returns only if that fails.
-fn restart() -> anyhow::Error {
+fn restart(has_taken_over: bool) -> anyhow::Error {
     use std::os::unix::process::CommandExt;
     // Use the binary that is running now, even if another version has been installed since.
     let mut command = std::process::Command::new("/proc/self/exe");
-    let error = command.args(std::env::args_os().skip(1)).env(signs::RESTARTED, "1").exec();
+    let why = if has_taken_over { PROMOTED } else { "1" };
+    let error = command.args(std::env::args_os().skip(1)).env(signs::RESTARTED, why).exec();
     anyhow::Error::from(error).context("cannot restart with the new copy of the data; start the node again")
 }
 
@@ -126,7 +143,7 @@ impl Drop for PeersRuntime {
     }
 }
 
-async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<ExitReason> {
+async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> anyhow::Result<ExitReason> {
     let env = Env::real();
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
     let archive = Archive::new(config, tls.clone())?;
@@ -150,8 +167,13 @@ async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<Ex
     check_owner(config, &driver)?;
     check_part(config, &driver);
     let addresses = data_check.addresses(listeners.peer_addr);
-    let new_cluster = NewCluster::prepare(config, &driver, archive.repository(), identity.is_some());
+    let repository = archive.repository();
+    let new_cluster = NewCluster::prepare(config, &driver, repository.as_ref(), identity.is_some());
+    if identity.is_some() {
+        archive.hold_back(&driver, std::env::var_os(signs::RESTARTED).is_some_and(|why| why == PROMOTED));
+    }
     let service = Service::new(config, Arc::clone(&driver), archive.archived().clone());
+    archive.inform(&service);
 
     let end = CancellationToken::new();
     let ending = end.clone().drop_guard();
@@ -164,24 +186,15 @@ async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<Ex
     let tasks = start_tasks(config, &driver, &node, &end);
 
     let outcome = tokio::select! {
-        outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving) => outcome,
+        outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving, how) => outcome,
         ended = data_check.repeat(&archive) => ended,
         ended = addresses.warn_if_unreachable(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
-        () = until_promoted(archive.standby()) => Ok(ExitReason::Replaced),
+        () = until_promoted(archive.standby(), how) => Ok(ExitReason::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
     };
     drop(ending);
-    let stopping = async {
-        if !driving.is_finished() {
-            // The driver answers the waiting writes before it ends.
-            let _ = driving.await;
-        }
-        futures::future::join_all(tasks.into_iter().chain(ports)).await;
-    };
-    if tokio::time::timeout(STOP_TIMEOUT, stopping).await.is_err() {
-        tracing::warn!("stopping takes too long; ending the process now");
-    }
+    until_stopped(driving, tasks.into_iter().chain(ports)).await;
     drop(peers_runtime);
     if outcome.is_err() && driver.store().is_none() && driver.cluster().configuration.is_none() {
         directory::clear(&env, &config.data);
@@ -190,14 +203,30 @@ async fn run_once(config: &Config, stop: CancellationToken) -> anyhow::Result<Ex
     if let Some(store) = driver.store().cloned() {
         tokio::task::spawn_blocking(move || store.close()).await??;
     }
+    if how.is_last_primary.load(Ordering::Relaxed) {
+        stop::check_left_behind(&driver)?;
+    }
     Ok(outcome)
+}
+
+async fn until_stopped<T>(driving: JoinHandle<T>, tasks: impl Iterator<Item = JoinHandle<()>>) {
+    let stopping = async {
+        if !driving.is_finished() {
+            // The driver answers the waiting writes before it ends.
+            let _ = driving.await;
+        }
+        futures::future::join_all(tasks).await;
+    };
+    if tokio::time::timeout(STOP_TIMEOUT, stopping).await.is_err() {
+        tracing::warn!("stopping takes too long; ending the process now");
+    }
 }
 
 /// Starts the work of a node that does not wait for requests. It ends when `end` is canceled.
 fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &CancellationToken) -> Vec<JoinHandle<()>> {
     let Node { service, archive, .. } = node;
     // The hook gets only the events after its start.
-    let hook = tokio::spawn(hook::call_for_events(config, Arc::clone(driver), end.clone()));
+    let hook = tokio::spawn(hook::call_for_events(config, Arc::clone(driver), archive.clone(), end.clone()));
     vec![
         hook,
         tokio::spawn(signs::report(driver.signs(), end.clone())),
@@ -208,8 +237,7 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &Cancell
         tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),
         tokio::spawn(events::store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),
-        tokio::spawn(archive.clone().compare_timelines(Arc::clone(driver), end.clone())),
-        tokio::spawn(archive.clone().supervise(Arc::clone(driver), end.clone())),
+        tokio::spawn(archive.clone().run(Arc::clone(driver), service.clone(), end.clone())),
     ]
 }
 
@@ -220,9 +248,9 @@ async fn check_new_cluster(node: Option<NewCluster<'_>>) -> anyhow::Result<ExitR
     }
 }
 
-async fn until_promoted(standby: Option<&Standby>) {
+async fn until_promoted(standby: Option<&Standby>, how: &Ending) {
     match standby {
-        Some(standby) => standby.promoted().await,
+        Some(standby) => how.has_taken_over.store(standby.promoted().await, Ordering::Relaxed),
         None => std::future::pending().await,
     }
 }
@@ -319,16 +347,21 @@ async fn run_driver(
     ready_line: ReadyLine<'_>,
     stop: CancellationToken,
     driving: &mut JoinHandle<mainstay_engine::Result<ExitReason>>,
+    how: &Ending,
 ) -> anyhow::Result<ExitReason> {
     let mut ready = driver.ready();
-    let mut workers: Option<(Workers, Option<LogRetention>)> = None;
+    let mut workers: Option<Workers> = None;
     let mut role = driver.role();
     let mut printed = false;
     let mut checked = false;
+    let mut lead_by = None;
     // A script may use a single node as soon as it is ready. Any other node may never lead.
-    let mut expects_to_lead = archive.standby().is_none() && is_only_voter(ready_line.config, driver);
+    let had_members = driver.cluster().configuration.is_some();
+    let expects_to_lead = archive.standby().is_none() && is_only_voter(ready_line.config, driver);
     loop {
-        if !printed && (!expects_to_lead || role.borrow_and_update().role == RoleName::Primary) {
+        let view = role.borrow_and_update().clone();
+        let needs_operator = lead_by.is_some_and(|by| Instant::now() >= by || view.trouble.is_some() && had_members);
+        if !printed && (!expects_to_lead || needs_operator || view.role == RoleName::Primary) {
             ready_line.print(driver);
             systemd::ready();
             let version = env!("CARGO_PKG_VERSION");
@@ -336,8 +369,8 @@ async fn run_driver(
             events::emit(events::Kind::Started, format!("the node has started (version {version})"));
             printed = true;
         }
-        if !checked && role.borrow().primary.is_some() {
-            // Only a primary knows the current mode: it may have changed while this node was stopped.
+        if !checked && driver.cluster().has_live_primary {
+            // Only a live primary knows the current mode: it may have changed while this node was stopped.
             check_mode(ready_line.config, driver)?;
             heal::rejoined(ready_line.config);
             checked = true;
@@ -347,7 +380,7 @@ async fn run_driver(
             () = stop.cancelled() => {
                 events::emit(events::Kind::Stopping, "the node stops, because it received a signal");
                 systemd::stopping();
-                hand_over(driver).await;
+                how.is_last_primary.store(!stop::hand_over(driver).await, Ordering::Relaxed);
                 drop(workers);
                 return Ok(ExitReason::Stopped);
             }
@@ -355,11 +388,12 @@ async fn run_driver(
                 is_ready.context("replication ended unexpectedly")?;
                 if let Some(store) = driver.store() {
                     // Retain the log before the workers start, because they delete old log.
-                    let retention = archive.retain_log(driver, store);
-                    workers = Some((store.start_workers()?, retention));
+                    archive.retain_log(store);
+                    workers = Some(store.start_workers()?);
+                    lead_by = Some(Instant::now() + LEAD_TIMEOUT);
                 }
             }
-            () = tokio::time::sleep(LEAD_TIMEOUT), if !printed && workers.is_some() => expects_to_lead = false,
+            () = tokio::time::sleep(MODE_CHECK_INTERVAL), if !printed || !checked => {}
             changed = role.changed(), if !printed || !checked => { changed.context("replication ended unexpectedly")?; }
         }
     }
@@ -372,19 +406,4 @@ fn is_only_voter(config: &Config, driver: &Driver) -> bool {
     config.peers.is_empty()
         && config.join.is_empty()
         && members.all(|m| m.node == driver.me() || matches!(m.kind, MemberKind::Learner | MemberKind::Spare))
-}
-
-/// Hands over to another node if this one is the primary, so that clients need not wait for an election.
-async fn hand_over(driver: &Arc<Driver>) {
-    if driver.role().borrow().role != RoleName::Primary {
-        return;
-    }
-    match tokio::time::timeout(HAND_OVER_TIMEOUT, driver.hand_over(None)).await {
-        Ok(Ok(node)) => {
-            events::emit(events::Kind::HandedOver, format!("handed over to node {node}, because this node stops"));
-        }
-        // This is the only node, or no other node can take over.
-        Ok(Err(why)) => tracing::info!(%why, "stopping without handing over"),
-        Err(_) => tracing::warn!("stopping without handing over, because no other node took over in time"),
-    }
 }

@@ -16,7 +16,7 @@ use crate::admin::Node;
 use crate::admin::max_lag_of;
 use crate::events::{Kind, emit, emit_after};
 use crate::metrics::Disk;
-use crate::overview::{clocks_differ, objectives_at_risk, spares};
+use crate::overview::{clocks_differ, objectives_at_risk, spares, time_differs};
 
 /// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -63,6 +63,9 @@ struct Observer {
     archive: Alarm,
     other_cluster: Alarm,
     clocks: Alarm,
+    time: Alarm,
+    diverged: Alarm,
+    backup_problem: Alarm,
     /// For the objectives `recovery.rpo` and `recovery.rto`.
     objectives: [Alarm; 2],
     missing: BTreeMap<u64, Alarm>,
@@ -119,16 +122,26 @@ impl Observer {
             Some(false) => out.push((Kind::OtherClusterEnded, "no other cluster continues this data".to_owned())),
             None => {}
         }
+        match self.backup_problem.update(!s.backup_problem.is_empty(), now, MISSING_AFTER) {
+            Some(true) => out.push((
+                Kind::BackupProblem,
+                format!("backups depend on whether this node is the primary: {}", s.backup_problem),
+            )),
+            Some(false) if s.role == "primary" => {}
+            Some(false) => out.push((Kind::BackupProblemEnded, "this node could continue the backups".to_owned())),
+            None => {}
+        }
         self.links.compare(&s, now, &mut out);
         if let Some(disk) = disk {
             self.compare_disk(disk, now, &mut out);
         }
         if s.role == "primary" {
+            self.compare_time(&s, now, &mut out);
             self.compare_cluster(&s, now, &mut out);
         } else {
             // Only the primary reports the state of the cluster.
             (self.degraded, self.archive, self.objectives, self.missing) = Default::default();
-            self.clocks = Alarm::default();
+            (self.clocks, self.time, self.diverged) = Default::default();
         }
         self.before = s;
         out
@@ -179,13 +192,24 @@ impl Observer {
         }
     }
 
-    fn compare_cluster(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+    fn compare_time(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
         let clocks = clocks_differ(s);
         match self.clocks.update(clocks.is_some(), now, MISSING_AFTER) {
             Some(true) => out.push((Kind::ClocksDiffer, clocks.unwrap_or_default())),
             Some(false) => out.push((Kind::ClocksAgree, "the clocks of the nodes agree again".to_owned())),
             None => {}
         }
+        let time = time_differs(s);
+        match self.time.update(time.is_some(), now, MISSING_AFTER) {
+            Some(true) => out.push((Kind::TimeDiffers, time.unwrap_or_default())),
+            Some(false) => {
+                out.push((Kind::TimeAgrees, "the time of the cluster agrees with its machines again".to_owned()))
+            }
+            None => {}
+        }
+    }
+
+    fn compare_cluster(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
         for PeerStatus { node_id, connected, .. } in &s.peers {
             let missing = self.missing.entry(*node_id).or_default().update(!connected, now, MISSING_AFTER);
             match missing {
@@ -201,6 +225,9 @@ impl Observer {
             None => {}
         }
         if let Some(archive) = &s.archive {
+            if self.diverged.update(archive.diverged, now, Duration::ZERO) == Some(true) {
+                out.push((Kind::ArchiveDiverged, archive.last_error.clone()));
+            }
             let behind = Duration::from_millis(archive.lag_ms);
             let is_stuck = behind >= ARCHIVE_STUCK_AFTER;
             match self.archive.update(is_stuck, now, Duration::ZERO) {

@@ -3,7 +3,7 @@
 use mainstay_proto::v1::{FailoverLoss, MaxLag, StatusResponse};
 use serde::Serialize;
 
-use crate::format::size;
+use crate::format::{size, time};
 
 /// The bound of mode `async`.
 #[derive(Debug, Serialize)]
@@ -16,7 +16,7 @@ pub(crate) struct Bound {
     pub(crate) survives_node_failures: u32,
 }
 
-/// What the failover to the current primary has lost.
+/// What a failover without the former primary has lost.
 #[derive(Debug, Serialize)]
 pub(crate) struct LastFailover {
     from_node: u64,
@@ -37,9 +37,19 @@ pub(super) fn bound(s: &StatusResponse) -> Option<Bound> {
 }
 
 pub(super) fn last_failover(s: &StatusResponse) -> Option<LastFailover> {
-    let loss = s.failover_loss.as_ref()?;
-    let sentence = format!("Last failover: node {} {}.", s.node_id, failover_loss_text(loss));
-    Some(LastFailover { from_node: loss.node_id, lost_records: loss.records, sentence })
+    Some(describe("Last", s.failover_loss.as_ref()?, s))
+}
+
+pub(super) fn earlier_failovers(s: &StatusResponse) -> Vec<LastFailover> {
+    s.earlier_losses.iter().map(|loss| describe("Earlier", loss, s)).collect()
+}
+
+fn describe(which: &str, loss: &FailoverLoss, s: &StatusResponse) -> LastFailover {
+    // Older releases know only the failover to the present primary.
+    let node = if loss.to_node_id == 0 { s.node_id } else { loss.to_node_id };
+    let when = if loss.time_us == 0 { String::new() } else { format!(" at {}", time::utc_seconds(loss.time_us)) };
+    let sentence = format!("{which} failover{when}: node {node} {}.", failover_loss_text(loss));
+    LastFailover { from_node: loss.node_id, lost_records: loss.records, sentence }
 }
 
 fn amount(max_lag: Option<MaxLag>) -> String {
@@ -57,11 +67,18 @@ fn amount(max_lag: Option<MaxLag>) -> String {
 pub fn failover_loss_text(loss: &FailoverLoss) -> String {
     let from = loss.node_id;
     match loss.records {
+        None if loss.set_back => format!(
+            "took over without node {from}, which has returned with an earlier state of its disk; at most {} of acknowledged \
+             writes are lost, and it is not known which",
+            amount(loss.max_lag)
+        ),
         None => format!(
             "took over without node {from}; at most {} of acknowledged writes are lost, and node {from} has them",
             amount(loss.max_lag)
         ),
-        Some(0) => format!("took over without node {from}, which has returned; nothing was lost"),
+        Some(0) => {
+            format!("took over without node {from}, which has returned; nothing was lost, unless its disk was set back")
+        }
         Some(records) => format!(
             "took over without node {from}, which has returned; {records} records were lost, including any that were not \
              acknowledged yet; `mainstay cluster lost-writes` shows them"

@@ -6,7 +6,7 @@ use mainstay_engine::codec::Cursor;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::{Configuration, Number};
-use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Report};
+use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
 use mainstay_replication::driver::{Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, Sender, Welcome};
 use mainstay_replication::rule::{DiskId, MemberKind, NodeId};
 
@@ -84,11 +84,21 @@ fn kind_of(part: i32) -> Option<MemberKind> {
     }
 }
 
+const fn from_log_end(end: LogEnd) -> Option<v1::LogEnd> {
+    Some(v1::LogEnd { epoch: end.epoch.0, lsn: end.lsn.0 })
+}
+
+fn log_end(end: Option<v1::LogEnd>) -> LogEnd {
+    end.map(|end| LogEnd { epoch: Epoch(end.epoch), lsn: Lsn(end.lsn) }).unwrap_or_default()
+}
+
 fn from_report(r: &Report) -> v1::Report {
     v1::Report {
         epoch: r.epoch.0,
         primary: r.primary.and_then(from_peer),
-        last: Some(v1::LogEnd { epoch: r.last.epoch.0, lsn: r.last.lsn.0 }),
+        last: from_log_end(r.last),
+        committed: from_log_end(r.committed),
+        unfit: r.is_unfit,
         can_vouch: r.can_vouch,
         has_data: r.has_data,
         primary_alive: r.primary_alive,
@@ -99,11 +109,12 @@ fn from_report(r: &Report) -> v1::Report {
 }
 
 fn report(r: v1::Report) -> Decoded<Report> {
-    let last = r.last.unwrap_or_default();
     Ok(Report {
         epoch: Epoch(r.epoch),
         primary: r.primary.map(|p| peer(Some(p))).transpose()?,
-        last: LogEnd { epoch: Epoch(last.epoch), lsn: Lsn(last.lsn) },
+        last: log_end(r.last),
+        committed: log_end(r.committed),
+        is_unfit: r.unfit,
         can_vouch: r.can_vouch,
         has_data: r.has_data,
         primary_alive: r.primary_alive,
@@ -136,13 +147,15 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
         Message::Vote { epoch, granted, report } => {
             Wire::Vote(v1::Vote { epoch: epoch.0, granted: *granted, report: Some(from_report(report)) })
         }
-        Message::Heartbeat { epoch, sent, configuration, sync_age } => Wire::Heartbeat(v1::Heartbeat {
+        Message::Heartbeat { epoch, sent, configuration, sync_age, progress } => Wire::Heartbeat(v1::Heartbeat {
+            commit_lsn: progress.commit.0,
+            durable_lsn: progress.durable.0,
             epoch: epoch.0,
             sent_ns: nanos(*sent),
             configuration: from_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
-        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age } => {
+        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit } => {
             Wire::HeartbeatReply(v1::HeartbeatReply {
                 epoch: epoch.0,
                 sent_ns: nanos(*sent),
@@ -150,6 +163,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
                 held_version: held.map_or(0, |(number, _)| number.version),
                 held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
                 lease: *read_lease,
+                unfit: *is_unfit,
                 sync_age_ms: millis(*sync_age),
             })
         }
@@ -169,6 +183,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
         reads: sender.reads,
         wall_us: sender.wall.0,
         time_us: sender.time.0,
+        time_slowed: sender.is_slowed,
     }
 }
 
@@ -189,6 +204,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             epoch: Epoch(h.epoch),
             sent: Duration::from_nanos(h.sent_ns),
             configuration: configuration(&h.configuration)?,
+            progress: Progress { commit: Lsn(h.commit_lsn), durable: Lsn(h.durable_lsn) },
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::HeartbeatReply(h) => Message::HeartbeatReply {
@@ -196,6 +212,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             sent: Duration::from_nanos(h.sent_ns),
             held: h.held_epoch.map(|e| (Number { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
             read_lease: h.lease,
+            is_unfit: h.unfit,
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },
@@ -204,7 +221,8 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
         Wire::Join(j) => Message::Join { kind: kind_of(j.part).ok_or(Malformed("part of a node"))? },
         Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
     };
-    let sender = Sender { reads: letter.reads, wall: CommitTs(letter.wall_us), time: CommitTs(letter.time_us) };
+    let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
+    let sender = Sender { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
     let envelope = Envelope {
         from: peer(letter.from)?,
         from_addr: address(letter.from_addr)?,

@@ -74,6 +74,22 @@ impl Service {
         }
     }
 
+    /// Counts the keys that expire if the time moves forward by `skipped`, up to `max`. Reads from the disk.
+    pub(crate) fn count_expiring(store: &Store, skipped: Duration, max: usize) -> Result<usize> {
+        let view = store.view();
+        let now = store.time().0;
+        let then = now.saturating_add(u64::try_from(skipped.as_micros()).unwrap_or(u64::MAX));
+        let mut count = 0;
+        for entry in view.scan(Keyspace::SYSTEM, &index_key(INDEX, now, b""), &index_key(INDEX, then, b""), false) {
+            let entry = entry?;
+            count += usize::from(!view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(&entry)?)?);
+            if count == max {
+                break;
+            }
+        }
+        Ok(count)
+    }
+
     async fn scan_index(&self) {
         let mut from = Vec::new();
         let mut last_epoch = Epoch(0);

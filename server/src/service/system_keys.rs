@@ -7,10 +7,14 @@
 pub enum SystemKey {
     /// A repository that was created.
     Repository = b'a',
+    /// The settings for backups that nodes without their own use.
+    BackupSettings = b'b',
     /// A value that lost against a write in a linked cluster.
     Conflict = b'c',
     /// A key that expires.
     Expiry = b'e',
+    /// What the last failovers in mode `async` have lost.
+    FailoverLosses = b'f',
     /// An invitation to link another cluster.
     Invitation = b'i',
     /// A key that is deleted with its lease.

@@ -153,7 +153,7 @@ fn an_acknowledgement_from_before_a_restart_does_not_count() {
         let committed = w.nodes[first].disk.commit;
         let durable = disk.synced;
         let epoch = w.core(first).and_then(Core::leads).unwrap();
-        let late = Event::Ack { disk: disk.promise.disk, starts, epoch, durable: Lsn(durable as u64) };
+        let late = Event::Ack { disk: disk.promise.disk, stream: starts, epoch, durable: Lsn(durable as u64) };
         lose_log(&mut w, second);
         // It gets back what was committed, and then no more for a while.
         (w.batch, w.nodes[second].disk.stream_gap) = (Some(committed), ms(200));

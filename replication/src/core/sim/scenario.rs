@@ -458,7 +458,7 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
         }
         Fault::HandOver => {
             let to = Some(w.nodes[i].start.node).filter(|_| w.chance(50));
-            primaries.iter().for_each(|i| w.event(*i, Event::HandOver { to }));
+            primaries.iter().for_each(|i| w.event(*i, Event::HandOver { to, patience: Duration::ZERO }));
         }
         _ => {}
     }

@@ -155,7 +155,7 @@ fn handing_over_takes_less_than_100_ms() {
     for seed in 0..50 {
         let mut w = cluster(seed, (3, 0), Mode::Quorum);
         let primary = primary(&w);
-        w.event(primary, Event::HandOver { to: None });
+        w.event(primary, Event::HandOver { to: None, patience: Duration::ZERO });
         let time = time_to_commit(&mut w, ms(3000));
         assert!(time <= ms(100), "{time:?} with seed {seed}");
     }

@@ -229,6 +229,7 @@ impl World {
             log_bytes: disk.records().len() as u64 * super::bounded_loss::RECORD_BYTES,
             has_data: disk.log.is_some(),
             sync_age: self.now - began,
+            is_unfit: false,
         }
     }
 
@@ -441,8 +442,8 @@ impl World {
                 self.step(
                     i,
                     match pull.matched {
-                        Some((_, synced)) => Event::Ack { disk, starts, epoch, durable: Lsn(synced as u64) },
-                        None => Event::Connected { disk, starts, last: Lsn(pull.len as u64) },
+                        Some((_, synced)) => Event::Ack { disk, stream: starts, epoch, durable: Lsn(synced as u64) },
+                        None => Event::Connected { disk, stream: starts, last: Lsn(pull.len as u64) },
                     },
                 );
                 self.nodes[i].process.as_mut().unwrap().pulls.insert(pull.from, pull);

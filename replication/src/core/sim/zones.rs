@@ -257,7 +257,7 @@ fn an_election_and_a_hand_over_choose_a_preferred_zone() {
         if crashes {
             w.crash(0)
         } else {
-            w.event(0, Event::HandOver { to: None })
+            w.event(0, Event::HandOver { to: None, patience: Duration::ZERO })
         }
         assert_eq!(w.run(ms(2000), |w| leads(w, 1) || leads(w, 2)), Ok(true));
         leads(&w, 2)

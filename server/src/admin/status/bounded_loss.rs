@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_proto::v1;
-use mainstay_replication::driver::{Driver, FailoverLoss};
+use mainstay_replication::driver::Driver;
 use mainstay_replication::policy::MaxLag;
 
 /// Returns the bound as `status` and a change of the mode carry it.
@@ -25,17 +25,9 @@ pub const fn max_lag_of(message: &v1::MaxLag) -> Option<MaxLag> {
     }
 }
 
-/// Returns what a failover has lost, as `status` carries it.
-#[must_use]
-pub fn failover_message(loss: FailoverLoss) -> v1::FailoverLoss {
-    let max_lag = Some(max_lag_message(loss.failover.max_lag));
-    v1::FailoverLoss { node_id: loss.failover.from.node.0, max_lag, records: loss.records }
-}
-
 /// Adds the bound to the status of a node.
 pub(in crate::admin) fn add_to_status(driver: &Driver, out: &mut v1::StatusResponse) {
     out.acknowledged_lsn = driver.acknowledged().get().0;
-    out.failover_loss = driver.failover_loss().borrow().map(failover_message);
     let cluster = driver.cluster();
     let Some(rule) = cluster.configuration.as_ref().map(|c| &c.rule) else { return };
     out.bounded_loss = rule.max_lag().map(|max_lag| v1::BoundedLoss {

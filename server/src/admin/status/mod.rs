@@ -17,7 +17,7 @@ use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
-use mainstay_replication::driver::{ClockDifference, Driver, PeerProgress, RoleName};
+use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName};
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use tokio::sync::Semaphore;
 
@@ -82,11 +82,13 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
         format: cluster.configuration.as_ref().map_or(0, |c| c.format),
         newest_format: NEWEST_FORMAT,
         clocks: driver.clock_difference().map(clocks),
+        time: super::time::status(driver),
+        min_in_sync: rule.map_or(0, |r| r.min_in_sync.into()),
+        backup_problem: archive.problem().filter(|_| !leads).unwrap_or_default(),
         ..Default::default()
     };
     zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
-    let now_us = driver.store().map_or(0, |store| store.env().clock.wall().0);
     let mut unarchived = None;
     let mut needed = (0, 0);
     if let Some(store) = driver.store() {
@@ -104,16 +106,15 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
         out.storage = Some(storage(store));
     }
     if let Some(rule) = rule.filter(|_| leads) {
-        out.tolerated_failures = u32::try_from(cluster.tolerated_failures).unwrap_or(0);
-        let others = rule.members.iter().filter(|m| m.node != driver.me() && m.kind.has_data());
-        let known = driver.peers();
-        let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn, CommitTs(now_us));
-        out.peers = others.map(row).collect();
+        add_peers(driver, &cluster, rule, &mut out);
     }
+    let age =
+        |(ts, store): (CommitTs, &Arc<Store>)| u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX);
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
         repository,
+        diverged: archive.is_ahead_of_log(),
         archived_lsn: archive.archived().get().0,
-        lag_ms: unarchived.zip(driver.store()).map_or(0, |(ts, store)| store.time().0.saturating_sub(ts.0) / 1000),
+        lag_ms: unarchived.zip(driver.store()).map_or(0, age),
         last_error: s.last_error.unwrap_or_default(),
         no_base: leads && matches!(archive.bases(), Bases::None),
         base_ts_us: archive.bases().ts().0,
@@ -129,6 +130,22 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
     });
     set_origin(archive, &mut out);
     out
+}
+
+/// Adds what a primary knows about the other nodes.
+fn add_peers(driver: &Driver, cluster: &ClusterView, rule: &Rule, out: &mut v1::StatusResponse) {
+    let now = driver.store().map_or(CommitTs(0), |store| store.env().clock.wall());
+    let known = driver.peers();
+    let is_replica = |m: &Member| m.node != driver.me() && m.kind.has_data();
+    let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn, now);
+    out.peers = rule.members.iter().filter(|m| is_replica(m)).map(row).collect();
+    // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
+    let is_up = |m: &Member| {
+        cluster.caught_up.contains(&m.node) && (!is_replica(m) || known.get(&m.node).is_some_and(|p| p.connected))
+    };
+    let up = rule.set(|disk| rule.member(disk).is_some_and(is_up));
+    out.tolerated_failures = u32::try_from(cluster.tolerated_failures.min(rule.tolerated_failures(up))).unwrap_or(0);
+    out.zones.iter_mut().for_each(|zone| zone.can_fail &= rule.survives_loss_of(&zone.name, up));
 }
 
 fn clocks(c: ClockDifference) -> v1::ClockDifference {

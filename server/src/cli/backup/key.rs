@@ -21,6 +21,10 @@ pub(in crate::cli) struct KeyArgs {
 }
 
 impl KeyArgs {
+    pub(super) fn file(&self) -> Option<&Path> {
+        self.key_file.as_deref()
+    }
+
     /// Opens a repository with this key.
     pub(in crate::cli) fn open(&self, url: &str) -> mainstay_backup::Result<Repository> {
         Repository::open_with(url, self.key_file.as_deref().map(Key::read).transpose()?)

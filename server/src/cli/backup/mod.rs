@@ -50,6 +50,8 @@ pub enum BackupCommand {
     CreateKey(CreateKeyArgs),
     /// Give an encrypted repository another key; the data is not rewritten
     ChangeKey(ChangeKeyArgs),
+    /// Stop archiving and taking backups; the repository stays as it is
+    Off(OffArgs),
 }
 
 /// Take a base backup into the repository of the running cluster
@@ -167,7 +169,33 @@ pub(in crate::cli) async fn run(global: &Global, command: BackupCommand) -> anyh
         BackupCommand::Prune(args) => retention::prune(global, args).await,
         BackupCommand::CreateKey(args) => key::create(global, &args),
         BackupCommand::ChangeKey(args) => key::change(global, args).await,
+        BackupCommand::Off(args) => turn_off(global, args).await,
     }
+}
+
+/// Stop archiving and taking backups; the repository stays as it is
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay backup off
+
+The cluster stores its repository, schedule, retention and objectives, so removing them from the nodes does not end
+its backups. First restart all nodes without these settings, and then run this command.")]
+pub struct OffArgs {
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+async fn turn_off(global: &Global, args: OffArgs) -> anyhow::Result<Exit> {
+    if !output::confirm("Turn backups off, so that later writes cannot be restored?", args.yes)? {
+        output::eprint("nothing was changed");
+        return Ok(Exit::Failed);
+    }
+    connect::client(global)?.turn_off_backups().await?;
+    let text = "the cluster takes no backups until a node with --repository becomes its primary";
+    output::print(global.output, &serde_json::json!({ "backups": false }), || text.to_owned())?;
+    Ok(Exit::Ok)
 }
 
 #[derive(Serialize)]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
+use mainstay_backup::archive::time_offset;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, execute, last_change, plan};
 use mainstay_client::Metadata;
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{RateArgs, RepositoryArgs};
+use crate::archive::StoredSettings;
 use crate::cli::Global;
 use crate::cli::data::export::write_put;
 use crate::cli::failure::Hint;
@@ -27,7 +29,11 @@ use crate::cli::progress::Progress;
 use crate::codes::Exit;
 use crate::config::parse_timeline;
 use crate::format::{size, time};
+use crate::overview::time::TIME_DIFFERS_MS;
 use crate::service::metadata::Portable;
+
+/// An upload that comes this long after its last write is unusual.
+const LATE_UPLOAD_MS: i64 = 60_000;
 
 /// Restore a data directory from a repository
 #[derive(Debug, Args)]
@@ -42,7 +48,7 @@ Examples:
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
   mainstay restore --repository s3://bucket/prod --data ./restored --before user/17
   mainstay restore --repository s3://bucket/prod --data ./scratch --to-time -1h --prefix user/ | mainstay import -
-  mainstay server --data ./restored          then start the node
+  mainstay server --data ./restored --repository s3://bucket/prod      then start the node
 
 The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
 interrupted, run the same command again: it continues with the files that it has verified.")]
@@ -144,6 +150,7 @@ struct RestoreReport<'a> {
 #[derive(Serialize)]
 struct Summary {
     data: String,
+    start_command: String,
     lsn: u64,
     commit_ts_us: u64,
     commit_time: String,
@@ -176,7 +183,11 @@ fn clock() -> Instant {
 pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
     let started = clock();
     let repository = args.rate.limit(args.repository.open()?);
-    let plan = args.plan(&repository).await?;
+    let planned = args.plan(&repository).await;
+    if args.to_time.is_some() {
+        warn_about_time(&repository, &planned, args.timeline).await;
+    }
+    let plan = planned?;
     let exit = if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
     if args.dry_run {
         let estimate = plan.estimate(&repository).await?;
@@ -195,7 +206,10 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         output::eprint(plan.to_string());
     }
     let locate = started.elapsed();
+    let settings = Arc::new(Mutex::new(None));
+    let found = Arc::clone(&settings);
     let options = RestoreOptions {
+        inspect: Arc::new(move |data| *found.lock() = StoredSettings::restored(data)),
         new_cluster: args.new_cluster.then(new_cluster),
         progress: show_progress(),
         instant: args.instant,
@@ -204,23 +218,17 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     let existed = args.data.is_dir();
     let restored = execute(&repository, &plan, &args.data, &options).await?;
     if let Some(prefix) = args.prefix {
-        let data = args.data;
-        let records = tokio::task::spawn_blocking(move || {
-            let env = Env::real();
-            let printed = print_keys(&env, &data, &prefix);
-            if existed {
-                mainstay_backup::destination::clear(&*env.fs, &data)?;
-            } else {
-                env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
-            }
-            printed
-        });
-        output::eprint(format!("printed {} keys, as of LSN {}", records.await??, restored.lsn));
+        let keys = print_and_remove(args.data, prefix, existed).await?;
+        output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
-    let restored = summarize(&args, locate, &restored);
+    let command = start_command(&args, &repository, settings.lock().as_ref());
+    let restored = summarize(&args, locate, &restored, command);
     let mut text = text(&restored);
-    if !args.new_cluster {
+    if args.new_cluster {
+        text.push_str("\nit takes no backups until it gets a --repository of its own");
+    } else {
+        text.push_str("\nif the old cluster has stopped less than a minute ago, add --take-over, so that the node archives at once");
         text.push_str("\nif it has links, newer values return from there; `mainstay undo` repairs all linked clusters");
     }
     output::print(
@@ -229,6 +237,62 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         || text,
     )?;
     Ok(exit)
+}
+
+/// Warns if the last commit timestamp in the archive does not fit the moment at which the store received it.
+async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<RestorePlan>, timeline: Option<TimelineId>) {
+    let (cluster, timeline) = match planned {
+        Ok(plan) => (plan.cluster, plan.timeline),
+        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. })) => return,
+        // A wrong time may be the reason why the moment was not found.
+        Err(_) => match plan(repository, Target::Latest, timeline).await {
+            Ok(latest) => (latest.cluster, latest.timeline),
+            Err(_) => return,
+        },
+    };
+    let Ok(Some(offset_us)) = time_offset(repository, cluster, timeline).await else { return };
+    let difference = size::millis(offset_us.unsigned_abs() / 1000);
+    let what = match offset_us / 1000 {
+        ms if ms > TIME_DIFFERS_MS.cast_signed() => format!("{difference} ahead of the clock of the repository"),
+        ms if ms < -LATE_UPLOAD_MS => {
+            format!(
+                "{difference} behind the clock of the repository, unless the last writes were archived or copied that late"
+            )
+        }
+        _ => return,
+    };
+    output::eprint(format!(
+        "warning: this may be another moment than you mean: at the end of the archive, the time of the cluster was {what}"
+    ));
+}
+
+/// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
+fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&StoredSettings>) -> String {
+    let mut command = format!("mainstay server --data {}", args.data.display());
+    if !args.new_cluster {
+        let url = repository.address();
+        let quote = if url.contains(['?', '&', ' ']) { "'" } else { "" };
+        command += &format!(" --repository {quote}{url}{quote}");
+    }
+    if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
+        command += &format!(" --key-file {}", file.display());
+    }
+    command + &settings.filter(|_| !args.new_cluster).map(StoredSettings::flags).unwrap_or_default()
+}
+
+/// Prints the keys with a prefix, and removes the restored data. Returns their number.
+async fn print_and_remove(data: PathBuf, prefix: String, existed: bool) -> anyhow::Result<u64> {
+    let printing = tokio::task::spawn_blocking(move || {
+        let env = Env::real();
+        let printed = print_keys(&env, &data, &prefix);
+        if existed {
+            mainstay_backup::destination::clear(&*env.fs, &data)?;
+        } else {
+            env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
+        }
+        printed
+    });
+    printing.await?
 }
 
 /// Prints the keys with a prefix in the format of `mainstay export`. Returns their number.
@@ -276,8 +340,9 @@ fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
     })
 }
 
-fn summarize(args: &RestoreArgs, locate: Duration, r: &Restored) -> Summary {
+fn summarize(args: &RestoreArgs, locate: Duration, r: &Restored, start_command: String) -> Summary {
     Summary {
+        start_command,
         data: args.data.display().to_string(),
         lsn: r.lsn.0,
         commit_ts_us: r.ts.0,
@@ -309,7 +374,7 @@ fn text(l: &Summary) -> String {
     format!(
         "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
          (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})\n\
-         new timeline {} begins at LSN {}; run it with `mainstay server --data {}`{remote}\n\
+         new timeline {} begins at LSN {}; run it with `{}`{remote}\n\
          if the cluster has users, they are suspended until you run `mainstay user confirm`",
         l.data,
         l.lsn,
@@ -319,7 +384,7 @@ fn text(l: &Summary) -> String {
         l.seconds,
         l.timeline,
         l.first_lsn,
-        l.data
+        l.start_command
     )
 }
 

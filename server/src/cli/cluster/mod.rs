@@ -1,6 +1,7 @@
 //! `mainstay cluster`: members, commit mode, and the choice of the primary. The nodes decide
 //! whether a change is safe. Recovery from a failure does not need these commands.
 
+mod correct_time;
 mod lost_writes;
 mod prefer_zones;
 mod votes;
@@ -14,7 +15,7 @@ use serde::Serialize;
 use super::failure::usage;
 use super::observe::status::ask;
 use super::{Global, connect, output};
-use crate::admin::max_lag_message;
+use crate::admin::{max_lag_message, max_lag_of};
 use crate::codes::Exit;
 use crate::config::{check_bound, parse_loss, parse_max_lag};
 use lost_writes::LostWritesArgs;
@@ -56,6 +57,8 @@ Examples:
     PreferZones(prefer_zones::PreferZonesArgs),
     /// Make a node primary although acknowledged writes may be missing
     Promote(PromoteArgs),
+    /// Correct the time of the cluster if it differs from the clocks of its machines
+    CorrectTime(correct_time::CorrectTimeArgs),
     /// List or export writes that a failover lost
     LostWrites(LostWritesArgs),
     /// No longer needed: a node with damaged data copies it from the others by itself
@@ -95,13 +98,13 @@ Examples:
 pub struct ModeArgs {
     /// sync, quorum, semi-sync:K or async
     mode: String,
-    /// Mode sync: minimum number of copies of an acknowledged write
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    min_in_sync: u32,
+    /// Mode sync: minimum number of copies of an acknowledged write [default: as it is, at first 1]
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<u32>,
     /// Mode async: limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB
     #[arg(long, value_name = "BOUND", value_parser = parse_max_lag, conflicts_with = "min_in_sync")]
     max_lag: Option<MaxLag>,
-    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: never]
+    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: as it is, at first never]
     #[arg(long, value_name = "POLICY", value_parser = parse_loss)]
     loss: Option<bool>,
 }
@@ -209,13 +212,14 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
         ClusterCommand::Replace(args) => votes::replace(global, args).await,
         ClusterCommand::SpareAfter(args) => votes::spare_after(global, args).await,
         ClusterCommand::Switchover(args) => {
-            let primary = connect::client(global)?.switch_over(args.to.unwrap_or(0)).await?;
+            let primary = connect::patient_client(global)?.switch_over(args.to.unwrap_or(0)).await?;
             print(global, Changed { primary: Some(primary), ..Changed::default() }, || {
                 format!("node {primary} is primary")
             })
         }
         ClusterCommand::PreferZones(args) => prefer_zones::run(global, args).await,
         ClusterCommand::Promote(args) => promote(global, args).await,
+        ClusterCommand::CorrectTime(args) => correct_time::run(global, args).await,
         ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
         ClusterCommand::Reseed(args) => {
             output::eprint(format!(
@@ -229,16 +233,26 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
 }
 
 async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
-    let accepts_loss = args.loss == Some(true);
-    check_bound(args.mode.parse().ok(), args.max_lag, accepts_loss).map_err(usage)?;
     let client = connect::client(global)?;
+    let answers = crate::overview::ask(&client).await;
+    let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    // A flag that is left out keeps its value, unless the mode changes. Plain `async` removes the bound.
+    let now = known.max_by_key(|s| (s.epoch, s.role == "primary")).filter(|s| s.mode == args.mode);
+    let bound = now.and_then(|s| s.bounded_loss).filter(|_| args.max_lag.is_some() || args.loss.is_some());
+    let accepts_loss = args.loss.unwrap_or(bound.is_some_and(|b| b.automatic));
+    let max_lag = args.max_lag.or_else(|| max_lag_of(&bound?.max_lag?));
+    check_bound(args.mode.parse().ok(), max_lag, accepts_loss).map_err(usage)?;
     let (loss, name) = if accepts_loss { (LossPolicy::Auto, "auto") } else { (LossPolicy::Never, "never") };
-    match args.max_lag {
+    match max_lag {
         Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
-        None => client.set_mode(&args.mode, args.min_in_sync).await?,
+        None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
     print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
-        let bound = args.max_lag.map(|max_lag| format!(" with --loss {name} --max-lag {max_lag}")).unwrap_or_default();
+        let bound = match max_lag {
+            Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
+            None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
+            None => String::new(),
+        };
         format!(
             "the cluster now runs in mode {}{bound}; if the nodes set another replication.mode (--mode), --loss or \
              --max-lag, remove it before they restart",

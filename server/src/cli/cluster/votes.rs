@@ -91,11 +91,17 @@ pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Resul
         let what = format!("node {old} is no voter with data (its part is {part})");
         return Err(hint(what, &format!("remove it with `mainstay cluster remove {old}`")));
     }
+    if member(global, new).await?.0.part == "voter" {
+        let what = format!("node {new} votes already, so the cluster would have one voter less");
+        let next =
+            format!("start a new node with --part learner, or shrink the cluster with `mainstay cluster remove {old}`");
+        return Err(hint(what, &next));
+    }
     let client = connect::client(global)?;
     if until_caught_up(global, new, wait).await? == old {
         // The new node may be the only other one, and only a voter can take over.
         client.add_voter(new).await?;
-        client.switch_over(new).await?;
+        connect::patient_client(global)?.switch_over(new).await?;
     }
     client.replace_member(old, new).await?;
     print(global, json!({ "voter": new, "removed": old }), || {

@@ -3,9 +3,10 @@
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_client::{Ack, Client, Scan, Write, Written};
+use mainstay_client::{Client, Scan, Write, Written};
 use serde::Serialize;
 
+use super::bulk::Bulk;
 use super::keys::{Keys, KeysArgs};
 use super::put::{AckLevel, ConditionArgs, show};
 use crate::cli::failure::usage;
@@ -102,24 +103,26 @@ pub(in crate::cli) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Re
         output::eprint("nothing was deleted");
         return Ok(Exit::Failed);
     }
-    let ack = args.ack.ack();
-    match client.write(write.ack(ack)).await {
+    let bulk = Bulk::new(client, args.ack);
+    let written = match bulk.write(write).await {
         // A linked cluster keeps a marker for each key, and one write cannot have any number of them.
-        Err(e) if is_range && e.code() == "LIMIT" => {
-            show(global, &in_parts(&client, start, &end, ack).await?.ok_or(e)?)
-        }
-        written => show(global, &written?),
+        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, start, &end).await?.ok_or(e)?,
+        written => written?.0,
+    };
+    if is_range {
+        bulk.confirm().await?;
     }
+    show(global, &written)
 }
 
 /// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
-async fn in_parts(client: &Client, mut start: Vec<u8>, end: &[u8], ack: Ack) -> anyhow::Result<Option<Written>> {
+async fn in_parts(bulk: &Bulk, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
     let mut last = None;
     let mut deleted = 0u64;
     let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
-    while let Some(keys) = next_part(client, &start, end).await.with_context(|| partly(deleted))? {
-        let write = keys.iter().fold(Write::new().ack(ack), |write, key| write.delete(&key[..]));
-        last = Some(client.write(write).await.with_context(|| partly(deleted))?);
+    while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(deleted))? {
+        let write = keys.iter().fold(Write::new(), |write, key| write.delete(&key[..]));
+        last = Some(bulk.write(write).await.with_context(|| partly(deleted))?.0);
         deleted += keys.len() as u64;
         start = keys.into_iter().next_back().unwrap_or_default();
     }

@@ -1,5 +1,6 @@
 //! Commands that read and write keys.
 
+mod bulk;
 pub(super) mod delete;
 pub(super) mod export;
 pub(super) mod get;

@@ -65,6 +65,8 @@ pub(in crate::cli) enum AckLevel {
     Committed,
     /// On the primary's disk only; a failover can lose it
     Local,
+    /// Committed, and on enough replicas that no failover loses it, also in mode async
+    Replicated,
     /// Committed, and stored in the repository
     Archived,
 }
@@ -85,12 +87,13 @@ impl ConditionArgs {
 }
 
 impl AckLevel {
-    /// Converts to the client's type.
-    pub(in crate::cli) const fn ack(self) -> Ack {
+    /// Lets a write wait for this level.
+    pub(in crate::cli) fn apply(self, write: Write) -> Write {
         match self {
-            AckLevel::Committed => Ack::Committed,
-            AckLevel::Local => Ack::Local,
-            AckLevel::Archived => Ack::Archived,
+            AckLevel::Committed => write,
+            AckLevel::Local => write.ack(Ack::Local),
+            AckLevel::Replicated => write.replicated(),
+            AckLevel::Archived => write.ack(Ack::Archived),
         }
     }
 }
@@ -134,6 +137,6 @@ pub(in crate::cli) async fn run(global: &Global, args: PutArgs) -> anyhow::Resul
     if let Some(condition) = condition {
         write = write.condition(condition);
     }
-    let written = connect::client(global)?.write(write.ack(args.ack.ack())).await?;
+    let written = connect::client(global)?.write(args.ack.apply(write)).await?;
     show(global, &written)
 }

@@ -10,8 +10,10 @@ use clap::Args;
 use mainstay_client::{Client, Condition, Consistency, Entry, Metadata, ReadOptions, Write};
 use serde::Serialize;
 
+use super::bulk::Bulk;
 use super::keys::{Keys, KeysArgs};
 use super::long_scan::LongScan;
+use super::put::AckLevel;
 use crate::cli::failure::Hint;
 use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
@@ -262,6 +264,7 @@ fn explain_no_change(keys: Keys<'_>, lsn: u64) {
 async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<UndoReport> {
     let mut done = UndoReport { to_lsn: moments.then, ..UndoReport::default() };
     let mut differences = moments.compare(client).await.map_err(too_old)?;
+    let bulk = Bulk::new(client.clone(), AckLevel::Committed);
     let mut batch = Vec::new();
     let mut bytes = 0;
     loop {
@@ -272,10 +275,11 @@ async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> a
             batch.push(difference);
         }
         if is_last || batch.len() >= WRITE_KEYS || bytes >= WRITE_BYTES {
-            write_batch(client, std::mem::take(&mut batch), &mut done, notation).await?;
+            write_batch(&bulk, std::mem::take(&mut batch), &mut done, notation).await?;
             bytes = 0;
         }
         if is_last {
+            bulk.confirm().await?;
             return Ok(done);
         }
     }
@@ -283,14 +287,14 @@ async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> a
 
 /// Writes a batch atomically, without the keys that were changed meanwhile.
 async fn write_batch(
-    client: &Client,
+    bulk: &Bulk,
     mut batch: Vec<Difference>,
     done: &mut UndoReport,
     notation: Notation,
 ) -> anyhow::Result<()> {
     while !batch.is_empty() {
         let write = batch.iter().fold(Write::new(), |write, difference| difference.add_to(write));
-        let error = match client.write_skipping(write).await {
+        let error = match bulk.write(write).await {
             Ok((written, skipped)) => {
                 done.lsn = written.lsn;
                 batch.iter().for_each(|difference| done.count(difference));

@@ -33,7 +33,8 @@ Examples:
   mainstay bench --writes-per-second 100000 --clients 32     find the highest rate
 
 It writes values of about 500 bytes under a new prefix, reads them back, and deletes them. It touches no other keys.
-Exit codes: 0 nothing was lost, 3 something could not be checked or deleted, 4 a write was lost or a read was wrong.")]
+Exit codes: 0 nothing was lost, 3 more than 1 % of the calls failed or something could not be checked or deleted,
+4 a write was lost or a read was wrong.")]
 pub struct BenchArgs {
     /// Time under load
     #[arg(long = "for", default_value = "10s", value_parser = time::parse_duration, value_name = "DURATION")]
@@ -81,12 +82,20 @@ pub(crate) async fn run(global: &Global, args: BenchArgs) -> anyhow::Result<Exit
     };
     let Some((ended, is_interrupted)) = interruptible(&stop, work).await else { return Ok(Exit::Interrupted) };
     drop(spinner);
-    let LoadResult { measured, failed, unchecked } = ended?;
+    let LoadResult { measured, failed, mut unchecked } = ended?;
+    unchecked.extend(too_many_failures("writes", measured.failed, measured.acked));
+    unchecked.extend(too_many_failures("reads", measured.reads_failed, measured.reads));
     let (verdict, reasons) = judge(failed, unchecked);
     let report = Report { verdict, reasons, measured };
     let text = || format!("{}\n{}", measured_text(&report.measured), verdict_text(verdict, &report.reasons));
     output::print(global.output, &report, text)?;
     Ok(exit(verdict, is_interrupted))
+}
+
+/// Says that a cluster has not taken the load. Then it proves little that nothing was lost.
+fn too_many_failures(calls: &str, failed: u64, succeeded: u64) -> Option<String> {
+    let all = failed + succeeded;
+    (failed * 100 > all).then(|| format!("{failed} of {all} {calls} failed"))
 }
 
 /// Starts the load on the cluster that the global options name.

@@ -18,6 +18,8 @@ macro_rules! pages {
 const OVERVIEW: &str = include_str!("../../../embedded/runbooks/README.md");
 const PAGES: &[(&str, &str)] = pages![
     "archive-behind",
+    "archive-diverged",
+    "backup-problem",
     "backup-too-old",
     "certificate-expiring",
     "clocks-differ",
@@ -38,6 +40,7 @@ const PAGES: &[(&str, &str)] = pages![
     "standby-behind",
     "survives-no-failure",
     "test-restore",
+    "time-differs",
     "two-clusters",
     "writes-slow",
     "zone-critical",

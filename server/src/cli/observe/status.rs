@@ -69,7 +69,7 @@ fn text(r: &Overview) -> String {
     });
     let head = ["node", "addr", "role", "epoch", "durable", "commit", "applied", "archived", "lag", "trouble"];
     let [survival, loss] = &r.sentences;
-    let failover = r.last_failover.iter().map(|f| &f.sentence);
+    let failover = r.last_failover.iter().chain(&r.earlier_failovers).map(|f| &f.sentence);
     let more: String = r
         .zones
         .sentences

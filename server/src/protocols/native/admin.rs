@@ -89,6 +89,22 @@ impl Admin for AdminApi {
         Ok(Response::new(v1::ChangeClusterResponse {}))
     }
 
+    async fn correct_time(
+        &self,
+        request: Request<v1::CorrectTimeRequest>,
+    ) -> Result<Response<v1::CorrectTimeResponse>, Status> {
+        let request = noted(request, |r| if r.dry_run { "dry run".to_owned() } else { String::new() })?;
+        Ok(Response::new(self.0.correct_time(request.dry_run).await.map_err(status)?))
+    }
+
+    async fn turn_off_backups(
+        &self,
+        _: Request<v1::TurnOffBackupsRequest>,
+    ) -> Result<Response<v1::TurnOffBackupsResponse>, Status> {
+        self.0.turn_off_backups().await.map_err(status)?;
+        Ok(Response::new(v1::TurnOffBackupsResponse {}))
+    }
+
     async fn list_lost_writes(
         &self,
         _: Request<v1::ListLostWritesRequest>,

@@ -119,6 +119,9 @@ pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Re
     let conditions = r.conditions.into_iter().map(condition).collect::<Result<_, _>>()?;
     let id = WriteId { session: r.session, sequence: r.sequence, request: 0 };
     let mut write = Write::new(conditions, ack, deadline, id);
+    if r.replicated {
+        write.wait_for_replicas();
+    }
     let ttl = |p: &v1::Put| (p.ttl_ms != 0).then(|| Duration::from_millis(p.ttl_ms));
     for operation in &r.operations {
         let op = match operation.op.as_ref().ok_or_else(|| Failure::bad("the write contains an empty operation"))? {
@@ -142,6 +145,7 @@ pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Re
 
 pub(super) fn written(w: Written) -> v1::WriteResponse {
     v1::WriteResponse {
+        commit_lsn: w.commit.0,
         epoch: w.position.epoch.0,
         lsn: w.position.lsn.0,
         level: w.level.to_owned(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
 use mainstay_engine::store::{Newest, Store, WriteId};
+use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
 use tokio::task::block_in_place;
 
@@ -75,6 +76,12 @@ impl Service {
         self.leases.of(epoch).ok_or_else(Failure::epoch_ended)
     }
 
+    /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
+    /// not wait for replicas that are behind, which could take longer than a lease lives.
+    async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
+        self.view_for(ReadAt::default(), Some(&[])).await
+    }
+
     /// Creates a lease, with a random ID if `id` is 0. The result is `None` if the ID is in use.
     ///
     /// # Errors
@@ -133,7 +140,7 @@ impl Service {
     /// This node is not the primary, or reading failed.
     pub async fn renew_lease(&self, id: u64) -> Result<Decided<Option<Lease>>, Failure> {
         // Make sure that no other primary can have ended the lease.
-        let (view, epoch) = self.view(ReadAt::default()).await?;
+        let (view, epoch) = self.lease_view().await?;
         let renewed = self.with_timer(epoch, id, |ttl, timer| {
             *timer.ends.as_mut()? = self.driver.now() + ttl;
             Some(Lease { id, ttl })
@@ -160,7 +167,7 @@ impl Service {
     /// # Errors
     /// This node is not the primary, reading failed, or the keys do not fit into a message.
     pub async fn lease_state(&self, id: u64, with_keys: bool) -> Result<Decided<Option<LeaseState>>, Failure> {
-        let (view, epoch) = self.view(ReadAt::default()).await?;
+        let (view, epoch) = if with_keys { self.view(ReadAt::default()).await? } else { self.lease_view().await? };
         let mut state = self.with_timer(epoch, id, |ttl, timer| {
             let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
             LeaseState { ttl, remaining, keys: Vec::new() }
@@ -186,7 +193,7 @@ impl Service {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn lease_ids(&self) -> Result<Decided<Vec<u64>>, Failure> {
-        let (view, epoch) = self.view(ReadAt::default()).await?;
+        let (view, epoch) = self.lease_view().await?;
         let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, ttl)| ttl.map(|_| id)).transpose());
         let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(|e| self.read_failed(e))?;
         Ok(Decided { result: ids, lsn: view.lsn(), epoch })

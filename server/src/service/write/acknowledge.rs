@@ -20,6 +20,8 @@ pub struct Written {
     pub position: Position,
     /// Name of the fulfilled [`Ack`].
     pub level: &'static str,
+    /// The last record up to this one that was committed then.
+    pub commit: Lsn,
     /// Whether the cluster runs with fewer copies than configured.
     pub degraded: bool,
     /// The results of the increments, in their order.
@@ -138,6 +140,20 @@ impl Service {
         }
     }
 
+    /// Waits until the commit of a write means that no failover loses it.
+    pub(super) async fn until_replicated(&self, write: &Appended) -> Result<(), Failure> {
+        let why = tokio::select! {
+            biased;
+            () = self.driver.until_role_ends(write.epoch) => "this node is no longer the primary",
+            reached = self.driver.replicated().reached(write.position.lsn) => match reached {
+                Ok(_) => return Ok(()),
+                Err(Closed) => "the node is stopping",
+            },
+            () = tokio::time::sleep_until(write.deadline) => "too few replicas have stored it in time",
+        };
+        Err(unknown(&write.position, why))
+    }
+
     /// Waits until a committed write is archived.
     pub(super) async fn until_archived(
         &self,
@@ -198,12 +214,13 @@ impl Service {
 
     /// Returns the outcome of a write whose LSN fulfills the condition.
     fn acknowledged(&self, write: Appended, ack: Ack) -> Outcome {
+        let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {
             return Err(unknown(&write.position, "another node became the primary"));
         }
         let degraded = self.driver.cluster().is_degraded;
         let Results { incremented, skipped } = write.results;
-        Ok(Written { position: write.position, level: ack.as_str(), degraded, incremented, skipped })
+        Ok(Written { position: write.position, level: ack.as_str(), commit, degraded, incremented, skipped })
     }
 
     /// Checks that the log still contains this record. If another node became the primary, the watermark may have

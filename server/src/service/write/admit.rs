@@ -4,6 +4,7 @@
 //! [`Source`] whom it applies to.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
@@ -103,26 +104,29 @@ pub(super) struct Permits {
 pub(in crate::service) struct Limits {
     /// One permit for each KiB of unacknowledged writes.
     memory: Arc<Semaphore>,
-    /// Set if the node has a repository.
-    archive_waits: Option<Arc<Semaphore>>,
+    archive_waits: Arc<Semaphore>,
+    has_repository: AtomicBool,
     /// Set if writes wait for an archive that is behind.
-    backlog: Option<Mutex<Backlog>>,
+    backlog: Mutex<Option<Backlog>>,
+    /// Whether `backlog` is set, so that writes need not lock it.
+    has_backlog: AtomicBool,
 }
 
 impl Limits {
     /// Unacknowledged writes may use as much memory as the store.
     pub(in crate::service) fn new(config: &Config) -> Self {
         let kib = usize::try_from(config.memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
-        let enforced_rpo = config.backups.rpo.filter(|_| config.backups.enforce_rpo);
         Self {
             memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
-            archive_waits: config.repository.is_some().then(|| Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX))),
-            backlog: enforced_rpo.map(|rpo| Mutex::new(Backlog::new(rpo))),
+            archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
+            has_repository: AtomicBool::new(false),
+            backlog: Mutex::default(),
+            has_backlog: AtomicBool::new(false),
         }
     }
 
-    pub(super) const fn has_repository(&self) -> bool {
-        self.archive_waits.is_some()
+    pub(super) fn has_repository(&self) -> bool {
+        self.has_repository.load(Ordering::Relaxed)
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
@@ -138,12 +142,12 @@ impl Limits {
     }
 
     fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let Some(waits) = &self.archive_waits else {
+        if !self.has_repository() {
             let text = "the server has no repository, so it cannot acknowledge a write as archived; use another level";
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
-        };
+        }
         let text = "too many writes are waiting for the archive; try again later, or use another level";
-        Arc::clone(waits).try_acquire_owned().map_err(|_| overloaded(text))
+        Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| overloaded(text))
     }
 }
 
@@ -152,6 +156,13 @@ fn overloaded(text: &str) -> Failure {
 }
 
 impl Service {
+    /// Says whether this node has a repository, and how far writes may be ahead of the archive.
+    pub(crate) fn set_archive(&self, has_repository: bool, enforced_rpo: Option<Duration>) {
+        *self.limits.backlog.lock() = enforced_rpo.map(Backlog::new);
+        self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
+        self.limits.has_repository.store(has_repository, Ordering::Relaxed);
+    }
+
     /// Waits until this node can append some writes. They wait together, and each has its own result.
     pub(crate) async fn admit(&self, demands: &[Demand]) -> Vec<Result<Admitted<'_>, Failure>> {
         let reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand)).collect();
@@ -202,6 +213,11 @@ impl Service {
             let decided = role.wait_for(|r| !r.is_handing_over && r.role != RoleName::Candidate && r.primary.is_some());
             let _ = timeout(HAND_OVER_TIMEOUT, decided).await;
         }
+        if self.driver.role().borrow().is_handing_over {
+            // Otherwise the next primary might never catch up.
+            let text = "the primary waits until the next one has caught up; try again shortly";
+            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+        }
         let (store, epoch, _) = self.driver.require_primary()?;
         Ok((store, epoch))
     }
@@ -222,12 +238,14 @@ impl Service {
 
     /// Waits until the archive has room for writes of this size, and counts them in its backlog.
     async fn until_archive_allows(&self, store: &Store, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
-        let Some(backlog) = self.limits.backlog.as_ref().filter(|_| bytes > 0) else { return Ok(()) };
+        if bytes == 0 || !self.limits.has_backlog.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let end = Instant::now() + HOLD_MAX;
         loop {
             let archived = self.archived.get();
             let last = store.log().last().lsn;
-            if backlog.lock().try_add(bytes, last, archived, Instant::now()) {
+            if self.limits.backlog.lock().as_mut().is_none_or(|b| b.try_add(bytes, last, archived, Instant::now())) {
                 return Ok(());
             }
             let progress = tokio::select! {

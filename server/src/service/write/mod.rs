@@ -38,6 +38,8 @@ pub struct Appended {
     ack: Ack,
     /// See [`Write::may_be_lost`].
     may_be_lost: bool,
+    /// See [`Write::waits_for_replicas`].
+    waits_for_replicas: bool,
     permits: Permits,
 }
 
@@ -45,7 +47,7 @@ impl Appended {
     /// Whether the write waits only for its commit. Then [`Unacknowledged`] can serve it together with others.
     #[must_use]
     pub fn waits_only_for_commit(&self) -> bool {
-        self.ack == Ack::Committed
+        self.ack == Ack::Committed && !self.waits_for_replicas
     }
 }
 
@@ -88,7 +90,8 @@ impl Service {
             // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
             let append = |attempt| self.append_attempt(store, epoch, write, attempt);
             let (position, results) = self.sessions.append(epoch, write.id, append)?;
-            Ok(Appended { position, epoch, deadline, results, ack: write.ack, may_be_lost: write.may_be_lost, permits })
+            let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
+            Ok(Appended { position, epoch, deadline, results, ack, may_be_lost, waits_for_replicas, permits })
         };
         writes.iter().zip(admitted).map(append).collect()
     }
@@ -128,7 +131,14 @@ impl Service {
         let (epoch, deadline) = (write.epoch, write.deadline);
         // The write gives back its memory with its commit, but counts as waiting until it is archived.
         let archive_wait = write.permits.archive_wait.take();
-        let written = self.until_acknowledged(write).await?;
+        let waits_for_replicas = write.waits_for_replicas;
+        if waits_for_replicas {
+            self.until_replicated(&write).await?;
+        }
+        let mut written = self.until_acknowledged(write).await?;
+        if waits_for_replicas && archive_wait.is_none() {
+            written.level = "replicated";
+        }
         if archive_wait.is_some() {
             self.until_archived(&written.position, epoch, deadline).await?;
         }

@@ -104,6 +104,8 @@ pub struct Write {
     pub(super) ack: Ack,
     /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
     pub(in crate::service) may_be_lost: bool,
+    /// Whether the client waits until no failover can lose it, in every mode.
+    pub(super) waits_for_replicas: bool,
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
     pub(super) id: WriteId,
@@ -122,6 +124,7 @@ impl Write {
             rewrites: Vec::new(),
             ack,
             may_be_lost: ack == Ack::Committed,
+            waits_for_replicas: false,
             deadline,
             id,
         };
@@ -136,6 +139,12 @@ impl Write {
         }
         write.conditions = conditions;
         write
+    }
+
+    /// Lets the acknowledgement wait until no failover can lose the write.
+    pub fn wait_for_replicas(&mut self) {
+        self.ack = if self.ack == Ack::Local { Ack::Committed } else { self.ack };
+        (self.may_be_lost, self.waits_for_replicas) = (false, true);
     }
 
     /// Creates a write that changes users or tokens.

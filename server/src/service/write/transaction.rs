@@ -106,6 +106,7 @@ impl Service {
                     deadline,
                     results: Results::default(),
                     may_be_lost: false,
+                    waits_for_replicas: false,
                     ack: Ack::Committed,
                     permits,
                 };

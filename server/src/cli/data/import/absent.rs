@@ -3,29 +3,29 @@
 
 use std::collections::HashSet;
 
-use mainstay_client::{Ack, Client, Condition, Error, ReadOptions, Write, Written};
+use mainstay_client::{Condition, Error, ReadOptions, Write, Written};
 
 use super::quota::Queue;
 use super::record::{Kind, Operation};
+use crate::cli::data::bulk::Bulk;
 
 /// Writes the puts whose keys do not exist, and leaves out all deletes. Returns the write, the number of puts in it, and how
 /// many of those were skipped because their lease has ended.
 pub(super) async fn write(
-    client: &Client,
+    bulk: &Bulk,
     queue: &Queue,
     mut puts: Vec<Operation>,
-    ack: Ack,
 ) -> Result<(Written, usize, usize), Error> {
     puts.retain(|operation| matches!(operation.kind, Kind::Put { .. }));
     let mut is_read = false;
     while !puts.is_empty() {
-        let mut write = Write::new().ack(ack);
+        let mut write = Write::new();
         for Operation { key, kind } in &puts {
             if let Kind::Put { value, ttl, metadata } = kind {
                 write = write.rewrite(&key[..], &value[..], *ttl, metadata).condition(Condition::absent(&key[..]));
             }
         }
-        let error = match queue.write(client, write).await {
+        let error = match queue.write(bulk, write).await {
             Ok((written, skipped)) => return Ok((written, puts.len(), skipped.len())),
             Err(error) => error,
         };
@@ -34,7 +34,7 @@ pub(super) async fn write(
         // An error names only one key, so look for the others. If their values are too large for one read, the conditions
         // find them one by one.
         if !std::mem::replace(&mut is_read, true)
-            && let Ok(found) = client.get_many(puts.iter().map(|put| &put.key[..]), ReadOptions::default()).await
+            && let Ok(found) = bulk.client.get_many(puts.iter().map(|put| &put.key[..]), ReadOptions::default()).await
         {
             let found: HashSet<_> = found.into_iter().map(|entry| entry.key).collect();
             puts.retain(|put| !found.contains(&put.key));

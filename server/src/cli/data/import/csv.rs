@@ -14,7 +14,18 @@ use crate::cli::output;
 const HEADER_LINES_MAX: usize = 10;
 /// Maximum number of columns, as in spreadsheets.
 const COLUMNS_MAX: usize = 16_384;
+/// Maximum number of ignored columns that are named.
+const NAMED_MAX: usize = 10;
 const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
+
+/// Returns the field that a column with an unknown name may be meant for.
+fn resembled(name: &str) -> Option<&'static str> {
+    let name = name.trim().to_lowercase();
+    let starts = [("ttl", "ttl_ms"), ("expir", "expiry_us"), ("delete", "delete")];
+    let by_start = starts.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, field)| field);
+    by_start
+        .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
+}
 
 /// The columns to import from a CSV file.
 #[derive(Clone, Debug, Default, Args)]
@@ -87,15 +98,29 @@ impl Header {
     }
 
     fn check(self, columns: &Columns) -> Result<Self, String> {
+        let mut ignored = Vec::new();
         for (name, field) in self.names.iter().zip(&self.fields) {
-            if field.is_none() && !name.is_empty() && columns.key_column.is_none() {
-                return Err(format!(
-                    "the CSV header has the unknown column {name:?}; to ignore it, add --key-column key --value-column value"
-                ));
+            let meant = resembled(name).filter(|_| field.is_none());
+            match (meant, columns.key_column.is_some()) {
+                // Keys that should expire or be deleted would stay.
+                (Some(meant), false) => {
+                    return Err(format!(
+                        "the CSV header has the unknown column {name:?}; name it {meant:?} if you mean that, or give it another \
+                         name to have it ignored"
+                    ));
+                }
+                (None, false) if field.is_none() && !name.trim().is_empty() => ignored.push(format!("{name:?}")),
+                (Some(_), true) => ignored.push(format!("{name:?}")),
+                _ => {}
             }
             if field.is_some() && self.fields.iter().filter(|other| *other == field).count() > 1 {
                 return Err(format!("the CSV header has the column {name:?} twice"));
             }
+        }
+        if !ignored.is_empty() {
+            let more = if ignored.len() > NAMED_MAX { ", …" } else { "" };
+            ignored.truncate(NAMED_MAX);
+            output::eprint(format!("ignoring the CSV columns {}{more}", ignored.join(", ")));
         }
         Ok(self)
     }
@@ -134,7 +159,10 @@ impl Header {
         for (field, text) in self.fields.iter().zip(row) {
             let Some(field) = *field else { continue };
             has_value |= field.starts_with("value");
-            let number = || text.trim().parse().map_err(|_| format!("{field:?} is {text:?}, not a whole number"));
+            // Programs for tables write a column with empty cells as decimal numbers.
+            let whole = || text.trim().split_once('.').filter(|(_, rest)| rest.bytes().all(|b| b == b'0'));
+            let digits = || whole().map_or(text.trim(), |(digits, _)| digits);
+            let number = || digits().parse().map_err(|_| format!("{field:?} is {text:?}, not a whole number"));
             match field {
                 _ if text.is_empty() => {}
                 "key" => record.key = Some(text.into()),
@@ -144,8 +172,11 @@ impl Header {
                 "ttl_ms" => record.ttl_ms = Some(number()?),
                 "expiry_us" => record.expiry_us = Some(number()?),
                 _ => {
-                    let delete = text.trim().to_ascii_lowercase().parse();
-                    record.delete = delete.map_err(|_| format!("{field:?} is {text:?}, not true or false"))?;
+                    record.delete = match digits().to_ascii_lowercase().as_str() {
+                        "true" | "1" => true,
+                        "false" | "0" => false,
+                        _ => return Err(format!("{field:?} is {text:?}, not true or false")),
+                    };
                 }
             }
         }

@@ -19,11 +19,12 @@ use clap::Args;
 use futures::StreamExt;
 use futures::stream::{BoxStream, FuturesUnordered};
 use mainstay_backup::Pace;
-use mainstay_client::{Client, Error, Write, Written};
+use mainstay_client::{Error, Write, Written};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::bulk::Bulk;
 use super::put::AckLevel;
 use crate::cli::backup::parse_rate;
 use crate::cli::progress::Progress;
@@ -123,20 +124,19 @@ struct Sent {
     result: Result<Written, Error>,
 }
 
-async fn send(client: Client, queue: &Queue, batch: Batch, ack: AckLevel, if_absent: bool) -> Sent {
+async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent {
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
     let keys = batch.keys();
     if if_absent {
-        let result =
-            absent::write(&client, queue, batch.operations, ack.ack()).await.map(|(written, puts, lease_ended)| {
-                tally.left_out = tally.records.saturating_sub(puts as u64);
-                tally.lease_ended = lease_ended as u64;
-                tally.records = puts.saturating_sub(lease_ended) as u64;
-                written
-            });
+        let result = absent::write(bulk, queue, batch.operations).await.map(|(written, puts, lease_ended)| {
+            tally.left_out = tally.records.saturating_sub(puts as u64);
+            tally.lease_ended = lease_ended as u64;
+            tally.records = puts.saturating_sub(lease_ended) as u64;
+            written
+        });
         return Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
     }
-    let mut write = Write::new().ack(ack.ack());
+    let mut write = Write::new();
     let empty = batch.operations.is_empty();
     for operation in batch.operations {
         let key = operation.key;
@@ -149,7 +149,7 @@ async fn send(client: Client, queue: &Queue, batch: Batch, ack: AckLevel, if_abs
     let result = match empty {
         // All records had expired.
         true => Ok(Written::default()),
-        false => queue.write(&client, write).await.map(|(written, skipped)| {
+        false => queue.write(bulk, write).await.map(|(written, skipped)| {
             tally.lease_ended = skipped.len() as u64;
             tally.records = tally.records.saturating_sub(tally.lease_ended);
             written
@@ -160,8 +160,8 @@ async fn send(client: Client, queue: &Queue, batch: Batch, ack: AckLevel, if_abs
 
 pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
     let pace = Pace::new(args.max_rate.unwrap_or(0));
-    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack.ack(), pace)).await };
-    let client = connect::client(global)?;
+    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, pace)).await };
+    let bulk = Bulk::new(connect::client(global)?, args.ack);
     let consumed = Arc::new(AtomicU64::new(0));
     let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
     let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
@@ -177,8 +177,7 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
         }
     });
     let import = Import {
-        client,
-        ack: args.ack,
+        bulk: bulk.clone(),
         if_absent: args.if_absent,
         parallel: usize::from(args.parallel),
         input: input.boxed(),
@@ -187,6 +186,11 @@ pub(in crate::cli) async fn run(global: &Global, args: ImportArgs) -> anyhow::Re
         .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
         .await;
     progress.clear();
+    // After another failure, waiting would hardly succeed, but the message must not count writes that are in doubt.
+    match failure {
+        None | Some(Failure::Input(_)) => bulk.confirm().await?,
+        Some(Failure::Batch { .. } | Failure::Interrupted) => bulk.check()?,
+    }
     match failure {
         None => {
             let seconds = progress.seconds();
@@ -238,8 +242,7 @@ fn text(s: &Summary) -> String {
 }
 
 struct Import {
-    client: Client,
-    ack: AckLevel,
+    bulk: Bulk,
     if_absent: bool,
     parallel: usize,
     input: BoxStream<'static, Result<Batch, InputError>>,
@@ -280,7 +283,7 @@ impl Import {
                 is_range = batch.is_range();
                 bytes_in_flight += batch.bytes;
                 keys_in_flight.extend(batch.keys());
-                in_flight.push(send(self.client.clone(), &queue, batch, self.ack, self.if_absent));
+                in_flight.push(send(&self.bulk, &queue, batch, self.if_absent));
             }
             if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
                 return (tally, failure);

@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
-use mainstay_client::{Client, Error, ErrorClass, Write, Written};
+use mainstay_client::{Error, ErrorClass, Write, Written};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use crate::cli::data::bulk::Bulk;
 
 /// Maximum time for which the first batch in the queue is sent again.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -26,17 +28,17 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Like [`Client::write_skipping`], but waits for the quota.
-    pub(super) async fn write(&self, client: &Client, write: Write) -> Result<(Written, Vec<usize>), Error> {
+    /// Like [`Bulk::write`], but waits for the quota.
+    pub(super) async fn write(&self, bulk: &Bulk, write: Write) -> Result<(Written, Vec<usize>), Error> {
         drop(self.turn.lock().await);
-        let mut result = client.write_skipping(write.clone()).await;
+        let mut result = bulk.write(write.clone()).await;
         if !is_refused(&result) {
             return result;
         }
         let _turn = self.turn.lock().await;
         let end = Instant::now() + PATIENCE;
         while !self.stop.is_cancelled() {
-            result = client.write_skipping(write.clone()).await;
+            result = bulk.write(write.clone()).await;
             if !is_refused(&result) || Instant::now() >= end {
                 break;
             }

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use mainstay_client::Metadata;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use crate::cli::connect::{check_key, check_value};
 use crate::format::text::unbase64;
@@ -50,7 +51,9 @@ pub(super) struct Record<'a> {
     pub(super) key_base64: Option<Cow<'a, str>>,
     pub(super) value: Option<Cow<'a, str>>,
     pub(super) value_base64: Option<Cow<'a, str>>,
+    #[serde(default, deserialize_with = "whole_number")]
     pub(super) ttl_ms: Option<u64>,
+    #[serde(default, deserialize_with = "whole_number")]
     pub(super) expiry_us: Option<u64>,
     lease: Option<Cow<'a, str>>,
     metadata_base64: Option<Cow<'a, str>>,
@@ -58,6 +61,13 @@ pub(super) struct Record<'a> {
     pub(super) delete: bool,
     pub(super) end: Option<Cow<'a, str>>,
     pub(super) end_base64: Option<Cow<'a, str>>,
+}
+
+/// Also accepts `3600000.0`, as programs for tables write it.
+fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let Some(number) = Option::<serde_json::Number>::deserialize(deserializer)? else { return Ok(None) };
+    let whole = number.as_u64().or_else(|| number.to_string().strip_suffix(".0")?.parse().ok());
+    whole.map(Some).ok_or_else(|| D::Error::custom(format!("{number} is not a whole number of at least 0")))
 }
 
 /// Parses a line of JSON. Returns `None` if the record has expired.
@@ -158,6 +168,8 @@ mod tests {
         };
         let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|o| o.map(ttl_of));
         assert_eq!(ttl("\"ttl_ms\":5"), Ok(Some(Some(5))));
+        assert_eq!(ttl("\"ttl_ms\":3600000.0"), Ok(Some(Some(3_600_000))));
+        assert!(ttl("\"ttl_ms\":1.5").is_err());
         assert_eq!(ttl("\"expiry_us\":1005000"), Ok(Some(Some(5))));
         assert_eq!(ttl("\"expiry_us\":999"), Ok(None));
         assert_eq!(ttl("\"expiry_us\":0"), Ok(Some(None)));

@@ -74,8 +74,10 @@ pub(super) struct Report {
     cluster: String,
     from_us: u64,
     to_us: u64,
-    /// Total time in which clients could not write, at most.
+    /// Total time of the interruptions that were measured, at most.
     interrupted_ms: u64,
+    /// Whether these are all. Otherwise clients may have waited for any time \[I16\].
+    is_interruption_known: bool,
     interruptions: Vec<Interruption>,
     /// Times at which a node became the primary without knowing how long writes had waited.
     unmeasured: Vec<String>,
@@ -96,13 +98,15 @@ impl Report {
         let is_complete = facts.missing.is_empty();
         let is_loss_known = is_complete
             && !facts.events.iter().any(|e| matches!(&*e.event, "promoted_with_loss" | "failed_over_with_loss"));
+        let unmeasured = unmeasured(&facts.events);
         Self {
+            is_interruption_known: is_complete && unmeasured.is_empty(),
             is_loss_known,
             cluster: facts.overview.cluster,
             from_us: facts.from_us,
             to_us: facts.to_us,
             interrupted_ms: total_us(&interruptions).div_ceil(1000),
-            unmeasured: unmeasured(&facts.events),
+            unmeasured,
             interruptions,
             failovers: facts.failovers,
             lost,
@@ -166,6 +170,8 @@ fn total_us(all: &[Interruption]) -> u64 {
 /// Finds new primaries that did not report how long writes had waited.
 fn unmeasured(events: &[Merged]) -> Vec<String> {
     let became = events.iter().filter(|e| e.event == "role_changed" && e.text.contains("is the primary now"));
+    // Before its first primary, a cluster had no clients to interrupt.
+    let became = became.filter(|e| !e.text.ends_with("(epoch 1)"));
     let is_measured = |e: &Merged| {
         let mut all = events.iter().filter(|m| m.event == "took_over" && m.nodes == e.nodes);
         all.any(|m| m.time_us.abs_diff(e.time_us) < SAME_CHANGE_US)
@@ -182,13 +188,15 @@ impl fmt::Display for Report {
             utc_seconds(self.to_us),
             self.cluster
         )?;
-        let clients = match (self.interruptions.len(), self.unmeasured.len()) {
-            (0, 0) => "The nodes report no time in which clients could not write.".to_owned(),
-            (0, _) => "It is not known how long clients could not write.".to_owned(),
-            (n, _) => {
-                let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
-                format!("Clients could not write for at most {}, in {count}.", millis(self.interrupted_ms))
-            }
+        let (n, total) = (self.interruptions.len(), millis(self.interrupted_ms));
+        let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
+        let clients = match (n, self.is_interruption_known) {
+            (0, true) => "The nodes report no time in which clients could not write.".to_owned(),
+            (0, false) => "It is not known how long clients could not write.".to_owned(),
+            (_, true) => format!("Clients could not write for at most {total}, in {count}."),
+            (_, false) => format!(
+                "It is not known how long clients could not write. Only {count} of at most {total} could be measured."
+            ),
         };
         writeln!(f, "**{clients} {}**\n", self.loss())?;
         if !self.missing.is_empty() {
@@ -346,8 +354,11 @@ mod tests {
     #[test]
     fn the_report_never_claims_more_than_the_nodes_know() {
         let became = event(10, 1, "role_changed", "node 1 is the primary now (epoch 2)", None);
-        let text = Report::new(facts(vec![became])).to_string();
-        assert!(text.contains("It is not known how long clients could not write."), "{text}");
+        let measured = event(100, 2, "took_over", "node 2 took over", Some(25));
+        for events in [vec![became.clone()], vec![became, measured]] {
+            let text = Report::new(facts(events)).to_string();
+            assert!(text.contains("**It is not known how long clients could not write."), "{text}");
+        }
         let incomplete = Facts { missing: vec!["b:1".to_owned()], ..facts(Vec::new()) };
         let text = Report::new(incomplete).to_string();
         assert!(text.contains("It is not known whether acknowledged writes were lost."), "{text}");

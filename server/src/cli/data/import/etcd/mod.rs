@@ -14,11 +14,12 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use mainstay_backup::Pace;
-use mainstay_client::{Ack, Client, Scan};
+use mainstay_client::{Client, Scan};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::cli::data::put::AckLevel;
 use crate::cli::failure::Hint;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
@@ -62,7 +63,7 @@ struct Summary {
     degraded: bool,
 }
 
-pub(super) async fn run(global: &Global, args: EtcdArgs, ack: Ack, pace: Pace) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &Global, args: EtcdArgs, ack: AckLevel, pace: Pace) -> anyhow::Result<Exit> {
     let mut source = Source::new(&args.source, global.timeout)?;
     let revision = source.connect().await?.unsigned_abs();
     if let Some(dir) = &args.prepare {

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use mainstay_backup::Pace;
-use mainstay_client::{Ack, Client, Metadata, Write, Written};
+use mainstay_client::{Client, Metadata, Write, Written};
 use mainstay_proto::etcd::KeyValue;
 
 use super::leases::Leases;
 use super::source::Source;
+use crate::cli::data::bulk::Bulk;
+use crate::cli::data::put::AckLevel;
 
 /// Size from which a batch should be written.
 const BATCH_BYTES: usize = 256 << 10;
@@ -20,7 +22,7 @@ const CHANGE_BYTES: usize = 256;
 pub(super) struct Target<'a> {
     pub(super) client: Client,
     pub(super) leases: &'a Leases,
-    ack: Ack,
+    bulk: Bulk,
     pace: Pace,
     /// The newest unwritten change of each key. `None` deletes it.
     batch: BTreeMap<Vec<u8>, Option<KeyValue>>,
@@ -31,11 +33,11 @@ pub(super) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn new(client: Client, ack: Ack, pace: Pace, leases: &'a Leases) -> Self {
+    pub(super) fn new(client: Client, ack: AckLevel, pace: Pace, leases: &'a Leases) -> Self {
         Self {
+            bulk: Bulk::new(client.clone(), ack),
             client,
             leases,
-            ack,
             pace,
             batch: BTreeMap::new(),
             bytes: 0,
@@ -80,12 +82,14 @@ impl<'a> Target<'a> {
         }
         let sizes = self.batch.iter().map(|(key, new)| key.len() + new.as_ref().map_or(0, |new| new.value.len()));
         self.pace.wait(sizes.sum::<usize>() as u64).await;
-        let write = self.batch.iter().fold(Write::new().ack(self.ack), |write, (key, new)| {
+        let write = self.batch.iter().fold(Write::new(), |write, (key, new)| {
             let Some(new) = new else { return write.delete(&key[..]) };
             let metadata = Metadata { lease: new.lease.cast_unsigned(), ..Metadata::default() };
             write.rewrite(&key[..], &new.value[..], None, &metadata)
         });
-        let (written, skipped) = self.client.write_skipping(write).await?;
+        let (written, skipped) = self.bulk.write(write).await?;
+        // The import reports after each batch how far the cluster has come.
+        self.bulk.confirm().await?;
         if !skipped.is_empty() {
             self.leases.has_lapsed.set(true);
         }

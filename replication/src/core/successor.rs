@@ -1,0 +1,123 @@
+//! Which node leads next (R36), and how a primary hands over to it (R25).
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use super::{Claim, Core, Message, Refused, Role};
+use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
+
+/// A primary that gives its role to another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct HandOver {
+    pub(super) to: DiskId,
+    pub(super) since: Duration,
+    /// The primary goes on if the other node has not caught up by then.
+    until: Duration,
+    /// When the other node was asked to take over. From then on this primary neither reads nor sends heartbeats.
+    pub(super) sent: Option<Duration>,
+}
+
+impl HandOver {
+    pub(super) const fn is_sent(&self) -> bool {
+        self.sent.is_some()
+    }
+}
+
+impl Core {
+    /// Whether other nodes should lead before this one.
+    pub(super) const fn is_unfit(&self) -> bool {
+        self.facts.is_unfit || matches!(self.claim, Claim::Denied(_))
+    }
+
+    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool) {
+        if let Role::Primary(state) = &mut self.role
+            && let Some(peer) = state.peers.get_mut(&disk)
+        {
+            peer.is_unfit = is_unfit;
+        }
+    }
+
+    /// Orders the nodes that could lead, for elections and for every kind of hand-over. The lowest value goes first.
+    pub(super) fn precedence(&self, rule: &Rule, member: &Member, is_unfit: bool, keeps_up: bool) -> [bool; 3] {
+        [is_unfit, !member.in_sync, !(keeps_up && self.is_preferred(rule, member))]
+    }
+
+    /// The replica that should lead next. That is the best one, which may be unfit, or the wanted one unless it is unfit.
+    pub(super) fn successor(&self, wanted: Option<NodeId>) -> Option<DiskId> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
+        let peer = |m: &Member| state.peers.get(&m.disk).copied().unwrap_or_default();
+        let is_here =
+            |m: &Member| peer(m).heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().read_lease);
+        let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != self.me.disk && is_here(m);
+        let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node && !peer(m).is_unfit);
+        let order = |m: &&Member| {
+            let peer = peer(m);
+            (self.precedence(rule, m, peer.is_unfit, peer.kept_up_since.is_some()), Reverse(peer.durable), m.node)
+        };
+        rule.members.iter().filter(is_able).filter(is_wanted).min_by_key(order).map(|m| m.disk)
+    }
+
+    /// The best replica, unless it is unfit. Two unfit nodes would hand over to each other forever.
+    #[must_use]
+    pub fn fit_successor(&self) -> Option<NodeId> {
+        let best = self.rule()?.member(self.successor(None)?)?.node;
+        self.successor(Some(best)).map(|_| best)
+    }
+
+    pub(super) fn on_hand_over(&mut self, to: Option<NodeId>, patience: Duration) {
+        if let Err(Refused(why)) = self.may_change() {
+            return self.refuse(why);
+        }
+        let best = self.successor(to);
+        let now = self.facts.now;
+        // In the other modes, a replica that keeps up has nearly everything.
+        let may_lag = self.configuration().is_some_and(|c| c.active().any(|rule| rule.mode == Mode::Async));
+        let until = now + self.times().timeout.max(if may_lag { patience } else { Duration::ZERO });
+        let wanted = to.and_then(|node| self.rule()?.by_node(node)).map(|m| m.disk);
+        let Role::Primary(state) = &mut self.role else { return };
+        let is_unfit = wanted.and_then(|disk| state.peers.get(&disk)).is_some_and(|peer| peer.is_unfit);
+        match (best, to) {
+            (Some(disk), _) => {
+                state.hand_over = Some(HandOver { to: disk, since: now, until, sent: None });
+                self.continue_hand_over();
+            }
+            (None, Some(node)) if node == self.me.node => self.refuse("this node is the primary already"),
+            (None, Some(node)) if is_unfit => self.refuse(format!(
+                "node {node} has damaged data or a full disk, or must not lead; `mainstay status` says which"
+            )),
+            (None, Some(node)) => self.refuse(format!("node {node} does not follow this primary, or holds no data")),
+            (None, None) => self.refuse("no other node with data follows this primary"),
+        }
+    }
+
+    /// Asks a replica to lead. From now on this node must not use its read leases.
+    pub(super) fn ask_to_take_over(&mut self, disk: DiskId) {
+        let epoch = self.promise.epoch;
+        let addr = self.rule().and_then(|r| r.member(disk)).map(|m| m.addr.clone()).unwrap_or_default();
+        self.send(addr, Some(disk), Message::TakeOver { epoch });
+    }
+
+    /// Asks the next primary to take over once it has everything.
+    pub(super) fn continue_hand_over(&mut self) {
+        let times = self.times();
+        let now = self.facts.now;
+        let last = self.facts.last.lsn;
+        let Role::Primary(state) = &mut self.role else { return };
+        let Some(hand_over) = &mut state.hand_over else { return };
+        if let Some(sent) = hand_over.sent {
+            if now.saturating_sub(sent) > 2 * times.read_lease {
+                self.step_down();
+            }
+            return;
+        }
+        let next = state.peers.get(&hand_over.to).copied().unwrap_or_default();
+        if next.durable >= last && state.commit >= last {
+            hand_over.sent = Some(now);
+            let disk = hand_over.to;
+            self.ask_to_take_over(disk);
+        } else if now > hand_over.until || next.heard.is_none_or(|at| now.saturating_sub(at) > times.timeout) {
+            state.hand_over = None;
+            self.refuse("the next primary did not catch up in time");
+        }
+    }
+}

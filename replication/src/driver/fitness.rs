@@ -1,0 +1,60 @@
+//! Finds out whether this node is fit to lead, and lets another one lead if it is not (R36).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mainstay_engine::Result;
+use mainstay_engine::space::Room;
+use mainstay_engine::store::Store;
+
+use super::{Driver, HAND_OVER_PATIENCE, blocking};
+use crate::core::{Event, Refused, Times};
+
+/// Time between two checks.
+const INTERVAL: Duration = Times::SITE.timeout;
+/// Time in which a copy of a damaged table from the repository may repair it.
+const DAMAGE_GRACE: Duration = Duration::from_secs(3);
+/// Pause after a hand-over has begun. If it fails, clients can write for a while before the next one.
+const HAND_OVER_PAUSE: Duration = HAND_OVER_PATIENCE.saturating_mul(2);
+
+impl Driver {
+    /// Tells the core whether the store is damaged or rejects writes, and hands over in that case.
+    pub(super) async fn watch_fitness(self: Arc<Self>, store: Arc<Store>) {
+        let mut damaged_since = None;
+        let mut may_hand_over_at = Duration::ZERO;
+        while let Ok(is_damaged) = is_damaged(&store).await {
+            let now = self.now();
+            damaged_since = is_damaged.then(|| damaged_since.unwrap_or(now));
+            let rejects_writes = store.space().room == Room::WritesRefused || store.open_files().writes_refused;
+            self.is_unfit.store(is_damaged || rejects_writes, Ordering::Relaxed);
+            let must_yield = rejects_writes || damaged_since.is_some_and(|since| now >= since + DAMAGE_GRACE);
+            let to = (must_yield && now >= may_hand_over_at).then(|| self.inner().core.fit_successor()).flatten();
+            if to.is_some() {
+                match self.step(Event::HandOver { to, patience: HAND_OVER_PATIENCE }) {
+                    Ok(()) => may_hand_over_at = now + HAND_OVER_PAUSE,
+                    Err(Refused(why)) => tracing::debug!(why, "cannot hand over although this node is unfit to lead"),
+                }
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+async fn is_damaged(store: &Arc<Store>) -> Result<bool> {
+    let store = Arc::clone(store);
+    blocking(move || Ok(!store.damage().is_empty())).await
+}
+
+/// Waits until the store has been damaged for a while.
+pub(super) async fn until_damaged(store: &Arc<Store>) -> Result<()> {
+    let mut seen = false;
+    loop {
+        let is_damaged = is_damaged(store).await?;
+        if is_damaged && seen {
+            return Ok(());
+        }
+        seen = is_damaged;
+        tokio::time::sleep(DAMAGE_GRACE).await;
+    }
+}

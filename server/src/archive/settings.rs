@@ -1,0 +1,306 @@
+//! The settings for backups that the cluster stores in its data, so that backups do not depend on which node is the primary.
+//!
+//! A node's own setting takes precedence, and the primary stores the result. A node that differs only says so. Stored settings belong
+//! to the cluster that stored them: a restored node, a copy and a promoted standby have the record, too, but must not use it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::{Key, Repository};
+use mainstay_engine::Epoch;
+use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::restore::Builder;
+use mainstay_engine::store::Store;
+use mainstay_engine::value::Value;
+use mainstay_replication::driver::{Driver, RoleName};
+use serde::{Deserialize, Serialize};
+
+use super::Archive;
+use crate::config::{Backups, Config, REPOSITORY, Texts, default_text};
+use crate::events::{Kind, emit};
+use crate::service::system_keys::SystemKey;
+use crate::service::{Class, Code, Failure, RoleChecks, Service, blocking};
+
+const KEY: &[u8] = &[SystemKey::BackupSettings as u8];
+/// Time between two looks at the stored settings.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for the commit of new settings.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The record in the system keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stored {
+    timeline: u64,
+    /// The disks of the members. They keep the settings when an operator accepts a loss, although that begins a timeline.
+    disks: Vec<u64>,
+    /// ID of the repository's key, or empty.
+    key_id: String,
+    /// The values that differ from their defaults.
+    values: Texts,
+}
+
+impl Stored {
+    fn decode(envelope: &[u8]) -> Option<Self> {
+        serde_json::from_slice(Value::decode(envelope).ok()?.data).ok()
+    }
+
+    /// Reads the settings in restored data.
+    #[must_use]
+    pub fn restored(data: &Builder) -> Option<Self> {
+        Self::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??)
+    }
+
+    /// The flags that give a node these settings, except for the repository and its key.
+    #[must_use]
+    pub fn flags(&self) -> String {
+        let others = self.values.iter().filter(|(path, _)| *path != REPOSITORY);
+        others.map(|(path, text)| format!(" --set '{path}={text}'")).collect()
+    }
+
+    fn text(&self, path: &str) -> &str {
+        self.values.get(path).map_or(default_text(path), String::as_str)
+    }
+}
+
+/// What the operator has set for this node.
+#[derive(Debug)]
+pub(super) struct Own {
+    pub(super) repository: Option<Repository>,
+    key: Option<Key>,
+    values: Texts,
+    backups: Backups,
+}
+
+/// The settings that this node uses.
+#[derive(Clone, Debug)]
+pub(super) struct Active {
+    pub(super) repository: Option<Repository>,
+    pub(super) backups: Backups,
+    values: Texts,
+}
+
+impl Own {
+    pub(super) fn new(config: &Config) -> anyhow::Result<Self> {
+        let key = config.key_file.as_deref().map(Key::read).transpose()?;
+        let mut own = Self { repository: None, key, values: config.shared_texts(), backups: config.backups.clone() };
+        own.repository = config.repository.as_deref().map(|url| own.open(url)).transpose()?;
+        own.values.extend(own.repository.as_ref().map(|r| (REPOSITORY.to_owned(), r.address().to_owned())));
+        Ok(own)
+    }
+
+    fn open(&self, url: &str) -> mainstay_backup::Result<Repository> {
+        Ok(Repository::open_with(url, self.key.clone())?.with_upload_rate(self.backups.upload_rate))
+    }
+
+    /// The settings of this node if the cluster has stored none.
+    pub(super) fn alone(&self) -> Active {
+        Active { repository: self.repository.clone(), backups: self.backups.clone(), values: self.merge(None) }
+    }
+
+    fn merge(&self, stored: Option<&Stored>) -> Texts {
+        let mut values = stored.map(|s| s.values.clone()).unwrap_or_default();
+        values.extend(self.values.clone());
+        values.retain(|path, text| text != default_text(path));
+        values
+    }
+
+    fn activate(&self, values: Texts) -> anyhow::Result<Active> {
+        let inherited = values.get(REPOSITORY).filter(|_| self.repository.is_none());
+        let inherited = inherited.map(|url| self.open(url)).transpose()?;
+        // The path of a directory may mean something else on this machine.
+        inherited.iter().for_each(Repository::expect_existing);
+        Ok(Active { repository: inherited.or(self.repository.clone()), backups: self.backups.with(&values)?, values })
+    }
+
+    /// Says what would change if this node became the primary.
+    fn difference(&self, stored: &Stored) -> Option<String> {
+        if let Some((path, own)) = self.values.iter().find(|(path, own)| *own != stored.text(path)) {
+            return Some(format!(
+                "its setting {path} is {}, but that of the cluster is {}; give all nodes the same one, or remove it",
+                shown(own),
+                shown(stored.text(path))
+            ));
+        }
+        let own = self.key.as_ref().map(Key::id).unwrap_or_default();
+        (!stored.key_id.is_empty() && own != stored.key_id).then(|| {
+            format!(
+                "the cluster encrypts its backups with key {}, which this node lacks; start it with --key-file",
+                stored.key_id
+            )
+        })
+    }
+}
+
+fn shown(text: &str) -> String {
+    if text.is_empty() { "none".to_owned() } else { format!("{text:?}") }
+}
+
+async fn read(store: &Arc<Store>) -> Result<Option<Stored>, Failure> {
+    let store = Arc::clone(store);
+    blocking(move || Ok(store.get(Keyspace::SYSTEM, KEY)?.and_then(|found| Stored::decode(&found.envelope)))).await
+}
+
+/// Writes the record, and waits until it is committed.
+async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Stored) -> Result<(), Failure> {
+    let data = serde_json::to_vec(stored).map_err(|e| Failure::bad(e.to_string()))?;
+    let store = Arc::clone(store);
+    let applied = store.applied().clone();
+    let written = blocking(move || {
+        let mut batch = Batch::new();
+        batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(&data)).map_err(mainstay_engine::Error::from)?;
+        Ok(store.append(epoch, &batch, &[])?)
+    });
+    let lsn = written.await?.lsn;
+    tokio::select! {
+        biased;
+        () = driver.until_role_ends(epoch) => {}
+        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, applied.reached(lsn)) => return Ok(()),
+    }
+    Err(Failure::new(Code::Indeterminate, Class::Indeterminate, "the settings may not be stored; try again"))
+}
+
+impl Archive {
+    /// The shared settings that this node uses, where they differ from the defaults. The URL is left out.
+    #[must_use]
+    pub fn shared_texts(&self) -> Texts {
+        let mut values = self.inner.active.borrow().values.clone();
+        values.remove(REPOSITORY);
+        values
+    }
+
+    /// Why backups would change or stop if this node became the primary.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        let difference = self.inner.difference.lock().clone();
+        difference.or_else(|| self.inner.unreachable.lock().clone())
+    }
+
+    /// Tells the writes of this node what the archive can do for them.
+    pub(crate) fn inform(&self, service: &Service) {
+        let Active { repository, backups, .. } = &**self.inner.active.borrow();
+        let enforced_rpo = backups.rpo.filter(|_| backups.enforce_rpo && repository.is_some());
+        service.set_archive(repository.is_some(), enforced_rpo);
+    }
+
+    /// Follows the stored settings, and stores those of this node while it is the primary.
+    pub(super) async fn follow_settings(&self, driver: &Driver, store: &Arc<Store>, service: &Service) {
+        let mut role = driver.role();
+        let mut has_told = false;
+        loop {
+            let view = role.borrow_and_update().clone();
+            let is_primary = view.role == RoleName::Primary;
+            if is_primary {
+                // The primary before may have stored other settings.
+                tokio::select! {
+                    _ = store.applied().reached(view.epoch_start) => {}
+                    () = driver.until_role_ends(view.epoch) => continue,
+                }
+            }
+            let storing = self.inner.storing.lock().await;
+            if let Some((stored, is_own)) = self.load_settings(driver, store, service).await.filter(|_| is_primary) {
+                let url = stored.as_ref().and_then(|s| s.values.get(REPOSITORY)).filter(|_| !is_own);
+                if let Some((url, stored)) =
+                    url.zip(stored.as_ref()).filter(|_| self.repository().is_none() && !has_told)
+                {
+                    let text = format!(
+                        "this cluster takes no backups; the one whose data it continues had --repository '{url}'{}",
+                        stored.flags()
+                    );
+                    emit(Kind::BackupSettingsChanged, text);
+                    has_told = true;
+                }
+                self.store_settings(driver, store, view.epoch, stored, is_own).await;
+            }
+            drop(storing);
+            let _ = tokio::time::timeout(INTERVAL, role.changed()).await;
+        }
+    }
+
+    /// Reads the stored settings and uses them. Returns them, and whether they belong to this cluster, unless they cannot be used.
+    pub(super) async fn load_settings(
+        &self,
+        driver: &Driver,
+        store: &Arc<Store>,
+        service: &Service,
+    ) -> Option<(Option<Stored>, bool)> {
+        let own = &self.inner.own;
+        // After a failed read, the node keeps the settings that it has.
+        let record = read(store).await.ok()?;
+        let is_own =
+            |s: &&Stored| s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0);
+        let stored = record.as_ref().filter(is_own);
+        *self.inner.difference.lock() = stored.and_then(|stored| own.difference(stored));
+        let is_encrypted =
+            |r: &&Repository| stored.is_some_and(|s| !s.key_id.is_empty() && s.text(REPOSITORY) == r.address());
+        if let Some(repository) = own.repository.as_ref().filter(is_encrypted).filter(|_| own.key.is_none()) {
+            // This node would create it without encryption.
+            repository.expect_existing();
+        }
+        let values = own.merge(stored);
+        if values != self.inner.active.borrow().values {
+            match own.activate(values) {
+                Ok(active) => self.inner.active.send_replace(Arc::new(active)),
+                Err(error) => {
+                    *self.inner.difference.lock() =
+                        Some(format!("it cannot use the settings of the cluster: {error:#}"));
+                    return None;
+                }
+            };
+            self.inform(service);
+        }
+        let is_own = stored.is_some();
+        Some((record, is_own))
+    }
+
+    async fn store_settings(
+        &self,
+        driver: &Driver,
+        store: &Arc<Store>,
+        epoch: Epoch,
+        old: Option<Stored>,
+        is_own: bool,
+    ) {
+        let values = self.inner.active.borrow().values.clone();
+        let kept = old.as_ref().filter(|_| is_own);
+        let Some(url) = values.get(REPOSITORY) else { return };
+        // A primary that lacks the key must not make the others forget it.
+        let known = kept.filter(|old| old.text(REPOSITORY) == url).map(|old| old.key_id.clone());
+        let key_id = self.inner.own.key.as_ref().map(Key::id).or(known).unwrap_or_default();
+        let cluster = driver.cluster();
+        let disks = cluster.configuration.iter().flat_map(|c| &c.rule.members).map(|m| m.disk.0).collect();
+        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, values };
+        if Some(&new) == kept || write(driver, store, epoch, &new).await.is_err() {
+            return;
+        }
+        let Some(old) = old else { return };
+        let paths: BTreeSet<_> = old.values.keys().chain(new.values.keys()).collect();
+        let changed = paths.into_iter().filter(|path| old.text(path) != new.text(path));
+        let changes: Vec<_> =
+            changed.map(|path| format!("{path} from {} to {}", shown(old.text(path)), shown(new.text(path)))).collect();
+        if !changes.is_empty() {
+            emit(Kind::BackupSettingsChanged, format!("the settings of this node have changed {}", changes.join(", ")));
+        }
+    }
+
+    /// Makes the cluster forget its settings, so that nodes without their own take no backups.
+    ///
+    /// # Errors
+    /// This node is not the primary, has a repository of its own, or cannot store the change.
+    pub async fn turn_off(&self, driver: &Driver, service: &Service) -> Result<(), Failure> {
+        let (store, epoch, _) = driver.require_primary()?;
+        if self.inner.own.repository.is_some() {
+            let text = format!(
+                "node {} would go on with its own repository; first restart all nodes without archive.repository (--repository)",
+                driver.me()
+            );
+            return Err(Failure::new(Code::Refused, Class::NotExecuted, text));
+        }
+        let _one = self.inner.storing.lock().await;
+        write(driver, store, epoch, &Stored { timeline: store.identity().timeline.0, ..Stored::default() }).await?;
+        self.load_settings(driver, store, service).await;
+        emit(Kind::BackupSettingsChanged, "an operator has turned backups off");
+        Ok(())
+    }
+}

@@ -1,0 +1,62 @@
+//! The orderly stop of a primary: it hands over, so that clients need not wait for an election, and no acknowledged write is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_replication::driver::{Driver, RoleName};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::events::{Kind, emit};
+
+/// Maximum time that a stopping primary waits for another node to take over.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much longer it waits for the replicas if a failover would lose acknowledged writes. The shipped services allow 60 s for a stop.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(35);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Number of records that the other nodes may give up by themselves, although they may be acknowledged.
+fn at_risk(driver: &Driver) -> u64 {
+    let cluster = driver.cluster();
+    let rule = cluster.configuration.as_ref().map(|c| &c.rule);
+    let fails_over =
+        rule.is_some_and(|rule| rule.max_lag().is_some() && rule.policy.accepts_loss && rule.data().len() > 1);
+    driver.store().filter(|_| fails_over).map_or(0, |s| s.durable().get().0.saturating_sub(s.committed().get().0))
+}
+
+/// Hands over to another node if this one is the primary. Returns false if it stays the last primary.
+pub(super) async fn hand_over(driver: &Arc<Driver>) -> bool {
+    if driver.role().borrow().role != RoleName::Primary {
+        return true;
+    }
+    let end = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        let patience = if at_risk(driver) > 0 { end.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+        let why =
+            match timeout_at(Instant::now() + patience + HAND_OVER_TIMEOUT, driver.hand_over(None, patience)).await {
+                Ok(Ok(node)) => {
+                    emit(Kind::HandedOver, format!("handed over to node {node}, because this node stops"));
+                    return true;
+                }
+                Ok(Err(why)) => why.to_string(),
+                Err(_) => "no other node took over in time".to_owned(),
+            };
+        let may_succeed =
+            driver.role().borrow().role == RoleName::Primary && driver.peers().values().any(|p| p.connected);
+        if at_risk(driver) == 0 || !may_succeed || Instant::now() >= end {
+            tracing::info!(why, "stopping without handing over");
+            return false;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Fails if the last primary has stopped with acknowledged writes that a failover can lose.
+pub(super) fn check_left_behind(driver: &Driver) -> anyhow::Result<()> {
+    let records = at_risk(driver);
+    anyhow::ensure!(
+        records == 0,
+        "this node has stopped before the replicas had its last {records} records, which may be acknowledged. They are lost if the \
+         other nodes elect a primary before this one returns; `mainstay cluster lost-writes` then shows them"
+    );
+    Ok(())
+}
