@@ -71,6 +71,23 @@ async fn a_user_with_a_token_runs_a_bench_that_leaves_other_keys_alone() {
     assert_eq!(keys(&client, "").await, others);
 }
 
+#[test]
+fn a_bench_whose_writes_are_refused_does_not_pass() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 1);
+    cluster.start();
+    let (all, certs) = (cluster.endpoint_list(), scratch.join("certs").display().to_string());
+    let admin = ["--endpoints", &all, "--tls-cert", &format!("{certs}/admin.crt")];
+    let run = |args: &[&str]| succeed(&[args, &admin].concat());
+    run(&["user", "create", "app", "--role", "read-write"]);
+    run(&["user", "quota", "app", "--requests", "20"]);
+    let token = scratch.join("token").display().to_string();
+    std::fs::write(&token, run(&["user", "token", "app"])).unwrap();
+    let user = ["--endpoints", &all, "--tls-ca", &format!("{certs}/ca.crt"), "--token-file", &token];
+    let report = json(&[&["bench", "--for", "2s", "--writes-per-second", "400"][..], &user].concat(), &[3]);
+    assert!(report["reasons"].to_string().contains("writes failed"), "{report:#}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_bench_reports_a_lost_write_and_deletes_its_keys() {
     let scratch = Scratch::new();

@@ -135,7 +135,7 @@ async fn check_reports(cluster: &mut Cluster, old: u64, lost: &str) {
     cluster.node(old).start();
     until("the event", || async { admin(cluster, &["events"]) }, |text| text.contains("continued without")).await;
     let now = cluster.whole().await;
-    // Only the primary that took over knows the failover, and a busy machine can cause another one.
+    // A busy machine can cause another failover.
     if now.epoch == before.epoch && before.failover_loss.is_some_and(|l| l.node_id == old) {
         assert!(status.contains(bound), "{status}");
         assert_eq!(before.failover_loss.unwrap().records, None);

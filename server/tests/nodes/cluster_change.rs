@@ -206,3 +206,36 @@ async fn a_switchover_under_load_loses_nothing() {
     cluster.settled().await;
     outcome.check(&cluster.client()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_would_stop_or_shrink_the_cluster_is_refused() {
+    let scratch = Scratch::new();
+    let mut cluster = started(&scratch, "quorum").await;
+    let lead = cluster.settled().await.node_id;
+    let [healthy, dead] = [lead % 3 + 1, (lead + 1) % 3 + 1].map(|id| id.to_string());
+    cluster.node(dead.parse().unwrap()).kill();
+    let client = cluster.client();
+    let node = &*cluster.node(lead);
+    let is_silent =
+        |s: &StatusResponse| s.members.iter().any(|m| m.node_id.to_string() == dead && m.caught_up == Some(false));
+    until("the loss of a node", async || client.status(&node.client).await.unwrap(), is_silent).await;
+    check_refusal(&node.run(&["cluster", "replace", &dead, "--with", &healthy]), "a voter", 1, &["votes already"]);
+    for change in [&["remove", &healthy][..], &["mode", "semi-sync:2"], &["mode", "sync", "--min-in-sync", "3"]] {
+        check_refusal(&node.run(&[&["cluster"], change].concat()), change[0], 1, &["would stop the cluster"]);
+    }
+    let promote = ["cluster", "promote", "--accept-loss", "--yes", "--node", &node.client, "--destroyed", &healthy];
+    assert!(!node.run(&promote).status.success());
+    succeed(&["put", "k", "1", "--endpoints", &node.client]);
+    succeed(&["cluster", "remove", &dead, "--endpoints", &node.client]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_missed_a_change_of_the_mode_starts_with_the_new_one() {
+    let scratch = Scratch::new();
+    let mut cluster = started(&scratch, "quorum").await;
+    cluster.node(3).stop();
+    succeed(&["cluster", "mode", "sync", "--endpoints", &cluster.endpoint_list()]);
+    cluster.node(3).args.iter_mut().filter(|arg| *arg == "quorum").for_each(|arg| *arg = "sync".to_owned());
+    cluster.node(3).start();
+    cluster.settled().await;
+}

@@ -46,6 +46,7 @@ fn import_reads_the_files_of_editors_and_spreadsheets() {
         "key,value\nä😀,$\nkey,value\n007,\n",
         "\u{feff}Report;;\r\n\r\n\"Value\";KEY;\r\n$;ä😀;\r\n;;\r\n;007;\r\n",
         "key, value, ttl_ms, delete\nä😀, $, 3600000\n007 , \nx, 1\nx, , , TRUE",
+        "key,value,ttl_ms,delete,Remarks\nä😀,$,3600000.0,,first\n007,,,,\nx,1,,,\nx,,,true,gone",
     ] {
         check(csv(text).as_bytes(), &[]);
     }

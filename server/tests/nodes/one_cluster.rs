@@ -4,8 +4,6 @@
 use std::path::PathBuf;
 use std::process::Output;
 
-use serde_json::Value;
-
 use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web};
 
 fn put(node: &Node, key: &str) {
@@ -66,13 +64,17 @@ struct Regions {
 
 impl Regions {
     async fn start() -> Self {
-        let scratch = Scratch::new();
-        let args = ["--repository", &scratch.bucket(), "--archive-interval-ms", "50"];
+        Self::with(Scratch::new(), &[]).await
+    }
+
+    async fn with(scratch: Scratch, more: &[&str]) -> Self {
+        let bucket = scratch.bucket();
+        let args = [&["--repository", &bucket, "--archive-interval-ms", "50"], more].concat();
         let mut main = Node::new(&scratch, 1, &args);
         // With --peers, a node is also ready if it does not lead.
         main.args.extend(["--peers".to_owned(), format!("1={}", main.peer)]);
         main.start();
-        archived(&main, "k").await;
+        main.archived("k").await;
         succeed(&["backup", "create", "--endpoints", &main.client]);
         let mut standby = Node::new(&scratch, 2, &[&args[..], &["--standby"]].concat());
         standby.start();
@@ -96,49 +98,29 @@ impl Regions {
     }
 }
 
-/// Writes a key as soon as the node accepts it, and waits until it is archived.
-async fn archived(node: &Node, key: &str) {
-    let put = async || mainstay(&["put", key, "1", "--ack", "archived", "--endpoints", &node.client]);
-    until("an archived write", put, |out| out.status.success()).await;
-}
-
-fn promote(node: &Node, how: &str) {
-    succeed(&["cluster", "promote", how, "--yes", "--node", &node.client, "--endpoints", &node.client]);
-}
-
-/// Waits until `status` names these things as problems. Returns the whole answer.
-async fn attention(node: &Node, says: &[&str]) -> Value {
-    let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
-    let is_said = |s: &Value| {
-        let attention = s["attention"].as_array().unwrap();
-        if says.is_empty() { attention.is_empty() } else { says.iter().all(|p| s["attention"].to_string().contains(p)) }
-    };
-    until(&format!("status to say {says:?}"), status, is_said).await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_region_that_returns_does_not_lead_until_an_operator_decides() {
     let Regions { scratch, mut main, mut standby } = Regions::start().await;
     main.kill();
-    promote(&standby, "--accept-loss");
-    archived(&standby, "new").await;
+    standby.promote("--accept-loss");
+    standby.archived("new").await;
     let newer = json(&["status", "--endpoints", &standby.client], &[0, 3])["timeline"].as_str().unwrap().to_owned();
 
     main.start();
-    let status = attention(&main, &["another cluster has taken over", &format!("--replace-data {newer}")]).await;
+    let status = main.attention(&["another cluster has taken over", &format!("--replace-data {newer}")]).await;
     assert_ne!(status["nodes"][0]["role"], "primary", "{status}");
     let refused = mainstay(&["put", "k", "2", "--endpoints", &main.client, "--timeout", "1s"]);
     assert!(!refused.status.success(), "{refused:?}");
 
     // The operator prefers the old region. That holds after a restart, for restores, and for the other region.
     standby.kill();
-    promote(&main, "--accept-loss");
-    archived(&main, "decided").await;
-    attention(&main, &[]).await;
+    main.promote("--accept-loss");
+    main.archived("decided").await;
+    main.attention(&[]).await;
     main.kill();
     main.start();
-    archived(&main, "later").await;
-    let own = attention(&main, &[]).await["timeline"].as_str().unwrap().to_owned();
+    main.archived("later").await;
+    let own = main.attention(&[]).await["timeline"].as_str().unwrap().to_owned();
     let data = scratch.join("restored").display().to_string();
     let plan = ["restore", "--repository", &scratch.bucket(), "--data", &data, "--to-latest", "--dry-run"];
     let planned = async || String::from_utf8(mainstay(&plan).stdout).unwrap();
@@ -155,13 +137,13 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     let Regions { scratch, mut main, mut standby } = Regions::start().await;
     // Somebody forgot --exercise. Meanwhile, production is quiet.
     main.signal("-STOP");
-    promote(&standby, "--accept-loss");
-    archived(&standby, "trial").await;
+    standby.promote("--accept-loss");
+    standby.archived("trial").await;
     main.signal("-CONT");
-    archived(&main, "production").await;
+    main.archived("production").await;
     main.stop();
     main.start();
-    let status = attention(&main, &["two clusters", "mainstay cluster promote"]).await;
+    let status = main.attention(&["two clusters", "mainstay cluster promote"]).await;
     assert_eq!(status["nodes"][0]["role"], "primary", "{status}");
     let both = format!("{},{}", main.client, standby.client);
     let read = async || mainstay(&["get", "trial", "--endpoints", &both]);
@@ -174,9 +156,9 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     until("an event", events, |text| text.contains("two clusters continue the same data")).await;
 
     standby.kill();
-    promote(&main, "--accept-loss");
-    archived(&main, "decided").await;
-    attention(&main, &[]).await;
+    main.promote("--accept-loss");
+    main.archived("decided").await;
+    main.attention(&[]).await;
     let data = scratch.join("restored").display().to_string();
     let restore = async || mainstay(&["restore", "--repository", &scratch.bucket(), "--data", &data, "--to-latest"]);
     until("a restore that does not ask", restore, |out| out.status.success()).await;
@@ -185,14 +167,14 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_exercise_and_a_copy_write_nothing_to_the_repository() {
     let mut regions = Regions::start().await;
-    let cluster = attention(&regions.main, &[]).await["cluster"].clone();
+    let cluster = regions.main.attention(&[]).await["cluster"].clone();
     let on_main = ["cluster", "promote", "--exercise", "--yes", "--node", &regions.main.client];
     let refused = mainstay(&[&on_main[..], &["--endpoints", &regions.main.client]].concat());
     check_refusal(&refused, "an exercise on a primary", 1, &["is not a standby"]);
-    promote(&regions.standby, "--exercise");
+    regions.standby.promote("--exercise");
     let write = async || mainstay(&["put", "trial", "1", "--endpoints", &regions.standby.client]);
     until("a write", write, |out| out.status.success()).await;
-    let status = attention(&regions.standby, &["belongs to cluster"]).await;
+    let status = regions.standby.attention(&["belongs to cluster"]).await;
     assert_ne!(status["cluster"], cluster);
     assert_eq!(get(&regions.standby, "k").stdout, b"1");
 
@@ -200,20 +182,20 @@ async fn an_exercise_and_a_copy_write_nothing_to_the_repository() {
     let data = regions.scratch.join("copy");
     let bucket = regions.scratch.bucket();
     succeed(&["restore", "--repository", &bucket, "--data", &data.display().to_string(), "--to-latest"]);
-    archived(&regions.main, "later").await;
+    regions.main.archived("later").await;
     regions.main.stop();
     let before = regions.written();
     let mut copy = Node::new(&regions.scratch, 3, &["--repository", &bucket, "--archive-interval-ms", "50"]);
     copy.data = data;
     copy.start();
     put(&copy, "copy");
-    attention(&copy, &["archives nothing", "--new-cluster"]).await;
+    copy.attention(&["archives nothing", "--new-cluster"]).await;
     assert_eq!(regions.written(), before);
     copy.kill();
     regions.standby.kill();
     regions.main.start();
-    archived(&regions.main, "last").await;
-    attention(&regions.main, &[]).await;
+    regions.main.archived("last").await;
+    regions.main.attention(&[]).await;
 }
 
 /// The replicas remember a primary. That must not let them elect one of their own when it refuses to lead.
@@ -225,22 +207,97 @@ async fn no_node_of_a_lost_region_leads_when_all_of_them_return() {
     old.start();
     let all = old.endpoint_list();
     succeed(&["backup", "create", "--endpoints", &all]);
-    archived(&old.nodes[0], "k").await;
+    old.nodes[0].archived("k").await;
     old.settled().await;
     old.nodes.iter_mut().for_each(Node::kill);
     let mut standby = Node::new(&scratch, 4, &[&args[..], &["--standby"]].concat());
     standby.start();
     let stale = async || mainstay(&["get", "k", "--stale", "--endpoints", &standby.client]).stdout;
     until("a copy on the standby", stale, |value| value == b"1").await;
-    promote(&standby, "--accept-loss");
-    archived(&standby, "new").await;
+    standby.promote("--accept-loss");
+    standby.archived("new").await;
 
     old.nodes.iter_mut().for_each(Node::start);
     let says = ["node 1: another cluster", "node 2: another cluster", "node 3: another cluster", "no primary"];
-    attention(&old.nodes[0], &says).await;
+    old.nodes[0].attention(&says).await;
     assert_eq!(mainstay(&["put", "k", "2", "--endpoints", &all, "--timeout", "2s"]).status.code(), Some(8));
     standby.kill();
     succeed(&["cluster", "promote", "--accept-loss", "--yes", "--endpoints", &all]);
-    archived(&old.nodes[0], "decided").await;
-    attention(&old.nodes[0], &[]).await;
+    old.nodes[0].archived("decided").await;
+    old.nodes[0].attention(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_region_does_not_lead_although_it_lacks_the_new_key() {
+    let scratch = Scratch::new();
+    let [old, new] = ["old.key", "new.key"].map(|name| scratch.join(name).display().to_string());
+    succeed(&["backup", "create-key", &old]);
+    succeed(&["backup", "create-key", &new]);
+    let Regions { scratch, mut main, standby } = Regions::with(scratch, &["--key-file", &old]).await;
+    main.kill();
+    standby.promote("--accept-loss");
+    standby.archived("new").await;
+    succeed(&["backup", "change-key", &new, "--repository", &scratch.bucket(), "--key-file", &old]);
+    main.start();
+    let status = main.attention(&["another cluster has taken over"]).await;
+    assert_ne!(status["nodes"][0]["role"], "primary", "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_a_quiet_cluster_archives_nothing() {
+    let regions = Regions::start().await;
+    let bucket = regions.scratch.bucket();
+    let mut copy = Node::new(&regions.scratch, 3, &["--repository", &bucket, "--archive-interval-ms", "50"]);
+    succeed(&["restore", "--repository", &bucket, "--data", copy.data.to_str().unwrap(), "--to-latest"]);
+    copy.start();
+    put(&copy, "copy");
+    copy.attention(&["archives nothing", "--new-cluster"]).await;
+    assert!(!copy.run(&["backup", "create"]).status.success());
+    let data = regions.scratch.join("latest").display().to_string();
+    let keys = succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-latest", "--prefix", ""]);
+    assert!(keys.contains("\"k\"") && !keys.contains("copy"), "{keys}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_promoted_regions_use_different_lsns() {
+    let Regions { scratch: _scratch, mut main, mut standby } = Regions::start().await;
+    let range =
+        |node: &Node| json(&["put", "k", "2", "--endpoints", &node.client], &[0])["lsn"].as_u64().unwrap() >> 32;
+    main.kill();
+    standby.promote("--accept-loss");
+    standby.archived("new").await;
+    let first = range(&standby);
+    standby.kill();
+    main.start();
+    main.attention(&["another cluster has taken over"]).await;
+    main.promote("--accept-loss");
+    assert!(range(&main) > first);
+}
+
+/// Lets a hook append the role, the cluster and the timeline to a file.
+fn hook(file: &std::path::Path) -> String {
+    format!("events.hook=echo $MAINSTAY_HOOK_ROLE $MAINSTAY_HOOK_CLUSTER $MAINSTAY_HOOK_TIMELINE >> {}", file.display())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hook_announces_a_promoted_standby_but_no_exercise() {
+    for how in ["--exercise", "--accept-loss"] {
+        let scratch = Scratch::new();
+        let file = scratch.join("hook");
+        let more = ["--set", &hook(&file), "--set", "events.hook_on=info"];
+        let Regions { scratch: _scratch, mut main, mut standby } = Regions::with(scratch, &more).await;
+        main.kill();
+        standby.promote(how);
+        until("a write", async || standby.run(&["put", "k", "2"]), |out| out.status.success()).await;
+        let status = standby.attention(if how == "--exercise" { &["belongs to cluster"] } else { &[] }).await;
+        let own = format!("{} {}", status["cluster"].as_str().unwrap(), status["timeline"].as_str().unwrap());
+        let calls = async || std::fs::read_to_string(&file).unwrap();
+        if how == "--exercise" {
+            standby.stop();
+            let calls = until("the hook", calls, |calls| calls.contains(&own)).await;
+            assert!(!calls.contains(&format!("primary {own}")), "{calls}");
+        } else {
+            until("the hook", calls, |calls| calls.contains(&format!("primary {own}"))).await;
+        }
+    }
 }

@@ -453,3 +453,24 @@ async fn damage_found_while_copying_the_primary_is_reported_and_repaired() {
     let _ = until("node 4 to name the damage", || client.status(&fourth), |s| s.as_ref().is_ok_and(says)).await;
     three.is_whole().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_nodes_hand_over_to_the_intact_one() {
+    let scratch = Scratch::new();
+    let mut three = Three::start(&scratch);
+    let lead = three.cluster.settled().await.node_id;
+    // Among equal replicas, this one would be the successor.
+    let other = (1..=3).find(|id| *id != lead).unwrap();
+    let damaged = [other, lead].map(|id| (three.cluster.node(id).client.clone(), damage_table(&three.data(id))));
+    let client = three.cluster.client();
+    let mut starts = Vec::new();
+    for (node, h) in &damaged {
+        starts.push(client.status(node).await.unwrap().starts);
+        assert!(!mainstay(&["get", &h.inside, "--stale", "--endpoints", node]).status.success());
+    }
+    for ((node, _), before) in damaged.iter().zip(starts) {
+        let has_copy = |s: &StatusResponse| s.starts > before && s.damaged_files == 0;
+        let _ = until("the copy", || client.status(node), |s| s.as_ref().is_ok_and(has_copy)).await;
+    }
+    three.is_whole().await;
+}

@@ -103,5 +103,6 @@ async fn a_second_restore_to_the_same_moment_uses_no_lsn_again() {
     // The archive knows where the longer jump ends.
     restore(&mut node, "latest", &["--to-latest"]);
     assert_eq!(client.get("key").await.unwrap().unwrap().value, b"second");
+    node.archived("last").await;
     succeed(&["backup", "verify", "--repository", &bucket]);
 }

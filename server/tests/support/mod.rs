@@ -211,6 +211,32 @@ impl Node {
         maps.split(binary.to_str().unwrap()).skip(1).filter_map(resident).sum::<u64>() >> 10
     }
 
+    /// Runs a subcommand against this node.
+    pub fn run(&self, args: &[&str]) -> Output {
+        mainstay(&[args, &["--endpoints", &self.client]].concat())
+    }
+
+    /// Writes a key as soon as the node accepts it, and waits until it is archived.
+    pub async fn archived(&self, key: &str) {
+        let put = async || self.run(&["put", key, "1", "--ack", "archived"]);
+        until("an archived write", put, |out| out.status.success()).await;
+    }
+
+    /// Waits until `status` names these things as problems, or none if there are none. Returns the whole answer.
+    pub async fn attention(&self, says: &[&str]) -> serde_json::Value {
+        let status = async || json(&["status", "--endpoints", &self.client], &[0, 3]);
+        let is_said = |s: &serde_json::Value| {
+            let attention = s["attention"].to_string();
+            if says.is_empty() { attention == "[]" } else { says.iter().all(|part| attention.contains(part)) }
+        };
+        until(&format!("status to say {says:?}"), status, is_said).await
+    }
+
+    /// Promotes this node with `--accept-loss` or `--exercise`.
+    pub fn promote(&self, how: &str) {
+        succeed(&["cluster", "promote", how, "--yes", "--node", &self.client, "--endpoints", &self.client]);
+    }
+
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
@@ -435,14 +461,15 @@ pub async fn until<T: std::fmt::Debug, F: Future<Output = T>>(
     mut ask: impl FnMut() -> F,
     good: impl Fn(&T) -> bool,
 ) -> T {
-    let end = Instant::now() + PATIENCE;
+    let began = Instant::now();
     loop {
         let result = ask().await;
         if good(&result) {
             return result;
         }
-        assert!(Instant::now() < end, "timed out while waiting for {what}; last result: {result:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(began.elapsed() < PATIENCE, "timed out while waiting for {what}; last result: {result:?}");
+        // Many questions start a process. During a long wait, they would take the processor from the nodes and other tests.
+        tokio::time::sleep((began.elapsed() / 5).clamp(Duration::from_millis(20), Duration::from_millis(250))).await;
     }
 }
 

@@ -18,6 +18,8 @@ pub enum Fault {
     None,
     /// Every piece arrives this much later.
     Delay(Duration),
+    /// This many bytes arrive per second, in each direction of each connection.
+    Slow(u32),
     /// Requests do not arrive.
     HoldRequests,
     /// Requests are executed, but responses do not arrive.
@@ -60,6 +62,12 @@ impl Proxy {
 
     pub fn set(&self, fault: Fault) {
         self.fault.send_replace(fault);
+    }
+
+    /// Waits until there is no connection.
+    pub async fn until_idle(&self) {
+        // Each connection has receivers, and the listener has one.
+        super::until("the end of all connections", async || self.fault.receiver_count(), |n| *n == 1).await;
     }
 }
 
@@ -105,6 +113,10 @@ async fn deliver(
         let fault = *faults.borrow();
         match fault {
             Fault::Delay(time) => tokio::time::sleep_until(sent + time).await,
+            Fault::Slow(rate) => {
+                let time = Duration::from_secs(piece.len() as u64) / rate;
+                let _ = tokio::time::timeout(time, faults.wait_for(|f| *f != fault)).await;
+            }
             Fault::Drop => {
                 let _ = faults.wait_for(|f| *f != Fault::Drop).await;
                 return;

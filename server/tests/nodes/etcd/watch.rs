@@ -304,6 +304,7 @@ async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
     node.data = scratch.join("restored");
     let data = node.data.to_str().unwrap();
     succeed(&["restore", "--repository", &scratch.bucket(), "--data", data, "--to-lsn", &kept.to_string()]);
+    node.args.push("--take-over".to_owned());
     node.start();
     put("4");
     let mut watches = Watches::at(&node).await;
