@@ -179,6 +179,22 @@ tests:
               description: The clocks of two nodes of db differ by 1m 30s.
               runbook: mainstay runbook clocks-differ
 
+  - name: A cluster has started with a wrong time, a disk was set back, and a replica lacks the key
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_time_offset_seconds{job="late", instance="a"}', values: -3600x40 }
+      - { series: 'mainstay_time_offset_seconds{job="right", instance="b"}', values: 0.2x40 }
+      - { series: 'mainstay_archive_diverged{job="old", instance="c"}', values: 1x40 }
+      - { series: 'mainstay_backup_problem{job="keyless", instance="d"}', values: 1x40 }
+      - { series: 'mainstay_backup_problem{job="restarted", instance="e"}', values: 0x30 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~".*(TimeDiffers|Diverged|BackupProblem)"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="MainstayTimeDiffers", job="late"}', value: 1 }
+          - { labels: '{alertname="MainstayArchiveDiverged", job="old"}', value: 1 }
+          - { labels: '{alertname="MainstayBackupProblem", job="keyless"}', value: 1 }
+
   - name: A node is lost for good
     interval: 1m
     input_series:

@@ -194,6 +194,23 @@ groups:
           description: The repository of {{ $labels.instance }} has disappeared or has no base backup.
           runbook: mainstay runbook nothing-to-restore
 
+      - alert: MainstayArchiveDiverged
+        expr: mainstay_archive_diverged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: The archive has writes that the primary lacks
+          description: The disk of {{ $labels.instance }} was set back, so it archives nothing.
+          runbook: mainstay runbook archive-diverged
+
+      - alert: MainstayBackupProblem
+        expr: mainstay_backup_problem == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: A replica could not continue the backups
+          description: Backups would change or stop if {{ $labels.instance }} became the primary.
+          runbook: mainstay runbook backup-problem
+
       - alert: MainstayBackupTooOld
         # Twice the time between two base backups. If you change `backup.schedule` (every 24h), change this limit, too.
         expr: mainstay_backup_age_seconds > 2 * 86400
@@ -273,6 +290,15 @@ groups:
           summary: The clocks of the nodes differ
           description: The clocks of two nodes of {{ or $labels.job "Mainstay" }} differ by {{ $value | humanizeDuration }}.
           runbook: mainstay runbook clocks-differ
+
+      - alert: MainstayTimeDiffers
+        expr: max by (job) (abs(mainstay_time_offset_seconds)) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The time of the cluster is wrong
+          description: The time of {{ or $labels.job "Mainstay" }} differs from its machines by {{ $value | humanizeDuration }}.
+          runbook: mainstay runbook time-differs
 
       - alert: MainstayCertificateExpiring
         expr: mainstay_certificate_expiry_timestamp_seconds - time() < 14 * 86400
