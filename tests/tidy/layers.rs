@@ -27,7 +27,7 @@ const SERVER: [&str; 19] = [
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 8] = [
+const APPENDS: [&str; 9] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
     "links/copy.rs",
@@ -36,6 +36,7 @@ const APPENDS: [&str; 8] = [
     // The node's own records. No client waits for them, and nothing may hold them back: they free space, or keep the archive going.
     "service/expiry.rs",
     "links/upkeep.rs",
+    "links/unstamped.rs",
     "archive/known_repository.rs",
     "archive/standby.rs",
     "archive/test_restore.rs",

@@ -1527,6 +1527,9 @@ pub struct ListLinksResponse {
     /// Clusters that are linked to a linked cluster, but not to this one.
     #[prost(message, repeated, tag = "5")]
     pub missing: ::prost::alloc::vec::Vec<LinkedCluster>,
+    /// Whether this cluster uses TLS. Only `ListLinks` sets it.
+    #[prost(bool, tag = "6")]
+    pub uses_tls: bool,
 }
 /// Counters start at 0 when a node starts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1556,10 +1559,10 @@ pub struct LinkStatus {
     /// Time since this cluster had everything of the other one. Absent if it has not since this node became the primary.
     #[prost(uint64, optional, tag = "9")]
     pub behind_ms: ::core::option::Option<u64>,
-    /// How far the other cluster's clock is ahead. The delay of the link makes it lower.
+    /// How far the other cluster's time is ahead. The delay of the link makes it lower.
     #[prost(sint64, optional, tag = "10")]
     pub clock_difference_ms: ::core::option::Option<i64>,
-    /// Changes that were copied, and values that lost a conflict.
+    /// Changes that were copied, and conflicts that were listed, whichever cluster has found them.
     #[prost(uint64, tag = "11")]
     pub copied: u64,
     #[prost(uint64, tag = "12")]
@@ -1567,6 +1570,12 @@ pub struct LinkStatus {
     /// The running comparison, or else the last one of this node.
     #[prost(message, optional, tag = "13")]
     pub comparison: ::core::option::Option<LinkComparison>,
+    /// Whether the other cluster uses TLS.
+    #[prost(bool, tag = "14")]
+    pub uses_tls: bool,
+    /// A comparison has applied a part of its differences, so reads can see a part of an atomic write of the other cluster.
+    #[prost(bool, tag = "15")]
+    pub is_partly_applied: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkComparison {
@@ -1639,13 +1648,16 @@ pub struct Conflict {
     /// The first 256 bytes of the value that won. Absent if a delete won.
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub winner: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The sum may include increments that the put or delete knew, and that are therefore not lost.
+    #[prost(bool, tag = "10")]
+    pub may_include_known: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeConflictRequest {
     /// The ID, or its first digits if they are unique; at least six.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// Write the value even if the key has changed since the conflict.
+    /// Write the value even if the key has changed since the conflict, or `may_include_known` is set.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
@@ -1703,7 +1715,7 @@ pub mod follow_request {
         Digests(super::KeyDigests),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FollowStart {
     /// Version of the protocol between clusters: 1.
     #[prost(uint32, tag = "1")]
@@ -1723,6 +1735,18 @@ pub struct FollowStart {
     /// The reader has not compared any key yet, so it needs the list of conflicts.
     #[prost(bool, tag = "7")]
     pub wants_conflicts: bool,
+    /// The chain hash of that record. Release 0.3.0 sends neither this nor the following fields.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub chain: ::prost::bytes::Bytes,
+    /// The origins that the sender had up to that record.
+    #[prost(fixed32, repeated, tag = "9")]
+    pub origins: ::prost::alloc::vec::Vec<u32>,
+    /// The latest write of each origin that the reader has seen, for any key.
+    #[prost(message, repeated, tag = "10")]
+    pub seen: ::prost::alloc::vec::Vec<LinkTime>,
+    /// The reader's own timeline. It tells a restored copy from the cluster that answers at the addresses of the link.
+    #[prost(fixed64, tag = "11")]
+    pub own_timeline: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FollowReport {
@@ -1781,9 +1805,15 @@ pub struct FollowResponse {
     /// The sender's wall clock.
     #[prost(uint64, tag = "10")]
     pub sent_us: u64,
-    /// The addresses of the sender's members. Only in the first message.
+    /// The addresses of the sender's members. Only in the first message, and when they have changed.
     #[prost(string, repeated, tag = "11")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The chain hash of the record `lsn`, if the message has `commit_ts_us`.
+    #[prost(bytes = "bytes", tag = "12")]
+    pub chain: ::prost::bytes::Bytes,
+    /// The time of the sender's cluster, which decides when values expire.
+    #[prost(uint64, tag = "13")]
+    pub time_us: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkPage {
@@ -1812,6 +1842,9 @@ pub struct LinkItem {
     pub expiry_us: ::core::option::Option<u64>,
     #[prost(message, repeated, tag = "7")]
     pub parts: ::prost::alloc::vec::Vec<LinkPart>,
+    /// The sender has replaced the value since, so it is not listed if it loses.
+    #[prost(bool, tag = "8")]
+    pub is_replaced: bool,
 }
 /// What one origin has added to a number.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1861,6 +1894,15 @@ pub struct LinkState {
     /// The origins that the cluster has had, without the current one.
     #[prost(fixed32, repeated, tag = "10")]
     pub earlier_origins: ::prost::alloc::vec::Vec<u32>,
+    /// The highest stamps of the markers that were removed, here or in another cluster.
+    #[prost(message, repeated, tag = "11")]
+    pub removed: ::prost::alloc::vec::Vec<LinkSeen>,
+    /// Whether `removed` is kept. Release 0.3.0 drops both fields when it writes the state.
+    #[prost(bool, tag = "12")]
+    pub keeps_removed: bool,
+    /// If not 0, values without a stamp that were written after this LSN still have to get one.
+    #[prost(uint64, tag = "13")]
+    pub unstamped_after: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkSeen {
@@ -1908,6 +1950,12 @@ pub struct LinkPosition {
     pub report: ::core::option::Option<FollowReport>,
     #[prost(fixed64, tag = "7")]
     pub report_timeline: u64,
+    /// The chain hash of the record `lsn`, if the other cluster has sent it.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub chain: ::prost::bytes::Bytes,
+    /// All keys were compared, or are being compared, since both clusters keep `removed`.
+    #[prost(bool, tag = "9")]
+    pub is_checked: bool,
 }
 /// The metadata of a stored conflict. The data of the entry is the value that lost.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1936,6 +1984,11 @@ pub struct StoredConflict {
     /// The time of the last increment that was lost. An entry with a later one replaces this entry.
     #[prost(uint64, tag = "10")]
     pub last_increment: u64,
+    /// How much of the sum the put or delete knew, and the time of the last of these increments. Absent if that is unknown.
+    #[prost(sint64, optional, tag = "11")]
+    pub known_sum: ::core::option::Option<i64>,
+    #[prost(uint64, tag = "12")]
+    pub known_until: u64,
 }
 /// Generated client implementations.
 pub mod links_client {

@@ -151,6 +151,8 @@ kinds! {
     LinkCompares "link_compares" Info,
     /// The comparison has ended.
     LinkCompared "link_compared" Info,
+    /// Values have lost against writes in a linked cluster.
+    LinkConflicts "link_conflicts" Warning,
     /// The cluster was restored from a backup, and this node keeps its old data aside.
     DataSetAside "data_set_aside" Warning,
     /// The disk has become fuller than 80, 90 or 95 %.

@@ -10,7 +10,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
 
-use super::merge::{Seen, Until};
+use super::seen::{Ranges, Until};
 use super::stored::{self, STATE};
 use super::{Link, Links, StoredLinks};
 use crate::service::stamps::encoding::OLD;
@@ -137,6 +137,7 @@ fn fresh(store: &Store, earlier: Option<&LinkState>, cluster: LinkedCluster, gro
         timeline: store.identity().timeline.0,
         ahead_us: earlier.map_or(0, |state| state.ahead_us),
         old_origin: earlier.map_or_else(|| new_origin(store), |state| state.old_origin),
+        keeps_removed: true,
         ..LinkState::default()
     }
 }
@@ -144,7 +145,7 @@ fn fresh(store: &Store, earlier: Option<&LinkState>, cluster: LinkedCluster, gro
 /// Makes the values without a stamp a part of the group's data.
 fn adopt_old_data(state: &mut LinkState) {
     let mut seen = stored::seen(state);
-    seen.extend(&Until::End, &Seen::all_keys(state.old_origin, OLD));
+    seen.writes.extend(&Until::End, &Ranges::all_keys(state.old_origin, OLD));
     stored::set_seen(state, &seen);
 }
 
@@ -200,8 +201,17 @@ impl Links {
         Ok((view, epoch, known))
     }
 
+    /// [`Self::store_state`] for an operator. The record says what this cluster has written, so the origin must be trusted.
+    async fn change_links(
+        &self,
+        change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
+    ) -> Result<(), Failure> {
+        self.service.stamps().until_trusted().await?;
+        self.store_state(change).await
+    }
+
     /// Runs a transaction that stores the state which `change` returns.
-    pub(super) async fn change_links(
+    pub(super) async fn store_state(
         &self,
         mut change: impl FnMut(&Newest, &mut Batch, StoredLinks) -> Result<LinkState, Abort>,
     ) -> Result<(), Failure> {
@@ -414,7 +424,7 @@ impl Links {
             Ok(state)
         })
         .await?;
-        self.live(id, |live| live.call += 1);
+        self.live(id, |live| live.readers.clear());
         Ok(())
     }
 

@@ -118,8 +118,8 @@ pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> R
 }
 
 impl PendingPage {
-    /// Adds the keys that only `now` has to the items of an answer, each with its state in the other cluster. Returns the
-    /// number of keys that the page covers.
+    /// Turns the items of an answer into the keys that differ from `now`, each with its state in the other cluster. Returns
+    /// the number of keys that the page covers.
     pub(super) fn complete(
         &self,
         items: &ItemReader,
@@ -134,7 +134,10 @@ impl PendingPage {
             let (key, local) = next?;
             while groups.next_if(|(_, end)| !end.contains(&key)).is_some() {}
             let Some((number, _)) = groups.peek() else { break };
-            if page.differing.contains(number) {
+            if theirs.get(&key).is_some_and(|item| item.as_ref() == Some(&local.item)) {
+                theirs.remove(&key);
+                equal += 1;
+            } else if page.differing.contains(number) {
                 theirs.entry(key).or_default();
             } else if local.lsn > then.lsn() {
                 // The other cluster has what this one had when it asked. It may have seen the newer version, too.

@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::store::{Newest, Store, WriteId};
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_engine::batch::Batch;
+use mainstay_engine::store::{Store, WriteId};
+use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::{
-    FollowReport, FollowResponse, FollowStart, KeyDigests, LinkComparison, LinkEntry, LinkPosition, LinkState,
-    StoredLink,
+    FollowReport, FollowResponse, FollowStart, KeyDigests, LinkComparison, LinkPosition, LinkState,
 };
 use prost::Message;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use super::compare::{self, PendingPage};
-use super::decide::{Action, Decision, LocalFacts, Side, decide};
+use super::conflicts::{self, Additions};
+use super::held::Held;
+use super::record::{Builder, Change, Effects, Work};
+use super::seen::{Seen, Until};
 use super::stored::{self, STATE};
-use super::{Link, Links, VERSION, conflicts, message};
-use crate::service::stamps::encoding::{self, Item, ItemReader, LocalItem, MARKERS, RESENT};
-use crate::service::stamps::item::Origin;
-use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline, detach_from_lease, put_next_version};
+use super::{Link, Links, Progress, VERSION, message};
+use crate::service::stamps::encoding::ItemReader;
+use crate::service::{Class, Code, Demand, Failure, RoleChecks, Source, deadline};
 
 /// The copier waits when this many of its records, or this many bytes, are not committed.
 const UNCOMMITTED_RECORDS: usize = 16;
@@ -35,11 +35,10 @@ const UNCOMMITTED_BYTES: usize = 4 << 20;
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The position is also stored when it has moved by this many records without keys, so that the other cluster can release them.
 const IDLE_RECORDS: u64 = 1000;
+/// Maximum number of entries of lost increments that one record corrects.
+const CLARIFIED_ENTRIES: usize = 64;
 /// Maximum distance of a stamp from the clock of this cluster: ten years.
 const AHEAD_MAX_US: u64 = 3653 * 86_400 * 1_000_000;
-
-/// A key and its state in the other cluster.
-type Change = (Bytes, Option<Item>);
 
 /// Copies from one cluster while this node is the primary of one epoch.
 #[derive(Debug)]
@@ -48,10 +47,15 @@ pub struct Copier {
     store: Arc<Store>,
     epoch: Epoch,
     own: LinkState,
-    /// Its position is that of the last message.
+    /// Its position is that of the last message which was merged.
     link: Link,
     items: ItemReader,
     pending_page: Option<PendingPage>,
+    held: Option<Held>,
+    /// The next key of a *check*: a comparison during which the link goes on following the log for all keys.
+    check_from: Option<Bytes>,
+    /// The log of the other cluster may lack deletes that this one needs, so the next call must begin with a comparison.
+    has_missed_markers: bool,
     /// The position in the last record, and when that was written.
     stored: (u64, Instant),
     /// Whether the other cluster waits to learn what this one has seen.
@@ -59,25 +63,6 @@ pub struct Copier {
     /// For each message: the last record of the copier, the size of the message, and what to report after the commit.
     uncommitted: VecDeque<(Lsn, usize, FollowReport)>,
     appended: Lsn,
-}
-
-/// The content of one record.
-#[derive(Clone, Copy)]
-struct Work<'a> {
-    changes: &'a [Change],
-    conflicts: &'a [LinkEntry],
-    /// The position of the message.
-    at: &'a LinkPosition,
-    /// Whether the record completes the message, and so stores the position and what was seen.
-    is_last: bool,
-    /// Write only the losers of conflicts, because a large loser and a large winner do not fit into one record.
-    only_losers: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Counts {
-    copied: u64,
-    conflicts: u64,
 }
 
 impl Links {
@@ -95,6 +80,9 @@ impl Links {
             items: block_in_place(|| ItemReader::new(&view, own.old_origin))?,
             own,
             pending_page: None,
+            held: None,
+            check_from: None,
+            has_missed_markers: false,
             stored: (link.position.lsn, Instant::now()),
             link,
             must_acknowledge: true,
@@ -133,30 +121,50 @@ impl Copier {
     /// Whether some keys still have to be compared.
     #[must_use]
     pub const fn is_comparing(&self) -> bool {
-        self.link.position.compare_from.is_some()
+        self.link.position.compare_from.is_some() || self.check_from.is_some()
     }
 
-    /// Whether an operator has asked for a comparison, which needs a new call.
-    #[must_use]
-    pub fn wants_comparison(&self) -> bool {
-        self.links.live(self.link.id, |live| live.wants_comparison)
+    /// The position of the last message.
+    fn position(&self) -> &LinkPosition {
+        self.held.as_ref().map_or(&self.link.position, |held| &held.at)
+    }
+
+    /// Reads the state of this cluster again. Returns whether it still has the same origin.
+    fn refresh(&mut self) -> Result<bool, Failure> {
+        let own = block_in_place(|| stored::get::<LinkState>(&self.store.view(), &STATE));
+        let own = own.map_err(|e| self.links.service.read_failed(e))?.ok_or_else(removed)?;
+        Ok(std::mem::replace(&mut self.own, own).origin == self.own.origin)
+    }
+
+    /// What this cluster has seen, with the messages that are held.
+    fn seen(&self) -> Seen {
+        stored::with_own(stored::seen_with(&self.own, self.position()), &self.own, self.store.time())
     }
 
     /// Returns the first message of a call.
-    pub fn begin_call(&mut self) -> FollowStart {
+    ///
+    /// # Errors
+    /// Reading failed.
+    pub fn begin_call(&mut self) -> Result<FollowStart, Failure> {
+        self.refresh()?;
         self.pending_page = None;
         // Reports about the last call may be about another timeline.
         self.uncommitted.iter_mut().for_each(|(_, _, report)| *report = FollowReport::default());
-        let position = &self.link.position;
-        FollowStart {
+        let position = self.position();
+        let origins = position.state.iter().flat_map(|state| state.earlier_origins.iter().chain([&state.origin]));
+        Ok(FollowStart {
             version: VERSION,
             cluster_id: self.store.identity().cluster.to_string(),
             origin: self.own.origin,
             link_id: self.link.id,
             timeline: position.state.as_ref().map_or(0, |state| state.timeline),
-            lsn: if self.wants_comparison() { 0 } else { position.lsn },
+            lsn: if self.has_missed_markers { 0 } else { position.lsn },
             wants_conflicts: position.compare_from.as_ref().is_some_and(Bytes::is_empty),
-        }
+            chain: position.chain.clone(),
+            origins: origins.copied().collect(),
+            seen: stored::times(&self.seen().writes.of_all(&Until::START)),
+            own_timeline: self.own.timeline,
+        })
     }
 
     /// Returns the next request of a comparison, if one is due.
@@ -164,9 +172,19 @@ impl Copier {
     /// # Errors
     /// Reading failed.
     pub fn next_digests(&mut self) -> Result<Option<KeyDigests>, Failure> {
-        let Some(start) = self.link.position.compare_from.clone().filter(|_| self.pending_page.is_none()) else {
+        if self.pending_page.is_some() {
             return Ok(None);
-        };
+        }
+        let at = self.position();
+        let compare_from = at.compare_from.clone();
+        // Release 0.3.0 refuses a value that it has seen and lacks, so the clusters may differ after their upgrade.
+        let is_due = !at.is_checked && keeps_removed(at) && self.check_from.is_none();
+        self.links.live(self.link.id, |live| {
+            if compare_from.is_none() && (std::mem::take(&mut live.wants_comparison) || is_due) {
+                (self.check_from, live.comparison) = (Some(Bytes::new()), Some(LinkComparison::default()));
+            }
+        });
+        let Some(start) = compare_from.or_else(|| self.check_from.clone()) else { return Ok(None) };
         let pending = block_in_place(|| compare::request_page(&self.items, self.store.view(), start));
         Ok(Some(self.pending_page.insert(pending.map_err(|e| self.links.service.read_failed(e))?).digests.clone()))
     }
@@ -193,83 +211,106 @@ impl Copier {
         Ok(report)
     }
 
-    /// Merges a message.
+    /// Merges a message. Returns false if that needs a new call instead.
     ///
     /// # Errors
     /// The message is invalid, or writing failed. The copier can go on with a new call.
-    pub async fn merge_message(&mut self, mut message: FollowResponse) -> Result<(), Failure> {
-        let bytes = message.encoded_len();
-        let arrived = self.store.env().clock.wall();
-        let mut at = self.position_of(&mut message)?;
-        let (changes, compared) = self.changes_of(&mut message, &mut at)?;
-        let moved = !self.link.contact.fixed_addresses && !message.addresses.is_empty();
-        if moved && message.addresses != self.link.contact.addresses {
-            self.link.contact.addresses = std::mem::take(&mut message.addresses);
-            self.must_acknowledge = true;
+    pub async fn merge_message(&mut self, mut message: FollowResponse) -> Result<bool, Failure> {
+        let (bytes, clock_difference_ms) = (message.encoded_len(), self.clock_difference_ms(&message));
+        self.links.service.stamps().until_trusted().await?;
+        // The other cluster leaves out what it has copied from the origin that the call names.
+        if !self.refresh()? {
+            return Ok(false);
         }
-        self.must_acknowledge |= message.had_writes || at.lsn.abs_diff(self.stored.0) >= IDLE_RECORDS;
-        let is_due = self.must_acknowledge && self.stored.1.elapsed() >= ACKNOWLEDGE_INTERVAL;
-        let must_store = is_due || message.restart || message.page.is_some();
-        let mut counts = Counts::default();
-        if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
-            let demand = Demand::new(Source::Link, bytes, deadline(None));
-            self.links.service.admit(&[demand]).await.remove(0)?;
-            let work =
-                Work { changes: &changes, conflicts: &message.conflicts, at: &at, is_last: true, only_losers: false };
-            block_in_place(|| self.write(work, must_store, &mut counts))?;
+        let mut at = self.position_of(&mut message)?;
+        let their_seen = Arc::new(stored::seen_at(&at));
+        if message.restart {
+            (self.held, self.check_from, self.has_missed_markers) = (None, None, false);
+        } else if self.seen().would_skip(&stored::reached(self.position()), &their_seen) {
+            self.has_missed_markers = true;
+            return Ok(false);
+        }
+        self.note_news(&mut message, &at);
+        let (changes, compared) = self.changes_of(&mut message, &mut at, &their_seen)?;
+        let (is_quiet, was_held) = (changes.is_empty(), self.held.is_some());
+        let effects = self.apply(&message, changes, &at, bytes).await?;
+        if let Some(page) = message.page.as_ref().filter(|_| self.check_from.is_some()) {
+            self.check_from = (!page.end.is_empty()).then(|| page.end.clone());
+            // The end of a check only counts when it is committed.
+            self.store.applied().reached(self.appended).await.map_err(|_| Failure::epoch_ended())?;
         }
         let lsn = if at.compare_from.is_none() { at.lsn } else { 0 };
         self.uncommitted.push_back((self.appended, bytes, FollowReport { lsn, stored_lsn: self.stored.0 }));
-        self.link.position = at.clone();
         self.links.live(self.link.id, |live| {
             live.down = None;
-            live.copied += counts.copied;
-            live.conflicts += counts.conflicts;
+            live.copied += effects.copied;
+            live.conflicts += effects.conflicts;
             if message.restart {
                 (live.wants_comparison, live.comparison) = (false, Some(LinkComparison::default()));
             }
-            if message.page.is_some() {
+            if message.page.is_some() || was_held {
                 let comparison = live.comparison.get_or_insert_default();
-                comparison.finished = at.compare_from.is_none() && !live.wants_comparison;
+                comparison.finished = !self.is_comparing() && !live.wants_comparison;
                 comparison.keys += compared;
-                comparison.differences += counts.copied;
-                comparison.bytes += bytes as u64;
+                comparison.differences += effects.copied;
+                comparison.bytes += if message.page.is_some() { bytes as u64 } else { 0 };
             }
             if message.at_end && at.compare_from.is_none() {
                 live.caught_up = Some(Instant::now());
             }
             // A message with changes may have waited for others.
-            if message.at_end
-                && (changes.is_empty() || live.clock_difference_ms.is_none() || self.uncommitted.len() == 1)
-            {
-                let difference = (i128::from(message.sent_us) - i128::from(arrived.0)) / 1000;
-                live.clock_difference_ms = i64::try_from(difference).ok();
+            if message.at_end && (is_quiet || live.clock_difference_ms.is_none() || self.uncommitted.len() == 1) {
+                live.clock_difference_ms = clock_difference_ms;
             }
-            live.position = Some(at);
+            live.position = Some(self.link.position.clone());
         });
-        Ok(())
+        Ok(true)
+    }
+
+    /// How far the time of the other cluster is ahead. That decides when values expire, whatever the clocks of its machines say.
+    fn clock_difference_ms(&self, message: &FollowResponse) -> Option<i64> {
+        // Release 0.3.0 sends only the clock of its machine.
+        let there = if message.time_us == 0 { message.sent_us } else { message.time_us };
+        i64::try_from((i128::from(there) - i128::from(self.store.time().0)) / 1000).ok()
     }
 
     /// Returns the position after a message, without the effect of its page.
     fn position_of(&self, message: &mut FollowResponse) -> Result<LinkPosition, Failure> {
-        let mut at = self.link.position.clone();
+        let mut at = self.position().clone();
         if let Some(state) = message.state.take() {
             let is_same = state.cluster.as_ref().is_some_and(|c| c.cluster_id == self.link.cluster().cluster_id);
             if !is_same || state.group != self.own.group {
                 return Err(Failure::bad("another cluster answers at the address of the link"));
+            }
+            if at.state.as_ref().is_some_and(|before| before.timeline != state.timeline) {
+                at.report = None;
             }
             at.state = Some(state);
         }
         if message.restart {
             at.compare_from = Some(Bytes::new());
         }
+        at.is_checked = keeps_removed(&at) && (at.is_checked || message.restart);
         if message.restart || message.commit_ts_us != 0 {
-            (at.lsn, at.commit_ts_us) = (message.lsn, message.commit_ts_us);
+            (at.lsn, at.commit_ts_us, at.chain) = (message.lsn, message.commit_ts_us, message.chain.to_vec().into());
         }
-        if let Some(report) = self.links.live(self.link.id, |live| live.report) {
+        let report = |live: &mut Progress| live.readers.linked(at.state.as_ref()).map(|reader| reader.report);
+        if let Some(report) = self.links.live(self.link.id, report) {
             (at.report, at.report_timeline) = (Some(report), self.own.timeline);
         }
         Ok(at)
+    }
+
+    /// Notes what has to be stored soon, even if no key changes.
+    fn note_news(&mut self, message: &mut FollowResponse, at: &LinkPosition) {
+        let moved = !self.link.contact.fixed_addresses && !message.addresses.is_empty();
+        if moved && message.addresses != self.link.contact.addresses {
+            self.link.contact.addresses = std::mem::take(&mut message.addresses);
+            self.must_acknowledge = true;
+        }
+        let origin = |at: &LinkPosition| at.state.as_ref().map(|state| state.origin);
+        self.must_acknowledge |= origin(at) != origin(&self.link.position);
+        self.must_acknowledge |= message.had_writes || at.lsn.abs_diff(self.stored.0) >= IDLE_RECORDS;
     }
 
     /// Returns the changes to merge, and the number of compared keys. Moves `at` after the page.
@@ -277,35 +318,116 @@ impl Copier {
         &mut self,
         message: &mut FollowResponse,
         at: &mut LinkPosition,
+        seen: &Arc<Seen>,
     ) -> Result<(Vec<Change>, u64), Failure> {
-        let changes = std::mem::take(&mut message.items).into_iter().map(message::from_message);
+        let change = |(key, item), is_replaced| Change { key, item, is_replaced, seen: Arc::clone(seen) };
+        let changes = std::mem::take(&mut message.items).into_iter().map(|item| {
+            let is_replaced = item.is_replaced;
+            message::from_message(item).map(|state| change(state, is_replaced))
+        });
         let mut changes: Vec<Change> = changes.collect::<Result<_, _>>()?;
         let latest = self.store.time().0.saturating_add(AHEAD_MAX_US);
-        if changes.iter().any(|(_, item)| item.as_ref().is_some_and(|item| item.newest() > latest)) {
+        if changes.iter().any(|change| change.item.as_ref().is_some_and(|item| item.newest() > latest)) {
             return Err(Failure::bad("the clock of the other cluster is more than ten years ahead"));
         }
         let Some(page) = &message.page else {
             // A comparison will find the other keys.
             let reached = stored::reached(at);
-            changes.retain(|(key, _)| reached.contains(key));
+            changes.retain(|change| reached.contains(&change.key));
             return Ok((changes, 0));
         };
         let pending = self
             .pending_page
             .take()
             .ok_or_else(|| Failure::bad("the other cluster has sent a page without a request"))?;
-        let mut theirs: BTreeMap<_, _> = changes.into_iter().collect();
+        let mut theirs: BTreeMap<_, _> = changes.into_iter().map(|change| (change.key, change.item)).collect();
         let compared = block_in_place(|| pending.complete(&self.items, &self.store.view(), page, &mut theirs));
-        at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
-        Ok((theirs.into_iter().collect(), compared.map_err(|e| self.links.service.read_failed(e))?))
+        let compared = compared.map_err(|e| self.links.service.read_failed(e))?;
+        if at.compare_from.is_some() {
+            at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
+        } else if page.end.is_empty() {
+            at.is_checked = keeps_removed(at);
+        }
+        Ok((theirs.into_iter().map(|state| change(state, false)).collect(), compared))
+    }
+
+    /// Whether the differences of a comparison that begins now can wait for its end.
+    fn can_hold(&self, at: &LinkPosition) -> bool {
+        // While they wait, a third cluster could bring back a key whose delete this one has missed.
+        let has_missed = || {
+            let removed = stored::seen_at(at).removed;
+            !self.seen().writes.of_all(&Until::End).covers_all(&removed.of_all(&Until::START))
+        };
+        self.link.position.compare_from.as_ref().is_some_and(Bytes::is_empty)
+            && !self.own.joining
+            && !(self.own.linked.len() > 1 && has_missed())
+    }
+
+    /// Writes the changes and the conflicts of a message, or holds the changes until a comparison has ended.
+    async fn apply(
+        &mut self,
+        message: &FollowResponse,
+        mut changes: Vec<Change>,
+        at: &LinkPosition,
+        mut bytes: usize,
+    ) -> Result<Effects, Failure> {
+        let is_due = self.must_acknowledge && self.stored.1.elapsed() >= ACKNOWLEDGE_INTERVAL;
+        let mut must_store = is_due || message.restart || message.page.is_some();
+        // After a failure, the next call continues from what was merged.
+        let mut held = self.held.take().or_else(|| (message.page.is_some() && self.can_hold(at)).then(Held::default));
+        if let Some(held) = &mut held {
+            changes.drain(..).for_each(|change| held.add(change));
+            held.at = at.clone();
+            must_store = held.is_full() || at.compare_from.is_none();
+        }
+        if let Some(held) = held.take_if(|_| must_store) {
+            bytes += held.bytes;
+            changes = held.into_changes();
+        }
+        let mut effects = Effects::default();
+        if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
+            let demand = Demand::new(Source::Link, bytes, deadline(None));
+            self.links.service.admit(&[demand]).await.remove(0)?;
+            let (conflicts, is_last) = (&message.conflicts, held.is_none());
+            let work = Work { changes: &changes, conflicts, at, is_last, only_losers: false };
+            block_in_place(|| {
+                self.write(work, must_store, &mut effects).and_then(|()| self.clarify(&effects.unclear))
+            })?;
+        }
+        if effects.without_fields > 0 {
+            let (link, values) = (self.link.cluster().name, effects.without_fields);
+            tracing::warn!(link, values, "copied values without their metadata, which leaves no room for a stamp");
+        }
+        if held.is_none() {
+            self.link.position = at.clone();
+        }
+        self.held = held;
+        Ok(effects)
+    }
+
+    /// Adds to entries of lost increments how much of their sum a put or delete of this cluster knew.
+    fn clarify(&mut self, entries: &[Vec<u8>]) -> Result<(), Failure> {
+        for entries in entries.chunks(CLARIFIED_ENTRIES) {
+            let find = |entry| Some((entry, conflicts::known_part(&self.store, &self.items, &self.own, entry)?));
+            let known: Vec<_> = entries.iter().map(Vec::as_slice).filter_map(find).collect();
+            let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
+                let (mut batch, mut additions) = (Batch::new(), Additions::new(newest));
+                known.iter().try_for_each(|(entry, part)| additions.clarify(entry, *part))?;
+                additions.write(&mut batch)?;
+                Ok(((!batch.is_empty()).then_some(batch), ()))
+            });
+            self.appended = self.appended.max(done.map_err(|e| self.links.service.append_failed(e))?.depends_on);
+        }
+        Ok(())
     }
 
     /// Appends a record, or several if one would be too large. Merging a change again does no harm, so only the last one has
     /// to store the position.
-    fn write(&mut self, work: Work<'_>, must_store: bool, counts: &mut Counts) -> Result<(), Failure> {
+    fn write(&mut self, work: Work<'_>, must_store: bool, effects: &mut Effects) -> Result<(), Failure> {
+        let builder = Builder { links: &self.links, link: &self.link, items: &self.items };
         let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-            let Some((batch, counts, has_changed)) = self.build_record(newest, work)? else { return Ok((None, None)) };
-            Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(counts)))
+            let Some((batch, effects, has_changed)) = builder.build(newest, work)? else { return Ok((None, None)) };
+            Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(effects)))
         });
         let done = match done {
             Err(Error::Limit(e)) => {
@@ -319,21 +441,20 @@ impl Copier {
                     ],
                     _ if !work.only_losers => {
                         let before = self.appended;
-                        self.write(Work { only_losers: true, ..first }, false, counts)?;
+                        self.write(Work { only_losers: true, ..first }, false, effects)?;
                         return if self.appended > before {
-                            self.write(work, true, counts)
+                            self.write(work, true, effects)
                         } else {
                             Err(too_large(&e))
                         };
                     }
                     _ => return Err(too_large(&e)),
                 };
-                return parts.into_iter().try_for_each(|part| self.write(part, true, counts));
+                return parts.into_iter().try_for_each(|part| self.write(part, true, effects));
             }
             done => done.map_err(|e| self.links.service.append_failed(e))?,
         };
-        let more = done.result.ok_or_else(removed)?;
-        *counts = Counts { copied: counts.copied + more.copied, conflicts: counts.conflicts + more.conflicts };
+        effects.add(done.result.ok_or_else(removed)?);
         // If nothing has changed, that may be due to records of another link, which are not committed yet.
         self.appended = self.appended.max(done.depends_on);
         if done.position.is_some() && work.is_last {
@@ -341,117 +462,13 @@ impl Copier {
         }
         Ok(())
     }
+}
 
-    /// Returns a record, and whether it has more than the position. Returns `None` if the link was removed.
-    fn build_record(&self, newest: &Newest, work: Work<'_>) -> Result<Option<(Batch, Counts, bool)>, Error> {
-        let (view, now) = (newest.view().with_expired(), newest.time());
-        let link = stored::get::<StoredLink>(&view, &self.link.key(SystemKey::Link))?.filter(|l| l.id == self.link.id);
-        let Some((link, mut state)) = link.zip(stored::get::<LinkState>(&view, &STATE)?) else { return Ok(None) };
-        let before = (state.ahead_us, state.joining);
-        // Earlier messages count even if they changed nothing, and so were not stored.
-        let mut seen = stored::seen(&state);
-        seen.extend(&stored::reached(&self.link.position), &stored::seen_at(&self.link.position));
-        let (my_seen, their_seen) = (stored::with_own(seen.clone(), &state, now), stored::seen_at(work.at));
-        let (mut batch, mut counts, mut unchanged) = (Batch::new(), Counts::default(), true);
-        for (key, theirs) in work.changes {
-            let local = self.items.get(&view, key)?;
-            let facts = LocalFacts {
-                is_leased: local.as_ref().is_some_and(|local| local.is_leased),
-                is_from_before_join: state.joining && seen.of(key).0.is_empty(),
-            };
-            let (my_times, their_times) = (my_seen.of(key), their_seen.of(key));
-            let mine = Side { item: local.as_ref().map(|local| &local.item), seen: &my_times };
-            let decision = decide(now.0, &mine, &Side { item: theirs.as_ref(), seen: &their_times }, facts);
-            let Some(Decision { merged, losers, action }) = decision else { continue };
-            state.ahead_us = state.ahead_us.max(theirs.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
-            for loser in &losers {
-                let name = |origin| self.name_of(origin, &state, work.at);
-                counts.conflicts += conflicts::add(newest, &mut batch, key, loser, merged.as_ref(), name)?;
-            }
-            match (action, &merged) {
-                _ if work.only_losers => {}
-                (Action::Store, _) => {
-                    store_item(&mut batch, key, local.as_ref(), merged.as_ref(), now)?;
-                    counts.copied += 1;
-                    unchanged &= merged == *theirs;
-                }
-                (Action::Resend, Some(item)) => resend_item(&mut batch, key, item)?,
-                (Action::Resend | Action::Keep, _) => {}
-            }
-            unchanged &= losers.is_empty();
-        }
-        work.conflicts.iter().try_for_each(|entry| conflicts::copy(newest, &mut batch, entry))?;
-        let has_changed = !batch.is_empty();
-        if work.is_last {
-            seen.extend(&stored::reached(work.at), &their_seen);
-            stored::set_seen(&mut state, &seen);
-            state.joining &= work.at.compare_from.is_some();
-        }
-        if before != (state.ahead_us, state.joining) {
-            self.links.service.stamps().forget_mode(newest);
-        }
-        stored::put(&mut batch, &STATE, &state)?;
-        if link.contact.as_ref() != Some(&self.link.contact) {
-            self.link.put(&mut batch)?;
-        }
-        if work.is_last {
-            let position = LinkPosition { unchanged, ..work.at.clone() };
-            stored::put(&mut batch, &self.link.key(SystemKey::LinkPosition), &position)?;
-        }
-        Ok(Some((batch, counts, has_changed)))
-    }
-
-    /// Returns the name of the cluster with an origin, or nothing if it is unknown.
-    fn name_of(&self, origin: Origin, own: &LinkState, at: &LinkPosition) -> String {
-        let name = |state: &LinkState| {
-            let has_it = [state.origin, state.old_origin].contains(&origin) || state.earlier_origins.contains(&origin);
-            state.cluster.as_ref().filter(|_| has_it).map(|cluster| cluster.name.clone())
-        };
-        let of_others = || {
-            let find = |live: &super::Progress| name(live.position.as_ref()?.state.as_ref()?);
-            self.links.all_live(|all| all.values().find_map(find))
-        };
-        name(own).or_else(|| name(at.state.as_ref()?)).or_else(of_others).unwrap_or_default()
-    }
+/// Whether the other cluster says which markers it has removed. Release 0.3.0 does not.
+fn keeps_removed(at: &LinkPosition) -> bool {
+    at.state.as_ref().is_some_and(|state| state.keeps_removed)
 }
 
 fn too_large(e: &impl std::fmt::Display) -> Failure {
     Failure::new(Code::Limit, Class::NeverRetry, format!("a value of the other cluster cannot be stored: {e}"))
-}
-
-/// Puts an item into the log without changing its key.
-fn resend_item(batch: &mut Batch, key: &[u8], item: &Item) -> Result<(), Error> {
-    if item.is_marker() {
-        return encoding::put_marker(batch, key, item.stamp);
-    }
-    Ok(encoding::encode(item, |value| batch.put_with(RESENT, key, &value)?.delete_in(RESENT, key).map(drop))?)
-}
-
-/// Replaces the state of a key.
-fn store_item(
-    batch: &mut Batch,
-    key: &[u8],
-    local: Option<&LocalItem>,
-    merged: Option<&Item>,
-    now: CommitTs,
-) -> Result<(), Error> {
-    let stored = local.and_then(|local| local.etcd);
-    match merged {
-        Some(item) if !item.is_marker() => {
-            let previous = stored.filter(|_| local.is_some_and(|local| local.item.expiry.is_none_or(|e| e > now.0)));
-            encoding::encode(item, |value| put_next_version(batch, key, value, previous, 0))?;
-            return Ok(());
-        }
-        _ if stored.is_some() => {
-            batch.delete_in(Keyspace::USER, key)?;
-            detach_from_lease(batch, key, stored.map_or(0, |field| field.lease))?;
-        }
-        _ => {}
-    }
-    match merged {
-        Some(marker) => encoding::put_marker(batch, key, marker.stamp)?,
-        // An older marker must not take the place of the value.
-        None => _ = batch.delete_in(MARKERS, key)?,
-    }
-    Ok(())
 }

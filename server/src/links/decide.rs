@@ -1,27 +1,22 @@
 //! All decisions about one linked key: what a change of another cluster does to it, and when its marker can go.
 //!
-//! Like `merge`, these are pure functions, and the simulation runs them. `copy` and `upkeep` only carry out what they return.
+//! Like `merge`, these are pure functions, and the simulation runs them. `record` and `upkeep` only carry out what they return.
 
 use std::collections::BTreeMap;
 
-use super::merge::{Seen, Times, Until, merge};
+use super::merge::{Merged, Side, merge};
+use super::seen::{Ranges, Until};
 use crate::service::stamps::item::{Item, Payload, Stamp};
 
-/// The state of a key in one cluster.
-#[derive(Debug)]
-pub(super) struct Side<'a, V> {
-    pub item: Option<&'a Item<V>>,
-    /// What the cluster has seen of the key.
-    pub seen: &'a Times,
-}
-
-/// What only this cluster knows about its state of a key.
+/// What matters about a key besides the two states.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LocalFacts {
+pub(super) struct Facts {
     /// The key has a value with a lease. Such a value is not copied, so its item is a marker.
     pub is_leased: bool,
     /// The cluster is joining, and has seen nothing of this key yet. What it has only saves transfers.
     pub is_from_before_join: bool,
+    /// The other cluster has replaced this value since, and a later change says by what.
+    pub is_replaced: bool,
 }
 
 /// What this cluster does with the merged state of a key.
@@ -29,7 +24,7 @@ pub(super) struct LocalFacts {
 pub(super) enum Action {
     /// Nothing changes.
     Keep,
-    /// Clients see no change, but the merged state goes into the log: all clusters need the result of a conflict.
+    /// Clients see no change, but the merged state goes into the log: other clusters need it.
     Resend,
     /// The merged state replaces that of this cluster.
     Store,
@@ -42,6 +37,8 @@ pub(super) struct Decision<V> {
     /// The values and increments that have lost a conflict.
     pub losers: Vec<Item<V>>,
     pub action: Action,
+    /// The other cluster needs the result, even if that is the state which it has sent.
+    pub goes_back: bool,
 }
 
 /// Decides what another cluster's state of a key does to this one. `now` is a commit timestamp. Returns `None` if the change
@@ -50,30 +47,36 @@ pub(super) fn decide<V: Payload>(
     now: u64,
     mine: &Side<'_, V>,
     theirs: &Side<'_, V>,
-    facts: LocalFacts,
+    facts: Facts,
 ) -> Option<Decision<V>> {
     // A leased value outlasts a marker. Two clusters with such values would send each other the marker forever.
     if facts.is_leased && theirs.item.is_some_and(|item| item.is_marker() && mine.seen.covers(item.stamp)) {
         return None;
     }
-    let (merged, losers) =
-        if facts.is_from_before_join { (theirs.item.cloned(), Vec::new()) } else { resolve(now, mine, theirs) };
+    let Merged { item: merged, mut losers, is_disputed } = match facts.is_from_before_join {
+        true => Merged { item: theirs.item.cloned(), losers: Vec::new(), is_disputed: false },
+        false => resolve(now, mine, theirs),
+    };
+    if facts.is_replaced {
+        // Only the last of a series of overwrites has lost something.
+        losers.retain(|loser| !loser.parts.is_empty() || theirs.item.is_none_or(|item| item.stamp != loser.stamp));
+    }
+    let goes_back = is_disputed || !losers.is_empty();
     // A lock must not end because another cluster has deleted a key of the same name.
     let keeps_lease = facts.is_leased && merged.as_ref().is_none_or(Item::is_marker);
     let action = if !keeps_lease && merged.as_ref() != mine.item {
         Action::Store
-    } else if merged.is_some() && !losers.is_empty() {
+    } else if goes_back {
         Action::Resend
     } else {
         Action::Keep
     };
-    Some(Decision { merged, losers, action })
+    Some(Decision { merged, losers, action, goes_back })
 }
 
-/// Merges two states of a key, and handles what depends on the content of values. Returns the new item and the losers.
-fn resolve<V: Payload>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> (Option<Item<V>>, Vec<Item<V>>) {
-    let (mut merged, loser) = merge(now, mine.item, mine.seen, theirs.item, theirs.seen);
-    let mut losers = Vec::from_iter(loser);
+/// Merges two states of a key, and handles what depends on the content of values.
+fn resolve<V: Payload>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> Merged<V> {
+    let Merged { item: mut merged, mut losers, is_disputed } = merge(now, mine, theirs);
     // A put or delete that knew the beginning of a part removes all of it. Later increments must not vanish without a trace.
     for (item, other_seen) in [(mine.item, theirs.seen), (theirs.item, mine.seen)] {
         for (origin, part) in item.iter().flat_map(|item| &item.parts) {
@@ -93,18 +96,28 @@ fn resolve<V: Payload>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> (O
             losers.push(Item { parts: std::mem::take(&mut item.parts), ..Item::default() });
         }
     }
-    (merged, losers)
+    Merged { item: merged, losers, is_disputed }
 }
 
 /// Whether a linked cluster may still need a marker. Otherwise an older write that is on its way would bring the key back.
 /// `links` has, for each link, the keys that it has compared and what the other cluster has seen.
-pub(super) fn is_marker_needed(links: &[(Until, Seen)], key: &[u8], stamp: Stamp) -> bool {
+pub(super) fn is_marker_needed(links: &[(Until, Ranges)], key: &[u8], stamp: Stamp) -> bool {
     !links.iter().all(|(compared, seen)| compared.contains(key) && seen.of(key).covers(stamp))
+}
+
+/// Returns what removing a marker adds to the removed ones. It counts only for the keys of which this and all linked clusters
+/// have seen its stamp. Otherwise a cluster that is still comparing would seem to have missed a delete.
+pub(super) fn removal(own: &Ranges, links: &[(Until, Ranges)], stamp: Stamp) -> Ranges {
+    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), Until::min);
+    let mut removed = Ranges::default();
+    removed.extend(&end, &Ranges::all_keys(stamp.1, stamp.0));
+    removed
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::links::seen::Times;
 
     impl Payload for i64 {
         fn is_number(&self) -> bool {
@@ -117,11 +130,28 @@ mod tests {
     fn a_joining_cluster_takes_the_state_of_its_group_without_a_conflict() {
         let item = |time, value: i64| Item { stamp: Stamp(time, 1), value: Some(value), ..Item::default() };
         let (newer, older, seen) = (item(9, 9), item(5, 5), Times::default());
-        let facts = LocalFacts { is_from_before_join: true, ..LocalFacts::default() };
+        let facts = Facts { is_from_before_join: true, ..Facts::default() };
         for (theirs, action) in [(Some(&older), Action::Store), (None, Action::Store), (Some(&newer), Action::Keep)] {
-            let sides = [Some(&newer), theirs].map(|item| Side { item, seen: &seen });
-            let expected = Decision { merged: theirs.cloned(), losers: Vec::new(), action };
+            let sides = [Some(&newer), theirs].map(|item| Side { item, seen: &seen, removed: &seen });
+            let expected = Decision { merged: theirs.cloned(), losers: Vec::new(), action, goes_back: false };
             assert_eq!(decide(10, &sides[0], &sides[1], facts), Some(expected));
         }
+    }
+
+    #[test]
+    fn an_increment_becomes_a_put_before_a_number_has_too_many_parts() {
+        let add = |item: Item<i64>, origin| item.incremented(0, Stamp(1, origin), 1);
+        let full = (1..=32).try_fold(Item::default(), add).unwrap();
+        assert!(add(full.clone(), 32).is_some() && add(full, 33).is_none());
+    }
+
+    #[test]
+    fn a_value_replaces_the_marker_of_its_own_expiry_until_its_time_has_come() {
+        let value = Item { stamp: Stamp(5, 1), value: Some(5i64), expiry: Some(20), ..Item::default() };
+        let (marker, seen) = (Item { stamp: value.stamp, ..Item::default() }, Times([(1, 5)].into()));
+        let [expired, live] = [&marker, &value].map(|item| Side { item: Some(item), seen: &seen, removed: &seen });
+        let action = |now, mine, theirs| decide(now, mine, theirs, Facts::default()).unwrap().action;
+        assert_eq!([action(19, &expired, &live), action(20, &expired, &live)], [Action::Store, Action::Keep]);
+        assert_eq!(action(19, &live, &expired), Action::Keep);
     }
 }

@@ -12,7 +12,8 @@ pub(super) fn to_message(key: Bytes, item: Option<Item>) -> LinkItem {
     let Item { stamp, value, expiry, parts } = item.unwrap_or_default();
     let parts = parts.into_iter().map(|(origin, p)| LinkPart { origin, sum: p.sum, first: p.first, last: p.last });
     let (value, fields) = value.map_or((None, Bytes::new()), |content| (Some(content.data), content.fields));
-    LinkItem { key, time: stamp.0, origin: stamp.1, value, fields, expiry_us: expiry, parts: parts.collect() }
+    let Stamp(time, origin) = stamp;
+    LinkItem { key, time, origin, value, fields, expiry_us: expiry, parts: parts.collect(), is_replaced: false }
 }
 
 pub(super) fn from_message(message: LinkItem) -> Result<(Bytes, Option<Item>)> {

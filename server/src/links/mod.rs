@@ -1,9 +1,9 @@
 //! Links between clusters that all accept writes.
 //!
 //! A link only reads: the primary follows the log of the other cluster (`serve`), and writes what it finds into its own log
-//! (`copy`). Every value has a stamp (`service::stamps`), and `decide` chooses between two states of a key. If the log does not reach
+//! (`copy`, `record`). Every value has a stamp (`service::stamps`), and `decide` chooses between two states of a key. If the log does not reach
 //! back far enough, the clusters compare their keys (`compare`). The copies, what was seen, and the position in the other log
-//! must always be in the same record.
+//! must always be in the same record. A cluster that may have forgotten some of its writes draws a new origin (`origin`).
 
 use parking_lot::Mutex;
 
@@ -12,20 +12,27 @@ mod compare;
 mod conflicts;
 mod copy;
 mod decide;
+mod held;
 mod merge;
 mod message;
+mod origin;
+mod readers;
+mod record;
+mod seen;
 mod serve;
 #[cfg(test)]
 mod simulation;
 mod status;
 mod stored;
+mod unstamped;
 mod upkeep;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use mainstay_proto::v1::{FollowReport, LinkComparison, LinkPosition};
+use mainstay_engine::Lsn;
+use mainstay_proto::v1::{LinkComparison, LinkPosition, LinkState};
 use mainstay_replication::driver::Driver;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -48,6 +55,8 @@ pub struct Links {
     /// Asks for `known` to be read again now.
     changed: Notify,
     markers: AtomicU64,
+    /// The number of calls that other clusters have made.
+    calls: AtomicU64,
     /// By the ID of the link.
     live: Mutex<BTreeMap<u64, Progress>>,
 }
@@ -65,11 +74,21 @@ struct Progress {
     comparison: Option<LinkComparison>,
     copied: u64,
     conflicts: u64,
-    /// How far the other cluster has read.
-    report: Option<FollowReport>,
-    /// Number of the newest call of the other cluster. Older calls end.
-    call: u64,
-    is_read: bool,
+    readers: readers::Readers,
+    /// The first record that may have replaced one which the other cluster has read, until that cluster has reported again.
+    doubted_from: Option<Lsn>,
+}
+
+impl Progress {
+    /// The state of the other cluster, as far as this one has read.
+    fn linked<'a>(&'a self, link: &'a Link) -> Option<&'a LinkState> {
+        self.position.as_ref().unwrap_or(&link.position).state.as_ref()
+    }
+
+    /// The last call of the other cluster.
+    fn reader(&self, link: &Link) -> Option<&readers::Reader> {
+        self.readers.linked(self.linked(link))
+    }
 }
 
 impl Links {
@@ -82,6 +101,7 @@ impl Links {
             known: watch::Sender::default(),
             changed: Notify::new(),
             markers: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
             live: Mutex::default(),
         }
     }

@@ -50,7 +50,8 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
 
 fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkStatus {
     let missing = (confirmed > Lsn::ZERO).then(|| missing(store, link, confirmed).ok()).flatten();
-    let is_comparing = link.position.compare_from.is_some() || live.wants_comparison;
+    let is_comparing = link.position.compare_from.is_some() || live.comparison.is_some_and(|c| !c.finished);
+    let is_read = live.reader(link).is_some_and(|reader| reader.is_open);
     let state = match &live.down {
         None if live.position.is_some() && is_comparing => "comparing",
         None if live.position.is_some() => "following",
@@ -63,7 +64,7 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
         state: state.to_owned(),
         last_error,
         down_ms: if state == "down" { millis(since.elapsed()) } else { 0 },
-        is_read: live.is_read,
+        is_read,
         rpo_ms: missing.map(|(first, _)| first.map_or(0, |ts| store.time().0.saturating_sub(ts.0).div_ceil(1000))),
         rpo_records: missing.map(|(_, records)| records),
         behind_ms: live.caught_up.map(|at| millis(at.elapsed())),
@@ -71,6 +72,8 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
         copied: live.copied,
         conflicts: live.conflicts,
         comparison: live.comparison,
+        uses_tls: !link.contact.ca.is_empty(),
+        is_partly_applied: link.position.compare_from.as_ref().is_some_and(|key| !key.is_empty()),
     }
 }
 
@@ -109,7 +112,14 @@ impl Links {
             move || Ok(links.into_iter().map(|(lsn, link, live)| status(&store, &link, live, lsn)).collect());
         let markers = self.markers.load(Ordering::Relaxed);
         let links = blocking(describe).await?;
-        Ok(ListLinksResponse { cluster: state.cluster, links, joining: state.joining, markers, missing })
+        Ok(ListLinksResponse {
+            cluster: state.cluster,
+            links,
+            joining: state.joining,
+            markers,
+            missing,
+            uses_tls: false,
+        })
     }
 
     /// Returns what a primary tells clients about the links. This reads nothing.

@@ -1,14 +1,15 @@
 //! What a cluster stores about itself and its links, in the system keyspace.
 
-use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
+use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Result};
 use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTime, LinkedCluster, StoredLink};
 use prost::Message;
 
-use super::merge::{Seen, Times, Until};
-pub(super) use crate::service::stamps::state::{STATE, decode, get, is_of, is_restored};
+use super::seen::{Ranges, Seen, Times, Until};
+pub(super) use crate::service::stamps::state::{STATE, decode, get, has_forked, is_of, is_restored};
 use crate::service::system_keys::SystemKey;
 
 /// A link to another cluster.
@@ -88,24 +89,54 @@ pub(super) fn until(end: &[u8]) -> Until {
 /// What a cluster has seen of other origins.
 pub(super) fn seen(state: &LinkState) -> Seen {
     let times = |entry: &LinkSeen| Times(entry.times.iter().map(|t| (t.origin, t.time)).collect());
-    Seen(state.seen.iter().map(|entry| (until(&entry.end), times(entry))).collect())
+    let ranges = |entries: &[LinkSeen]| Ranges(entries.iter().map(|entry| (until(&entry.end), times(entry))).collect());
+    Seen { writes: ranges(&state.seen), removed: ranges(&state.removed) }
+}
+
+pub(super) fn times(times: &Times) -> Vec<LinkTime> {
+    times.0.iter().map(|(origin, time)| LinkTime { origin: *origin, time: *time }).collect()
 }
 
 pub(super) fn set_seen(state: &mut LinkState, seen: &Seen) {
-    let entry = |(until, times): (&Until, &Times)| LinkSeen {
+    let entry = |(until, of_range): (&Until, &Times)| LinkSeen {
         end: match until {
             Until::Key(end) => end.clone().into(),
             Until::End => bytes::Bytes::new(),
         },
-        times: times.0.iter().map(|(origin, time)| LinkTime { origin: *origin, time: *time }).collect(),
+        times: times(of_range),
     };
-    state.seen = seen.0.iter().map(entry).collect();
+    state.seen = seen.writes.0.iter().map(entry).collect();
+    state.removed = seen.removed.0.iter().map(entry).collect();
 }
 
 /// Adds the writes of a cluster up to a commit timestamp to what it has seen.
 pub(super) fn with_own(mut seen: Seen, state: &LinkState, at: CommitTs) -> Seen {
-    seen.extend(&Until::End, &Seen::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
+    seen.writes.extend(&Until::End, &Ranges::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
     seen
+}
+
+/// What a cluster has seen of other origins, and through a link up to a position. The position counts even if its messages
+/// changed nothing, and so were not stored.
+pub(super) fn seen_with(state: &LinkState, position: &LinkPosition) -> Seen {
+    let mut seen = seen(state);
+    seen.extend(&reached(position), &seen_at(position));
+    seen
+}
+
+/// Returns the state that a record stores.
+pub(super) fn state_in(record: &Record<'_>) -> Result<Option<LinkState>> {
+    for op in operations(record) {
+        if let Op::Put { keyspace: Keyspace::SYSTEM, key, envelope } = op?
+            && key == STATE
+        {
+            return decode(envelope).map(Some);
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn operations<'a>(record: &Record<'a>) -> impl Iterator<Item = Result<Op<'a>>> + use<'a> {
+    ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).map(|op| Ok(op?))
 }
 
 /// What the other cluster had seen at a position.

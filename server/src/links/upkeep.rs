@@ -1,4 +1,4 @@
-//! The work for links that no request starts: retaining the log, drawing a new origin after a restore, and removing markers.
+//! The work for links that no request starts: retaining the log and removing markers.
 //!
 //! A marker stays until every linked cluster has seen it, and every comparison has reached its key. Otherwise an older write
 //! that is still on its way would bring the key back.
@@ -12,19 +12,17 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Error, Lsn};
-use mainstay_proto::v1::{FollowReport, LinkState, LinkedCluster};
+use mainstay_proto::v1::{FollowReport, LinkPosition, LinkState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::admin::new_origin;
-use super::decide::is_marker_needed;
-use super::merge::{Seen, Until};
+use super::decide::{is_marker_needed, removal};
+use super::origin::Witness;
+use super::seen::{Ranges, Until};
 use super::stored::{self, STATE};
 use super::{Link, Links, Progress, StoredLinks};
-use crate::service::stamps::encoding::{self, ItemReader, MARKERS};
-use crate::service::stamps::item::Time;
-use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, ReadAt, RoleChecks, blocking};
+use crate::service::stamps::encoding::{self, MARKERS};
+use crate::service::{Failure, ReadAt, RoleChecks, blocking};
 
 /// Time between two looks at the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -57,12 +55,7 @@ impl Links {
                 }
                 // The next epoch may not have the records that led to these positions.
                 let restart = |live: &mut Progress| {
-                    *live = Progress {
-                        copied: live.copied,
-                        conflicts: live.conflicts,
-                        call: live.call + 1,
-                        ..Progress::default()
-                    };
+                    *live = Progress { copied: live.copied, conflicts: live.conflicts, ..Progress::default() };
                 };
                 self.all_live(|all| all.values_mut().for_each(restart));
             } else if role.changed().await.is_err() {
@@ -74,8 +67,9 @@ impl Links {
     /// Reads the stored links again and again, and retains the log that other clusters have not read. Replicas do this, too,
     /// so that a link needs no comparison after a failover. Never ends.
     pub async fn watch_links(&self) {
-        let mut slots = BTreeMap::new();
+        let (mut slots, mut witness) = (BTreeMap::new(), Witness::default());
         loop {
+            witness.look(self);
             if let Ok(store) = self.driver.require_store() {
                 let view = store.view();
                 let lsn = view.lsn();
@@ -98,8 +92,12 @@ impl Links {
 
     /// How far the other cluster of a link has read, as far as this node knows.
     pub(super) fn report_of(&self, store: &Store, link: &Link) -> FollowReport {
-        let stored = link.position.report.filter(|_| link.position.report_timeline == store.identity().timeline.0);
-        self.live(link.id, |live| live.report).or(stored).unwrap_or_default()
+        let stored = |at: &LinkPosition| at.report.filter(|_| at.report_timeline == store.identity().timeline.0);
+        let report = |live: &mut Progress| {
+            let reported = live.reader(link).map(|reader| reader.report);
+            reported.or_else(|| stored(live.position.as_ref().unwrap_or(&link.position)))
+        };
+        self.live(link.id, report).unwrap_or_default()
     }
 
     fn retain_log_for(&self, store: &Store, known: &StoredLinks, slots: &mut BTreeMap<u64, Slot>) {
@@ -115,7 +113,7 @@ impl Links {
 
     /// The primary's part. Never ends.
     async fn lead_links(&self, epoch: Epoch) {
-        while self.renew_origin().await.is_err() {
+        while self.prepare_origin().await.is_err() || self.keep_removed().await.is_err() {
             tokio::time::sleep(INTERVAL).await;
         }
         let mut failures = 0u32;
@@ -136,40 +134,24 @@ impl Links {
         }
     }
 
-    /// Draws a new origin if the data was restored. A new cluster from the backup of another one also drops its links.
-    async fn renew_origin(&self) -> Result<(), Failure> {
-        let (store, _, start) = self.driver.require_primary()?;
-        store.applied().reached(start).await.map_err(|_| Failure::epoch_ended())?;
-        let (identity, read) = (store.identity(), Arc::clone(store));
-        let find = move || {
-            let state = stored::get::<LinkState>(&read.view(), &STATE)?.filter(|s| stored::is_restored(s, identity));
-            Ok(state.map(|state| last_own_time(&read, &state)).transpose()?)
-        };
-        let Some(last) = blocking(find).await? else { return Ok(()) };
-        self.change_links(|_, batch, known| -> Result<_, Abort> {
+    /// Adds the removed markers to a state of release 0.3.0. It may have removed any that all linked clusters have seen.
+    async fn keep_removed(&self) -> Result<(), Failure> {
+        let (view, _, known) = self.current_links().await?;
+        if known.state.is_none_or(|state| state.keeps_removed) {
+            return Ok(());
+        }
+        self.store_state(|_, _, known| {
             let mut state = known.state.unwrap_or_default();
-            if !stored::is_restored(&state, identity) {
-                return Ok(state);
-            }
             let mut seen = stored::seen(&state);
-            seen.extend(&Until::End, &Seen::all_keys(state.origin, last));
-            if !state.joining {
-                stored::set_seen(&mut state, &seen);
+            let mut common = stored::with_own(seen.clone(), &state, view.ts()).writes.of_all(&Until::End).into_owned();
+            for link in &known.links {
+                let theirs = stored::seen_at(&link.position).writes;
+                let theirs = theirs.of_all(&Until::End);
+                common.0.retain(|origin, time| theirs.0.get(origin).inspect(|t| *time = (*time).min(**t)).is_some());
             }
-            state.earlier_origins.push(state.origin);
-            (state.origin, state.timeline) = (new_origin(store), identity.timeline.0);
-            // An invitation of the backup may have been used since.
-            let invitations = SystemKey::Invitation as u8;
-            batch.delete_range_in(Keyspace::SYSTEM, &[invitations], &[invitations + 1])?;
-            if !stored::is_of(&state, identity) {
-                known.links.iter().try_for_each(|link| link.delete(batch))?;
-                let cluster_id = identity.cluster.to_string();
-                state.cluster =
-                    Some(LinkedCluster { name: cluster_id.chars().take(8).collect(), cluster_id, number: 0 });
-                (state.group, state.joining) = (store.env().rng.next_u64(), false);
-                (state.linked, state.earlier_origins) = Default::default();
-            }
-            Ok(state)
+            seen.removed.extend(&Until::End, &Ranges([(Until::End, common)].into()));
+            stored::set_seen(&mut state, &seen);
+            Ok(LinkState { keeps_removed: true, ..state })
         })
         .await
     }
@@ -181,7 +163,7 @@ impl Links {
         let mut links = Vec::new();
         for link in blocking(move || Ok(StoredLinks::read(&view)?.links)).await? {
             let position = self.live(link.id, |live| live.position.clone()).unwrap_or(link.position);
-            links.push((stored::reached(&position), stored::seen_at(&position)));
+            links.push((stored::reached(&position), stored::seen_at(&position).writes));
         }
         let links = Arc::new(links);
         let (mut from, mut kept) = (Some(Vec::new()), 0);
@@ -196,24 +178,6 @@ impl Links {
     }
 }
 
-/// Returns the time up to which restored data has all writes of its origin. A later time would make other clusters remove
-/// writes that the restore has lost.
-fn last_own_time(store: &Store, state: &LinkState) -> Result<Time, Error> {
-    let fork = store.tree().timeline().filter(|start| start.parent.0 == state.timeline).map(|start| start.fork);
-    if let Some(Ok(view)) = fork.map(|fork| store.view_at(fork)) {
-        return Ok(view.ts().0.saturating_add(state.ahead_us));
-    }
-    // The time of the last restored record is no longer stored.
-    let (items, view) = (ItemReader::without_old_leases(state.old_origin), store.view());
-    let mut last = 0;
-    for next in items.scan(&view, b"", b"") {
-        let item = next?.1.item;
-        let own = (item.stamp.1 == state.origin).then_some(item.stamp.0);
-        last = own.into_iter().chain(item.parts.get(&state.origin).map(|part| part.last)).fold(last, Time::max);
-    }
-    Ok(last)
-}
-
 /// A part of a pass over the markers.
 #[derive(Debug, Default)]
 struct Step {
@@ -223,7 +187,7 @@ struct Step {
 }
 
 /// `links` has, for each link, the keys that it has reached and what the other cluster has seen.
-fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Seen)], start: &[u8]) -> Result<Step, Error> {
+fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Ranges)], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();
     let view = store.view();
@@ -235,20 +199,27 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(Until, Seen)], start: &[u8
         }
         let stamp = encoding::marker(&entry.envelope)?.stamp;
         // A value has replaced the marker. If the marker is from before the join, no other cluster will ever see it.
-        match !is_marker_needed(links, &entry.key, stamp)
-            || view.get_with(Keyspace::USER, &entry.key, |_, _| ())?.is_some()
-        {
-            true => unneeded.push(entry),
+        let is_replaced = view.get_with(Keyspace::USER, &entry.key, |_, _| ())?.is_some();
+        match is_replaced || !is_marker_needed(links, &entry.key, stamp) {
+            true => unneeded.push((entry, (!is_replaced).then_some(stamp))),
             false => step.kept += 1,
         }
     }
     for entries in unneeded.chunks(RECORD_MARKERS) {
         let done = store.transact(WriteId::default(), epoch, |newest| {
             let mut batch = Batch::new();
-            for entry in entries {
+            let Some(mut state) = stored::get::<LinkState>(newest.view(), &STATE)? else { return Ok((None, ())) };
+            let mut seen = stored::seen(&state);
+            let (own, before) = (stored::with_own(seen.clone(), &state, newest.time()).writes, seen.removed.clone());
+            for (entry, stamp) in entries {
                 if newest.get_with(MARKERS, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
                     batch.delete_in(MARKERS, &entry.key)?;
+                    stamp.iter().for_each(|stamp| seen.removed.extend(&Until::End, &removal(&own, links, *stamp)));
                 }
+            }
+            if seen.removed != before {
+                stored::set_seen(&mut state, &seen);
+                stored::put(&mut batch, &STATE, &state)?;
             }
             Ok(((!batch.is_empty()).then_some(batch), ()))
         })?;

@@ -35,13 +35,13 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     m.counters("link_copied", "Changes that this node has copied as the primary", each(|l| Some(l.copied as f64)));
     m.counters(
         "link_conflicts",
-        "Conflicts that this node has found as the primary",
+        "Conflicts that this node has listed as the primary",
         each(|l| Some(l.conflicts as f64)),
     );
     m.gauge("link_markers", "Deletes that a linked cluster has not seen yet", all.markers as f64);
     m.gauges(
         "link_clock_difference_seconds",
-        "Difference between the clocks of the two clusters",
+        "Difference between the times of the two clusters",
         each(|l| Some(seconds(l.clock_difference_ms?.unsigned_abs()))),
     );
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::format::size;
 
-/// Difference between the clocks of two clusters that needs attention.
+/// Difference between the times of two clusters that needs attention.
 const CLOCKS_DIFFER_MS: u64 = 5000;
 
 /// The links of a cluster.
@@ -47,6 +47,24 @@ pub fn name(cluster: Option<&LinkedCluster>) -> &str {
 #[must_use]
 pub fn compared_keys(link: &LinkStatus) -> Option<u64> {
     link.comparison.filter(|c| !c.finished).map(|c| c.keys)
+}
+
+/// Returns a warning if only one cluster of a link uses TLS.
+#[must_use]
+pub fn tls_differs(link: &str, here: bool, there: bool) -> Option<String> {
+    let (plain, other) = if here { ("that", "this") } else { ("this", "that") };
+    (here != there).then(|| {
+        format!(
+            "link {link}: {plain} cluster does not use TLS, so anyone who can reach it can read and change all keys of \
+             {other} one, too"
+        )
+    })
+}
+
+/// Returns what an operator should know about the links, although it may be intended.
+#[must_use]
+pub fn warnings(all: &ListLinksResponse) -> Vec<String> {
+    all.links.iter().filter_map(|link| tls_differs(name(link.cluster.as_ref()), all.uses_tls, link.uses_tls)).collect()
 }
 
 /// Formats an upper bound for a time, so it rounds up.
@@ -110,9 +128,12 @@ pub fn attention(all: &ListLinksResponse) -> Vec<String> {
         } else if !link.is_read {
             out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
         }
+        if link.is_partly_applied && !all.joining {
+            out.push(format!("link {there}: until the comparison has ended, reads can see a part of an atomic write"));
+        }
         if let Some(ms) = link.clock_difference_ms.filter(|ms| ms.unsigned_abs() > CLOCKS_DIFFER_MS) {
             let how = if ms > 0 { "ahead" } else { "behind, or its messages take that long" };
-            out.push(format!("link {there}: the clock of that cluster is {} {how}", size::millis(ms.unsigned_abs())));
+            out.push(format!("link {there}: the time of that cluster is {} {how}", size::millis(ms.unsigned_abs())));
         }
     }
     let missing = |c: &LinkedCluster| format!("link {}: missing; run `mainstay link invite` and `link join`", c.name);
@@ -122,7 +143,11 @@ pub fn attention(all: &ListLinksResponse) -> Vec<String> {
 
 /// Returns the problems of a primary's links, also those with the objective `link.rpo`.
 pub(super) fn problems(s: &StatusResponse) -> Vec<String> {
-    let Some(all) = &s.links else { return Vec::new() };
+    let Some(all) = &s.links else {
+        // Only a primary that has had links names the objective [I16].
+        let unknown = "the state of the links is unknown; see `mainstay link list`";
+        return Vec::from_iter((s.link_rpo_ms > 0).then(|| unknown.to_owned()));
+    };
     let late = all.links.iter().filter_map(|link| {
         let lacks = at_most(link.rpo_ms.filter(|ms| *ms > s.link_rpo_ms)?);
         let (there, allowed) = (name(link.cluster.as_ref()), size::millis(s.link_rpo_ms));
@@ -173,6 +198,8 @@ mod tests {
         assert!(of(link(Some((60_001, 1))), None).contains("link.rpo allows 60.0 s"));
         assert!(of(LinkStatus { is_read: false, ..good() }, None).contains("does not read"));
         assert!(of(LinkStatus { clock_difference_ms: Some(9000), ..good() }, None).ends_with("9.0 s ahead"));
+        assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("a part of an atomic write"));
+        assert_eq!(problems(&StatusResponse { link_rpo_ms: 60_000, ..StatusResponse::default() }).len(), 1);
         let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };
         assert_eq!(of(down, None), "link us: down for 5 ms: refused");
     }

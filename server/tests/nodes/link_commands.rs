@@ -1,7 +1,11 @@
 //! Linked clusters as an operator sees them: the commands, `status`, metrics and events.
 
+use std::process::Command;
+
 use crate::support::web::get;
-use crate::support::{Node, Scratch, check_refusal, json, mainstay, read_jsonl, succeed, until, write_jsonl};
+use crate::support::{
+    BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, succeed, until, write_jsonl,
+};
 
 /// Adds the address of a node to a command, and a long timeout unless it has one.
 fn at<'a>(node: &'a Node, command: &'a str) -> Vec<&'a str> {
@@ -86,6 +90,10 @@ async fn a_cluster_with_keys_joins_and_imports_them_again() {
     check_refusal(&mainstay(&at(&us, &join)), "no invitation", 2, &["no complete invitation"]);
     let join = format!("link join {} --name us", invite(&eu, &dirs[0]));
     assert!(String::from_utf8_lossy(&mainstay(&at(&us, &join)).stderr).contains("has 3 keys"));
+    // `script` gives the command a terminal, and passes on the end of its input as the answer.
+    let asking = format!("{BINARY} {}", at(&us, &format!("{join} --replace")).join(" "));
+    let asked = Command::new("script").args(["-qec", &asking, "/dev/null"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&asked.stdout).contains("nothing was changed"), "{asked:?}");
     succeed(&at(&us, &format!("{join} --replace")));
     let imported = json(&at(&us, &format!("import {} --if-absent", saved.display())), &[0]);
     assert_eq!((&imported["records"], &imported["left_out"]), (&1.into(), &2.into()), "{imported}");
@@ -101,4 +109,21 @@ async fn a_cluster_with_keys_joins_and_imports_them_again() {
     succeed(&at(&eu, "put end 1"));
     until_says(&us, "get end", "1").await;
     assert_eq!([values(&eu), values(&us)], [["eu", "eu", "us", "1"]; 2]);
+}
+
+#[tokio::test]
+async fn both_sides_are_warned_if_only_one_uses_tls() {
+    let dirs = [Scratch::new(), Scratch::new()];
+    let (mut eu, us) = (Cluster::with_tls(&dirs[0], 1), started(&dirs[1]));
+    eu.start();
+    let at_eu = |command: &str| {
+        let command = format!("{command} --tls-cert {}", eu.certificate.as_ref().unwrap().display());
+        mainstay(&at(&eu.nodes[0], &command)).stdout
+    };
+    let file = dirs[0].join("invitation");
+    std::fs::write(&file, at_eu("link invite --name eu")).unwrap();
+    let joined = mainstay(&at(&us, &format!("link join {} --name us", file.display())));
+    let warning = "warning: link eu: this cluster does not use TLS";
+    assert!(joined.status.success() && String::from_utf8_lossy(&joined.stderr).contains(warning), "{joined:?}");
+    assert!(String::from_utf8_lossy(&at_eu("link list")).contains("warning: link us: that cluster does not use TLS"));
 }

@@ -47,7 +47,7 @@ Examples:
     Take {
         /// ID of the conflict, or at least its first six digits
         id: String,
-        /// Write the value even if the key has changed since the conflict
+        /// Write the value even if the key has changed since the conflict, or the sum may include increments that were not lost
         #[arg(long)]
         force: bool,
     },
@@ -62,6 +62,7 @@ struct Listed<'a> {
     lost: Text<'a>,
     lost_bytes: u64,
     is_increment: bool,
+    may_include_known: bool,
     lost_from: &'a str,
     /// The start of the value, or `None` if a delete won.
     winner: Option<Text<'a>>,
@@ -77,6 +78,7 @@ impl<'a> Listed<'a> {
             lost: Text(&c.lost),
             lost_bytes: c.lost_bytes,
             is_increment: c.is_increment,
+            may_include_known: c.may_include_known,
             lost_from: &c.lost_from,
             winner: c.winner.as_deref().map(Text),
             winner_from: &c.winner_from,
@@ -132,7 +134,11 @@ async fn list(format: Format, client: &Client, prefix: &[u8]) -> anyhow::Result<
 }
 
 fn row(c: &Conflict) -> Vec<String> {
-    let lost = if c.is_increment { format!("increments of {}", short(&c.lost)) } else { short(&c.lost) };
+    let lost = match (c.is_increment, c.may_include_known) {
+        (true, true) => format!("increments of {}, some not lost", short(&c.lost)),
+        (true, false) => format!("increments of {}", short(&c.lost)),
+        (false, _) => short(&c.lost),
+    };
     let lost_from = if c.lost_from.is_empty() { "-" } else { &c.lost_from };
     let mut winner = c.winner.as_deref().map_or_else(|| "(deleted)".to_owned(), short);
     if !c.winner_from.is_empty() {

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the operator's file, not one of the store")]
 
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 
 use anyhow::Context;
 use clap::Args;
@@ -18,7 +18,7 @@ use crate::cli::output::{self, Format};
 use crate::codes::Exit;
 use crate::format::text::{base64, unbase64};
 use crate::format::{size, time};
-use crate::overview::links::name;
+use crate::overview::links::{name, warnings};
 
 /// The start of an invitation. The rest is the message `Invitation` in Base64.
 const START: &str = "mainstay-invitation:";
@@ -65,6 +65,9 @@ pub struct JoinArgs {
     /// Replace the keys of this cluster with those of the other one, unless it is still in the group
     #[arg(long)]
     replace: bool,
+    /// Do not ask before --replace. Without a terminal, the command never asks
+    #[arg(long)]
+    yes: bool,
 }
 
 pub(super) async fn invite(global: &Global, client: &Client, args: InviteArgs) -> anyhow::Result<Exit> {
@@ -100,9 +103,20 @@ pub(super) async fn join(global: &Global, client: &Client, args: JoinArgs) -> an
         kept_data: bool,
     }
     let invitation = read(&args.file)?;
+    if args.replace && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        let other = name(invitation.contact.as_ref().and_then(|contact| contact.cluster.as_ref()));
+        let question = format!(
+            "Replace all keys of this cluster with those of {other}? Unless it is still in that group, its own keys are deleted."
+        );
+        if !output::confirm(&question, args.yes)? {
+            output::eprint("nothing was changed");
+            return Ok(Exit::Failed);
+        }
+    }
     let name = args.this.name.unwrap_or_default();
     let joined = client.join_link(invitation, &name, &args.this.addresses, args.replace).await?;
     let link = &joined.link;
+    warnings(&client.links().await?).iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
     let c = until_compared(global, client, link).await?;
     output::print(global.output, &Joined { compared: Compared::new(link, c), kept_data: joined.kept_data }, || {
         let kept =

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::cli::{Global, output};
 use crate::codes::Exit;
 use crate::format::size;
-use crate::overview::links::{Link, Links, at_most, attention};
+use crate::overview::links::{Link, Links, at_most, attention, warnings};
 
 pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
@@ -14,9 +14,10 @@ pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit
         #[serde(flatten)]
         links: Links,
         attention: Vec<String>,
+        warnings: Vec<String>,
     }
     let all = client.links().await?;
-    let list = List { links: Links::new(&all), attention: attention(&all) };
+    let list = List { links: Links::new(&all), attention: attention(&all), warnings: warnings(&all) };
     output::print(global.output, &list, || {
         let mut text =
             output::table(&["link", "state", "not there yet", "behind", "conflicts"], list.links.links.iter().map(row));
@@ -24,6 +25,7 @@ pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit
             "this cluster has no links".clone_into(&mut text);
         }
         text.extend(list.attention.iter().map(|what| format!("\nattention: {what}")));
+        text.extend(list.warnings.iter().map(|what| format!("\nwarning: {what}")));
         text
     })?;
     Ok(if list.attention.is_empty() { Exit::Ok } else { Exit::Warnings })

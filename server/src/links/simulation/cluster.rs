@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use crate::links::merge::{Seen, Until};
+use crate::links::seen::{Ranges, Seen, Until};
 use crate::service::stamps::item::{self, Origin, Payload, Stamp, Time};
 
 pub(super) type Key = u8;
@@ -64,17 +64,24 @@ impl Ids {
         self.0[id / 64] >> (id % 64) & 1 == 1
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Id> {
-        let ids = *self;
-        (0..ids.0.len() * 64).filter(move |id| ids.contains(*id))
+    /// The writes that `other` does not have.
+    pub(super) fn without(&self, other: &Ids) -> Ids {
+        Ids(std::array::from_fn(|i| self.0[i] & !other.0[i]))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Id> + use<> {
+        let words = self.0.into_iter().enumerate().filter(|(_, word)| *word != 0);
+        words.flat_map(|(i, word)| (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| i * 64 + bit))
     }
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Link {
-    /// Position in the log of the other cluster, and the origin that this log belongs to.
+    /// Position in the log of the other cluster, and the timeline that this log belongs to.
     pub(super) timeline: Origin,
     pub(super) at: Lsn,
+    /// The record at this position. Its address stands for its hash.
+    pub(super) record: Option<Rc<Record>>,
     /// What the other cluster had seen at this position.
     pub(super) seen: Seen,
     /// The link follows the log for all keys below this one. It still has to compare the others.
@@ -101,9 +108,13 @@ pub(super) struct Record {
 #[derive(Clone, Default)]
 pub(super) struct Cluster {
     pub(super) origin: Origin,
+    /// The origin that the cluster drew when it joined or was restored.
+    pub(super) timeline: Origin,
+    /// The origin of values without a stamp.
+    pub(super) old_origin: Origin,
     pub(super) lsn: Lsn,
     pub(super) log: BTreeMap<Lsn, Rc<Record>>,
-    /// Records up to here are no longer in the log.
+    /// Records up to here can no longer be read.
     pub(super) released: Lsn,
     /// Whether writes get stamps, because the cluster has or had a link.
     pub(super) stamps: bool,
@@ -130,12 +141,35 @@ impl Cluster {
     /// Adds our own writes to what we have seen.
     pub(super) fn with_own(&self, seen: &Seen) -> Seen {
         let mut seen = seen.clone();
-        seen.extend(&Until::End, &Seen::all_keys(self.origin, self.own));
+        seen.writes.extend(&Until::End, &Ranges::all_keys(self.origin, self.own));
         seen
     }
 
     pub(super) fn is_alone(&self) -> bool {
         self.links.iter().all(Option::is_none)
+    }
+
+    /// Whether a reader has read a record that this cluster has forgotten. Too old a position proves nothing.
+    pub(super) fn has_forgotten(&self, link: &Link) -> bool {
+        let hash = |record: Option<&Rc<Record>>| record.map(Rc::as_ptr);
+        let differs = link.at > self.lsn || hash(self.log.get(&link.at)) != hash(link.record.as_ref());
+        link.timeline == self.timeline && link.at >= self.released && differs
+    }
+
+    /// A link that begins with a comparison at the end of our log.
+    pub(super) fn comparison(&self) -> Link {
+        let record = self.log.get(&self.lsn).cloned();
+        Link { timeline: self.timeline, at: self.lsn, record, must_report: true, ..Link::default() }
+    }
+
+    /// The log is no longer kept for links that are behind. The hash of its last record stays known.
+    pub(super) fn release_log(&mut self) {
+        (self.released, self.log) = (self.lsn, self.log.split_off(&self.lsn));
+    }
+
+    /// The state of a key, as another cluster gets it.
+    pub(super) fn change(&self, key: Key) -> Change {
+        (key, self.items.get(&key).cloned(), self.last.get(&key).copied())
     }
 
     /// Makes later stamps higher than those of an item.
@@ -146,7 +180,7 @@ impl Cluster {
     /// Appends a record with the state of some keys, after the changes that it has. `log` says whether it also stores `seen` and the positions.
     pub(super) fn append(&mut self, keys: &BTreeSet<Key>, log: bool, mut record: Record) {
         self.lsn += 1;
-        record.changes.extend(keys.iter().map(|k| (*k, self.items.get(k).cloned(), self.last.get(k).copied())));
+        record.changes.extend(keys.iter().map(|key| self.change(*key)));
         if log {
             self.links.iter_mut().flatten().for_each(|l| l.must_report = false);
             self.logged = (self.seen.clone(), self.links.clone());

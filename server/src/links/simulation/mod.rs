@@ -3,6 +3,7 @@
 //! The clusters around these are a model: the server's code for following, comparing and storing is tested with real
 //! processes. Digests and the limits of a record are not simulated.
 
+mod accidents;
 mod cluster;
 mod copy;
 mod rules;
@@ -17,31 +18,40 @@ use rules::{Rule, Rules};
 use world::World;
 
 /// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds.
-const NEEDED: [(Rule, u64); 24] = [
+const NEEDED: [(Rule, u64); 33] = [
     (Rule::GoneWins, 1),
-    (Rule::OriginBreaksTies, 230),
+    (Rule::OriginBreaksTies, 2737),
     (Rule::WinnerIsSent, 2247),
     (Rule::LoserIsKept, 0),
-    (Rule::ConflictsAreCopied, 327),
-    (Rule::StampsGrow, 51),
+    (Rule::ConflictsAreCopied, 136),
+    (Rule::StampsGrow, 23),
     (Rule::CopyKeepsStamp, 0),
-    (Rule::DeleteLeavesMarker, 10),
+    (Rule::DeleteLeavesMarker, 14),
     (Rule::MarkerWaits, 9),
     (Rule::MarkerWaitsForComparison, 30795),
     (Rule::OneRecord, 0),
-    (Rule::ComparedKeysCount, 5),
-    (Rule::OtherKeysAreSkipped, 107),
-    (Rule::OtherKeysDoNotCount, 0),
+    (Rule::ComparedKeysCount, 12),
+    (Rule::OtherKeysAreSkipped, 32),
+    (Rule::OtherKeysDoNotCount, 2),
     (Rule::PagesInOrder, 1),
     (Rule::NewOrigin, 0),
-    (Rule::PositionNamesTimeline, 19),
+    (Rule::PositionNamesTimeline, 44),
     (Rule::NumbersHaveParts, 0),
-    (Rule::JoinWithoutData, 16),
+    (Rule::JoinWithoutData, 29),
     (Rule::LeaseOutlastsDelete, 0),
     (Rule::KnownMarkerIsIgnored, 2),
     (Rule::LostIncrementsAreListed, 0),
     (Rule::PartsNeedLastingNumber, 2),
-    (Rule::NumberBeginsAfterExpiry, 49),
+    (Rule::NumberBeginsAfterExpiry, 146),
+    (Rule::AbsenceNeedsMissedDelete, 34),
+    (Rule::RemovalsArePassedOn, 83),
+    (Rule::RemovalCountsForSeenKeys, 697),
+    (Rule::ForgottenIsSentAgain, 729),
+    (Rule::AbsentIsListed, 757),
+    (Rule::PositionHasHash, 126),
+    (Rule::ForkRenewsOrigin, 317),
+    (Rule::StartRenewsOrigin, 1548),
+    (Rule::UnstampedGetsStamp, 48),
 ];
 
 fn variable(name: &str) -> Option<u64> {
@@ -77,4 +87,10 @@ fn each_rule_is_needed() {
         println!("without {rule:?}, seed {seed}: {violation}");
         assert_eq!(World::run(seed, Rules { without: None }, false), Ok(()), "seed {seed} with all rules");
     }
+}
+
+#[test]
+fn a_deleted_key_stays_deleted_after_two_restores() {
+    assert_eq!(World::two_restores(Rules { without: None }), Ok(()));
+    assert!(World::two_restores(Rules { without: Some(Rule::MissedMarkersAreCompared) }).is_err());
 }

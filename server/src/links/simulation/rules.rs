@@ -1,11 +1,12 @@
 //! The rules of linked clusters that a simulation can leave out.
 
 use super::cluster::{Item, Value};
-use crate::links::decide::{Action, Decision, LocalFacts, Side, decide};
-use crate::links::merge::Times;
+use crate::links::decide::{Action, Decision, Facts, decide};
+use crate::links::merge::Side;
+use crate::links::seen::Times;
 use crate::service::stamps::item::Stamp;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub(super) enum Rule {
     /// A version is gone if a cluster has seen it and does not have it.
     GoneWins,
@@ -39,7 +40,7 @@ pub(super) enum Rule {
     PagesInOrder,
     /// A restored cluster has a new origin.
     NewOrigin,
-    /// A position names its timeline.
+    /// A position names its timeline or its record.
     PositionNamesTimeline,
     /// Each origin has its own part of a number.
     NumbersHaveParts,
@@ -55,6 +56,26 @@ pub(super) enum Rule {
     PartsNeedLastingNumber,
     /// An increment after the expiry of a value starts a new number.
     NumberBeginsAfterExpiry,
+    /// Absence counts only against a cluster that has missed a removed marker. This and all later rules are for accidents.
+    AbsenceNeedsMissedDelete,
+    /// What was removed is passed on.
+    RemovalsArePassedOn,
+    /// A removed marker counts only for the keys of which all clusters have seen its stamp.
+    RemovalCountsForSeenKeys,
+    /// A cluster compares before it counts a removed marker as seen.
+    MissedMarkersAreCompared,
+    /// What one cluster has seen and lacks is sent again.
+    ForgottenIsSentAgain,
+    /// A value that is removed by absence is listed.
+    AbsentIsListed,
+    /// A position has the hash of its record.
+    PositionHasHash,
+    /// A cluster whose reader is on another chain draws a new origin.
+    ForkRenewsOrigin,
+    /// A cluster that starts draws a new origin, unless all others confirm its log.
+    StartRenewsOrigin,
+    /// A value that was written without a stamp gets one.
+    UnstampedGetsStamp,
 }
 
 /// All rules, or all but one.
@@ -65,28 +86,47 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn has(self, rule: Rule) -> bool {
-        self.without != Some(rule)
+        self.without != Some(rule) && (rule < Rule::AbsenceNeedsMissedDelete || self.allow_accidents())
+    }
+
+    /// The rules for accidents make up for the lack of two others. These are left out together with them.
+    pub(super) const fn allow_accidents(self) -> bool {
+        !matches!(self.without, Some(Rule::WinnerIsSent | Rule::MarkerWaitsForComparison))
     }
 
     /// Calls the server's [`decide`]. It has no switches, so this changes its input or its result to leave out a rule.
     pub(super) fn decide(
         self,
         now: u64,
-        mut mine: Side<'_, Value>,
-        mut theirs: Side<'_, Value>,
-        is_leased: bool,
+        mine: &Side<'_, Value>,
+        theirs: &Side<'_, Value>,
+        facts: Facts,
     ) -> Option<Decision<Value>> {
-        static NOTHING: Times = Times(std::collections::BTreeMap::new());
+        let (nothing, unseen) = (Times::default(), Times([(0, u64::MAX)].into()));
+        let (mut mine, mut theirs) = (Side { ..*mine }, Side { ..*theirs });
         if !self.has(Rule::GoneWins) {
-            (mine.seen, theirs.seen) = (&NOTHING, &NOTHING);
+            (mine.seen, theirs.seen) = (&nothing, &nothing);
         }
-        let facts = LocalFacts { is_leased: is_leased && self.has(Rule::LeaseOutlastsDelete), ..LocalFacts::default() };
+        if !self.has(Rule::AbsenceNeedsMissedDelete) {
+            (mine.removed, theirs.removed) = (&unseen, &unseen);
+        }
+        let facts = Facts { is_leased: facts.is_leased && self.has(Rule::LeaseOutlastsDelete), ..facts };
         let Some(mut decision) = decide(now, &mine, &theirs, facts) else {
-            let unleased = decide(now, &mine, &theirs, LocalFacts::default())?;
-            let action = if unleased.losers.is_empty() { Action::Keep } else { Action::Resend };
+            let unleased = decide(now, &mine, &theirs, Facts::default())?;
+            let action = if unleased.goes_back { Action::Resend } else { Action::Keep };
             return (!self.has(Rule::KnownMarkerIsIgnored)).then_some(Decision { action, ..unleased });
         };
-        let Decision { merged, losers, action } = &mut decision;
+        if !self.has(Rule::AbsentIsListed) {
+            let winner = decision.merged.as_ref().map_or(Stamp::default(), |winner| winner.stamp);
+            decision.losers.retain(|loser| loser.stamp <= winner);
+        }
+        if !self.has(Rule::ForgottenIsSentAgain) {
+            decision.goes_back = !decision.losers.is_empty() && self.has(Rule::WinnerIsSent);
+            if decision.action == Action::Resend && !decision.goes_back {
+                decision.action = Action::Keep;
+            }
+        }
+        let Decision { merged, losers, action, .. } = &mut decision;
         let is_only_parts = |item: &mut Item| item.stamp == Stamp::default();
         match (self.without, merged) {
             (Some(Rule::OriginBreaksTies), Some(winner)) => {

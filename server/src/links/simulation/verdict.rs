@@ -2,10 +2,34 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::{Id, Lost, Lsn, shown};
+use super::cluster::{Id, Item, Key, Lost, Lsn, Value, shown};
+use super::rules::Rule;
 use super::world::{DAY, KEYS, LOCK, MIXED, NUMBERS, Op, PLAIN, World, Write};
+use crate::links::decide::Decision;
 
 impl World {
+    /// Only a cluster that has forgotten something, or lacked a link, may remove a value by absence. It must list the value.
+    pub(super) fn check_decision(&mut self, d: usize, key: Key, theirs: Option<&Item>, decision: &Decision<Value>) {
+        let (cluster, history, merged) = (&self.clusters[d], &mut self.history, decision.merged.as_ref());
+        if let Some(value) = merged.and_then(|item| item.value) {
+            history.held.entry(d).or_default().insert(value.id);
+        }
+        if let Some(mine) = cluster.items.get(&key).filter(|mine| !mine.has_ended(cluster.commit))
+            && let Some(Value { id, .. }) = mine.value
+            && merged.into_iter().chain(theirs).all(|item| item.stamp < mine.stamp)
+            && PLAIN.contains(&key)
+            && (self.rules.has(Rule::AbsenceNeedsMissedDelete) || !self.accidents.is_empty())
+        {
+            let is_later = |(other, write): (Id, &Write)| write.key == key && (other > id || write.stamp > mine.stamp);
+            let removes = format!("cluster {d} removes write {id} of key {key}");
+            if !history.forgot.contains(&d) && !history.left_out.contains(&d) {
+                self.violation.get_or_insert(format!("healthy {removes} by absence"));
+            } else if !decision.losers.contains(mine) && !self.ledger.iter().enumerate().any(is_later) {
+                self.violation.get_or_insert(format!("{removes}, which nobody has replaced, and does not list it"));
+            }
+        }
+    }
+
     /// Repairs everything, and lets the clusters exchange what they have. Returns false if that does not end.
     fn settle(&mut self) -> bool {
         self.cut.clear();
@@ -14,10 +38,7 @@ impl World {
         for _ in 0..100 {
             self.link();
             let before: Vec<Lsn> = self.clusters.iter().map(|c| c.lsn).collect();
-            for d in 0..self.clusters.len() {
-                self.clean(d);
-                (0..self.clusters.len()).for_each(|s| self.follow(d, s, 1000));
-            }
+            self.exchange();
             quiet = if before.iter().zip(&self.clusters).all(|(lsn, c)| *lsn == c.lsn) { quiet + 1 } else { 0 };
             if quiet == 2 {
                 return true;
@@ -40,7 +61,7 @@ impl World {
             let is_explained =
                 explained.iter().any(|(origin, times)| *origin == write.stamp.1 && times.contains(&write.stamp.0));
             let is_replaced = || writes().any(|(_, other)| !matches!(other.op, Op::Add(_)) && other.knew.contains(id));
-            if !is_explained && !is_replaced() && !self.two_restored {
+            if !is_explained && !is_replaced() && !self.history.two_restored && !self.history.false_claims {
                 return Err(format!("increment {id} was lost silently"));
             }
         }
@@ -76,42 +97,68 @@ impl World {
             }
             let writes = || survived.iter().copied().filter(|id| self.ledger[*id].key == key);
             let sum = writes().map(|id| if let Op::Add(by) = self.ledger[id].op { by } else { 0 }).sum::<i64>();
-            if NUMBERS.contains(&key) && sum != found.unwrap_or(0) {
+            let is_split = self.history.false_claims && self.history.split.contains(&key);
+            if NUMBERS.contains(&key) && sum != found.unwrap_or(0) && !is_split {
                 return Err(format!("number {key} is {found:?} instead of {sum}"));
             }
-            let Some(last) = writes().max_by_key(|id| self.ledger[*id].stamp).filter(|_| PLAIN.contains(&key)) else {
-                continue;
-            };
-            let Write { op, data, .. } = self.ledger[last];
-            let expected = (op == Op::Put(None)).then_some(data);
-            // Adds the writes that the writers of these knew.
-            let closure = |mut explained: BTreeSet<Id>| {
-                let mut open: Vec<Id> = explained.iter().copied().collect();
-                while let Some(over) = open.pop().map(|id| self.ledger[id].over) {
-                    open.extend(over.filter(|id| explained.insert(*id)));
-                }
-                explained
-            };
-            // A value that a client has replaced or deleted must not return.
-            let now = self.clusters[0].items.get(&key).and_then(|item| item.value);
-            let replaced = closure(writes().filter_map(|id| self.ledger[id].over).collect());
-            if let Some(now) = now.filter(|now| replaced.contains(&now.id)) {
-                return Err(format!("a deleted key came back: key {key} has write {}", now.id));
+        }
+        PLAIN.into_iter().try_for_each(|key| self.check_values(key, &survived, &conflicts))
+    }
+
+    /// Checks a key that only gets puts and deletes.
+    fn check_values(&self, key: Key, survived: &BTreeSet<Id>, conflicts: &BTreeSet<Id>) -> Result<(), String> {
+        let (history, found) = (&self.history, self.clusters[0].items.get(&key).and_then(shown));
+        let writes = || survived.iter().copied().filter(|id| self.ledger[*id].key == key);
+        let Some(last) = writes().max_by_key(|id| self.ledger[*id].stamp) else { return Ok(()) };
+        let Write { op, data, .. } = self.ledger[last];
+        let expected = (op == Op::Put(None)).then_some(data);
+        // Adds the writes that the writers of these knew.
+        let closure = |mut explained: BTreeSet<Id>| {
+            let mut open: Vec<Id> = explained.iter().copied().collect();
+            while let Some(over) = open.pop().map(|id| self.ledger[id].over) {
+                open.extend(over.filter(|id| explained.insert(*id)));
             }
-            // If clocks differ, a later write can have a lower stamp. A second restore, or one while a link is
-            // missing, can bring back a write that the last writer did not know.
-            let excused = now.is_some_and(|now| now.id > last || self.often_restored);
-            if found != expected && !excused {
-                return Err(format!("the last write is missing: key {key} has {found:?} instead of {expected:?}"));
-            }
-            // Every other value has expired, was replaced by a write whose writer knew it, or is a listed conflict.
-            let mut explained: BTreeSet<Id> = conflicts.clone();
-            explained.extend(writes().filter(|id| self.ledger[*id].op != Op::Put(None)));
-            explained.extend(self.clusters.iter().filter_map(|c| c.items.get(&key)?.value).map(|value| value.id));
-            let explained = closure(explained);
-            if let Some(id) = writes().find(|id| !explained.contains(id) && !self.two_restored) {
-                return Err(format!("write {id} of key {key} was lost silently; the last one is {last}"));
-            }
+            explained
+        };
+        let now = self.clusters[0].items.get(&key).and_then(|item| item.value);
+        let replaced = closure(writes().filter_map(|id| self.ledger[id].over).collect());
+        // After any accident, a value is still there, is listed, or was replaced by a later write.
+        let is_lost = |id: &Id| {
+            let write = &self.ledger[*id];
+            let is_kept = now.is_some_and(|now| now.id == *id) || conflicts.contains(id) || replaced.contains(id);
+            write.key == key && write.op == Op::Put(None) && write.stamp >= self.ledger[last].stamp && !is_kept
+        };
+        let healthy = history.held.iter().filter(|(c, _)| !history.forgot.contains(c));
+        if let Some(id) = healthy.flat_map(|(_, held)| held.iter()).find(is_lost) {
+            return Err(format!("write {id} of key {key}, which a healthy cluster had, was lost"));
+        }
+        if is_lost(&last) && !history.two_restored {
+            return Err(format!("write {last} is the last one of key {key}, and was lost silently"));
+        }
+        if history.false_claims {
+            // A deleted key can return, and a conflict can look like an ordinary overwrite.
+            return Ok(());
+        }
+        // A value that a client has replaced or deleted must not return.
+        if let Some(now) = now.filter(|now| replaced.contains(&now.id)) {
+            return Err(format!("a deleted key came back: key {key} has write {}", now.id));
+        }
+        // If clocks differ, a later write can have a lower stamp. A second restore, or one while a link is
+        // missing, can bring back a write that the last writer did not know.
+        let excused = now.is_some_and(|now| now.id > last || history.often_restored);
+        if found != expected && !excused {
+            return Err(format!("the last write is missing: key {key} has {found:?} instead of {expected:?}"));
+        }
+        // Every other value has expired, was replaced by a write whose writer knew it, or is a listed conflict.
+        let mut explained: BTreeSet<Id> = conflicts.clone();
+        explained.extend(writes().filter(|id| self.ledger[*id].op != Op::Put(None)));
+        explained.extend(self.clusters.iter().filter_map(|c| c.items.get(&key)?.value).map(|value| value.id));
+        // The write that replaced a value may have been lost with the data of its cluster.
+        let was_replaced = |id: &Id| history.restored || self.ledger.iter().any(|write| write.over == Some(*id));
+        explained.extend(history.outdated.iter().filter(was_replaced));
+        let explained = closure(explained);
+        if let Some(id) = writes().find(|id| !explained.contains(id) && !history.two_restored) {
+            return Err(format!("write {id} of key {key} was lost silently; the last one is {last}"));
         }
         Ok(())
     }

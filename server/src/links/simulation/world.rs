@@ -1,11 +1,12 @@
-//! What happens to the simulated clusters: writes, crashes, wrong clocks, restores, and links that come and go.
+//! What happens to the simulated clusters: writes, crashes, wrong clocks, and links that come and go.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Lsn, Record, Value, shown};
+use super::accidents::{ACCIDENTS, Accident, History};
+use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Record, Value, shown};
 use super::rules::{Rule, Rules};
-use crate::links::merge::Seen;
+use crate::links::seen::{Ranges, Seen};
 use crate::service::stamps::item::{Origin, Stamp, Time};
 
 pub(super) const PLAIN: Range<Key> = 0..5;
@@ -93,15 +94,10 @@ pub(super) struct World {
     pub(super) pairs: &'static [(usize, usize)],
     pub(super) cut: BTreeSet<(usize, usize)>,
     pub(super) backups: Vec<(usize, Cluster)>,
-    /// What a restored cluster still has to read: the cluster, another one, and the LSN there.
-    pub(super) behind: Vec<(usize, usize, Lsn)>,
     pub(super) origins: Origin,
     pub(super) ledger: Vec<Write>,
-    pub(super) restored: bool,
-    /// Whether a cluster was restored for the second time, or while a link was missing.
-    pub(super) often_restored: bool,
-    /// Whether a cluster was restored while another restored one was still behind.
-    pub(super) two_restored: bool,
+    pub(super) history: History,
+    pub(super) accidents: &'static [Accident],
     pub(super) harsh: bool,
     pub(super) trace: bool,
     /// What a check has found before the end.
@@ -120,18 +116,18 @@ impl World {
     }
 
     /// Creates clusters with some data, and without links.
-    fn new(seed: u64, topology: usize, rules: Rules, trace: bool) -> Self {
+    pub(super) fn new(seed: u64, topology: usize, rules: Rules, trace: bool) -> Self {
         let (count, pairs) = (topology + 2, GROUPS[topology].1);
         let mut rng = Rng(seed);
         let clusters = (0..count).map(|c| {
             let origin = c as Origin + 1;
             let (links, logged) = (vec![None; count], (Seen::default(), vec![None; count]));
-            Cluster { origin, links, logged, lsn: 10, released: 10, ..Cluster::default() }
+            Cluster { origin, timeline: origin, links, logged, lsn: 10, released: 10, ..Cluster::default() }
         });
         let (clusters, skew) = (clusters.collect(), (0..count).map(|_| DAY - 30 + rng.below(60) as Time).collect());
-        let (cut, backups, behind, ledger) = (BTreeSet::new(), Vec::new(), Vec::new(), Vec::new());
+        let (cut, backups, history, ledger) = (BTreeSet::new(), Vec::new(), History::default(), Vec::new());
         let (now, origins, harsh) = (100, 100, !seed.is_multiple_of(4));
-        let (restored, often_restored, two_restored) = (false, false, false);
+        let accidents = if rules.allow_accidents() { ACCIDENTS[(seed / 4) as usize % ACCIDENTS.len()] } else { &[] };
         let mut world = Self {
             rules,
             rng,
@@ -141,12 +137,10 @@ impl World {
             pairs,
             cut,
             backups,
-            behind,
             origins,
             ledger,
-            restored,
-            often_restored,
-            two_restored,
+            history,
+            accidents,
             harsh,
             trace,
             violation: None,
@@ -155,6 +149,10 @@ impl World {
             let (c, key) = (world.rng.below(count), world.rng.below(PLAIN.end.into()) as Key);
             let op = world.rng.op(key);
             world.write_old(c, key, op);
+        }
+        if !accidents.is_empty() && !world.rng.one_in(4) {
+            // Most accidents hit a complete group.
+            (0..4 * pairs.len()).for_each(|_| world.link());
         }
         world
     }
@@ -175,7 +173,11 @@ impl World {
 
     /// A client writes to one cluster.
     pub(super) fn write(&mut self, c: usize, ops: &[(Key, Op)]) {
-        let (time, rules) = (self.tick(c), self.rules);
+        let (mut time, rules) = (self.tick(c), self.rules);
+        // Real times are too fine for a cluster that was set back to hit one of its forgotten stamps.
+        while self.ledger.iter().any(|write| write.stamp == Stamp(time, self.clusters[c].origin)) {
+            time = self.tick(c);
+        }
         let mut keys = BTreeSet::new();
         for (key, op) in ops {
             if !self.clusters[c].stamps {
@@ -196,6 +198,7 @@ impl World {
                 // The client gets an error.
                 Op::Add(_) if old.value.is_some_and(|value| value.is_text) => continue,
                 Op::Add(by) => {
+                    self.history.note_increment(&self.ledger, *key, &old, stamp);
                     match old.clone().incremented(now, stamp, by).filter(|_| rules.has(Rule::NumbersHaveParts)) {
                         Some(added) => (item, last) = (added, cluster.last.get(key).copied().unwrap_or(id)),
                         None => (item.value, item.expiry) = (value(shown(&old).unwrap_or(0) + by), old.expiry),
@@ -218,7 +221,8 @@ impl World {
             cluster.items.insert(*key, item);
             cluster.last.insert(*key, last);
             cluster.knows.insert(id);
-            cluster.own = time;
+            cluster.own = cluster.own.max(time);
+            self.history.held.entry(c).or_default().insert(id);
             keys.insert(*key);
             self.note(|| format!("cluster {c}: key {key} {op:?} is write {id}, {stamp:?}"));
         }
@@ -247,7 +251,11 @@ impl World {
         }
     }
 
-    fn is_link_missing(&self) -> bool {
+    pub(super) fn is_cut(&self, a: usize, b: usize) -> bool {
+        self.cut.contains(&(a.min(b), a.max(b)))
+    }
+
+    pub(super) fn is_link_missing(&self) -> bool {
         self.pairs.iter().any(|(a, b)| self.clusters[*a].links[*b].is_none())
     }
 
@@ -281,15 +289,19 @@ impl World {
             // All values from before the first link get the same stamp. `a` does not have to write them again.
             self.origins += 1;
             let cluster = &mut self.clusters[a];
-            cluster.seen = Seen::all_keys(self.origins, OLD.0);
+            (cluster.old_origin, cluster.seen.writes) = (self.origins, Ranges::all_keys(self.origins, OLD.0));
             cluster.items.values_mut().for_each(|item| item.stamp = Stamp(OLD.0, self.origins));
         }
         if new && self.rules.has(Rule::JoinWithoutData) {
             self.origins += 1;
             let (links, logged) = (vec![None; n], (Seen::default(), vec![None; n]));
             let Cluster { lsn, commit, .. } = self.clusters[b];
-            self.clusters[b] =
-                Cluster { origin: self.origins, lsn, released: lsn, commit, links, logged, ..Cluster::default() };
+            let (origin, timeline, old_origin) = (self.origins, self.origins, self.clusters[a].old_origin);
+            let empty = Cluster { lsn, released: lsn, commit, links, logged, ..Cluster::default() };
+            self.clusters[b] = Cluster { origin, timeline, old_origin, ..empty };
+            self.history.held.remove(&b);
+            // It may have been the only one to have what another cluster has forgotten.
+            self.history.two_restored |= self.history.false_claims;
         }
         for (d, s) in [(b, a), (a, b)] {
             // Without a position, it starts with a comparison.
@@ -302,7 +314,7 @@ impl World {
         self.note(|| format!("cluster {b} is linked to {a}, new: {new}"));
     }
 
-    fn unlink(&mut self, a: usize, b: usize) {
+    pub(super) fn unlink(&mut self, a: usize, b: usize) {
         for (a, b) in [(a, b), (b, a)] {
             let cluster = &mut self.clusters[a];
             (cluster.links[b], cluster.logged.1[b]) = (None, None);
@@ -311,34 +323,21 @@ impl World {
         self.note(|| format!("clusters {a} and {b} are not linked"));
     }
 
-    /// Replaces the data of a cluster with a backup.
-    fn restore(&mut self, c: usize, mut new: Cluster) {
-        (new.lsn, new.released) = (new.lsn + 1_000_000, new.lsn + 1_000_000);
-        new.log.clear();
-        if self.rules.has(Rule::NewOrigin) {
-            new.seen = new.with_own(&new.seen);
-            self.origins += 1;
-            (new.origin, new.own) = (self.origins, 0);
-        }
-        new.links.iter_mut().flatten().for_each(|l| l.must_report = true);
-        new.logged = (new.seen.clone(), new.links.clone());
-        self.often_restored |= self.restored || self.is_link_missing();
-        (self.clusters[c], self.restored) = (new, true);
-        // Links that are newer than the backup, or were removed since.
-        for s in 0..self.clusters.len() {
-            if self.clusters[c].links[s].is_some() != self.clusters[s].links[c].is_some() {
-                self.unlink(c, s);
-            }
-        }
-        self.note(|| format!("cluster {c} is restored, origin {}", self.clusters[c].origin));
-    }
-
     fn step(&mut self) {
         self.now += 1 + self.rng.below(20) as Time;
         if self.is_link_missing() && self.rng.one_in(15) {
             self.link();
         }
         let (c, other) = (self.rng.below(self.clusters.len()), self.rng.below(self.clusters.len()));
+        if !self.accidents.is_empty() {
+            match self.rng.below(if self.harsh { 60 } else { 100 }) {
+                0..3 => return self.accident(c),
+                3..5 => return self.back_up(c),
+                // An accident needs links that have caught up to do harm.
+                5..11 => return self.exchange(),
+                _ => {}
+            }
+        }
         // Most worlds have more restores, and more comparisons that these interrupt.
         let disaster = self.harsh && self.rng.one_in(12);
         match if disaster { 94 + self.rng.below(4) } else { self.rng.below(100) } {
@@ -348,6 +347,7 @@ impl World {
                 let ops: Vec<_> = keys.map(|key| (key, self.rng.op(key))).collect();
                 self.write(c, &ops);
             }
+            35 if self.rules.allow_accidents() => self.check(c, other),
             35..80 => {
                 let count = 1 + self.rng.below(6);
                 self.follow(c, other, count);
@@ -356,31 +356,9 @@ impl World {
             86..89 if c != other => _ = self.cut.insert((c.min(other), c.max(other))),
             89..92 => self.cut.clear(),
             92..94 => self.clusters[c].crash(),
-            94 => {
-                // The log is no longer kept for links that are behind.
-                self.clusters[c].released = self.clusters[c].lsn;
-                self.clusters[c].log.clear();
-            }
-            95..97 => {
-                let mut backup = self.clusters[c].clone();
-                backup.crash();
-                self.backups.push((c, backup));
-            }
-            97 if self.harsh || self.rng.one_in(3) => {
-                let clusters = &self.clusters;
-                self.behind.retain(|(d, s, lsn)| {
-                    let link = clusters[*d].links[*s].as_ref();
-                    *d != c && link.is_some_and(|l| l.reached < KEYS || l.at < *lsn)
-                });
-                let of: Vec<_> = self.backups.iter().filter(|(of, _)| *of == c).map(|(_, b)| b).collect();
-                if !of.is_empty() {
-                    let backup = of[self.rng.below(of.len())].clone();
-                    let linked = (0..clusters.len()).filter(|s| backup.links[*s].is_some());
-                    self.two_restored |= !self.behind.is_empty();
-                    self.behind.extend(linked.map(|s| (c, s, clusters[s].lsn)));
-                    self.restore(c, backup);
-                }
-            }
+            94 => self.clusters[c].release_log(),
+            95..97 => self.back_up(c),
+            97 if self.harsh || self.rng.one_in(3) => self.restore(c),
             98 => {
                 // Mostly small errors, sometimes a whole day.
                 let error = if self.rng.one_in(4) { 2 * DAY } else { 60 };

@@ -9,20 +9,40 @@ use super::{Alarm, Events, MISSING_AFTER};
 use crate::events::Kind;
 use crate::overview::links::{compared_keys, name};
 
-/// What was reported about each link: that it is down, and that it compares.
+/// Minimum time between two events about the conflicts of a link.
+const CONFLICTS_EVERY: Duration = Duration::from_secs(60);
+
+/// What was reported about each link.
 #[derive(Debug, Default)]
-pub(super) struct Links(BTreeMap<String, [Alarm; 2]>);
+pub(super) struct Links {
+    /// That it is down, and that it compares.
+    alarms: BTreeMap<String, [Alarm; 2]>,
+    /// The number of its conflicts, and when. Like that number, this outlasts the role.
+    conflicts: BTreeMap<String, (u64, Option<Duration>)>,
+}
 
 impl Links {
     pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
         if s.role != "primary" {
-            self.0.clear();
+            self.alarms.clear();
         }
         let Some(all) = &s.links else { return };
-        self.0.retain(|known, _| all.links.iter().any(|link| name(link.cluster.as_ref()) == known));
+        let exists = |known: &String| all.links.iter().any(|link| name(link.cluster.as_ref()) == known);
+        self.alarms.retain(|known, _| exists(known));
+        self.conflicts.retain(|known, _| exists(known));
         for link @ LinkStatus { state, last_error, comparison, .. } in &all.links {
             let there = name(link.cluster.as_ref());
-            let [down, compares] = self.0.entry(there.to_owned()).or_default();
+            let (reported, at) = self.conflicts.entry(there.to_owned()).or_default();
+            // A link that was created again counts from 0.
+            *reported = link.conflicts.min(*reported);
+            if link.conflicts > *reported && at.is_none_or(|at| now.saturating_sub(at) >= CONFLICTS_EVERY) {
+                let new = link.conflicts - *reported;
+                let text =
+                    format!("new conflicts with {there}: {new}; `mainstay link conflicts` lists the values that lost");
+                out.push((Kind::LinkConflicts, text));
+                (*reported, *at) = (link.conflicts, Some(now));
+            }
+            let [down, compares] = self.alarms.entry(there.to_owned()).or_default();
             match down.update(state == "down", now, MISSING_AFTER) {
                 Some(true) => out.push((Kind::LinkLost, format!("the link to {there} is down: {last_error}"))),
                 Some(false) => out.push((Kind::LinkReturned, format!("the link to {there} works again"))),

@@ -1,23 +1,59 @@
 //! Connections to other clusters. They check the other cluster's certificate with its own CA, and present none.
 
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use http_body_util::BodyExt;
 use mainstay_client::{Tls, tls_failure};
-use mainstay_proto::v1::ErrorDetail;
 use mainstay_proto::v1::links_client::LinksClient;
+use mainstay_proto::v1::{ErrorDetail, LinkContact};
 use prost::Message;
+use tokio::sync::Notify;
 use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use super::MESSAGE_BYTES_MAX;
 use crate::service::{Class, Code, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of addresses that one round learns from the nodes that it asks.
+const NAMED_MAX: usize = 2;
 /// Number of bytes that can be on their way. With a delay of 100 ms, a link can copy 80 MiB a second.
 const WINDOW_BYTES: u32 = 8 << 20;
 
+/// A connection that tells when a piece of an answer arrives. On a slow line, a whole message can take minutes.
+#[derive(Clone, Debug)]
+pub(super) struct Line {
+    channel: Channel,
+    progress: Arc<Notify>,
+}
+
+impl Service<Request<Body>> for Line {
+    type Response = Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let (response, progress) = (self.channel.call(request), Arc::clone(&self.progress));
+        let note = move |frame| {
+            progress.notify_one();
+            frame
+        };
+        Box::pin(async move { Ok(response.await?.map(|body| Body::new(body.map_frame(note)))) })
+    }
+}
+
 /// Returns a client for one node. `ca` is empty if the cluster does not use TLS.
-pub(super) fn dial(address: &str, ca: &[u8]) -> Result<LinksClient<Channel>, Failure> {
+pub(super) fn dial(address: &str, ca: &[u8], progress: Arc<Notify>) -> Result<LinksClient<Line>, Failure> {
     let failed = |e| Failure::bad(format!("cannot connect to {address}: {:#}", anyhow::Error::new(e)));
     let scheme = if ca.is_empty() { "http" } else { "https" };
     let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(failed)?;
@@ -27,13 +63,14 @@ pub(super) fn dial(address: &str, ca: &[u8]) -> Result<LinksClient<Channel>, Fai
     }
     let channel = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(Duration::from_secs(1))
+        // The answer to a ping waits behind all data, so send one only when nothing arrives.
+        .http2_keep_alive_interval(Duration::from_secs(3))
         .keep_alive_timeout(Duration::from_secs(4))
         .tcp_nodelay(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .connect_lazy();
-    Ok(LinksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    Ok(LinksClient::new(Line { channel, progress }).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Converts the error of a call. Its code is `NotPrimary` if the node is not the primary.
@@ -55,7 +92,16 @@ pub(super) fn failure(address: &str, status: &Status) -> Failure {
             causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
         }
     };
-    Failure::new(code, class, format!("{address}: {why}"))
+    Failure { primary: detail.primary, ..Failure::new(code, class, format!("{address}: {why}")) }
+}
+
+/// Adds the primary that a node has named to the addresses of one round, because it may be a new member. Addresses that an
+/// operator has chosen stay as they are.
+pub(super) fn add_primary(addresses: &mut Vec<String>, contact: &LinkContact, failure: &Failure) {
+    let is_new = !failure.primary.is_empty() && !addresses.contains(&failure.primary);
+    if is_new && !contact.fixed_addresses && addresses.len() < contact.addresses.len() + NAMED_MAX {
+        addresses.push(failure.primary.clone());
+    }
 }
 
 /// The failure of a call that has taken too long.

@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, StreamExt, stream};
 use mainstay_proto::v1::follow_request::Request;
-use mainstay_proto::v1::{FollowReport, FollowRequest, FollowResponse};
-use tokio::sync::mpsc;
+use mainstay_proto::v1::{FollowReport, FollowRequest, FollowResponse, FollowStart, KeyDigests};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
-use super::dial::{dial, failure, more_telling, no_answer};
+use super::dial::{add_primary, dial, failure, more_telling, no_answer};
 use crate::links::{Copier, Links};
 use crate::service::{Class, Code, Failure};
 
@@ -26,7 +26,9 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const JOIN_TIME: Duration = Duration::from_secs(5);
 /// Maximum time until a node accepts a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time between two messages. A broken connection is noticed earlier, but a node may hang on its disk.
+/// Maximum time between two reports. They keep the call alive while the other cluster's pings wait behind a large message.
+const REPORT_EVERY: Duration = Duration::from_millis(500);
+/// Maximum time in which nothing arrives. A broken connection is noticed earlier, but a node may hang on its disk.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Copies from all linked clusters whenever this node is the primary, until `end` is canceled.
@@ -63,19 +65,22 @@ async fn follow(links: Arc<Links>, id: u64) {
         }
     };
     let name = copier.link().cluster().name;
-    let (mut first, began) = (0, Instant::now());
+    let (mut last, began) = (String::new(), Instant::now());
     loop {
-        let addresses = copier.link().contact.addresses.clone();
-        let mut worst = None;
-        for (number, address) in addresses.iter().enumerate().cycle().skip(first).take(addresses.len()) {
-            let ended = match Call::open(&mut copier, address).await {
+        let mut addresses = copier.link().contact.addresses.clone();
+        let first = addresses.iter().position(|address| *address == last).unwrap_or(0);
+        addresses.rotate_left(first);
+        let (mut tried, mut worst) = (0, None);
+        while let Some(address) = addresses.get(tried).cloned() {
+            let ended = match Call::open(&mut copier, &address).await {
                 Ok(call) => {
                     tracing::info!(link = name, address, "reading from a linked cluster");
-                    first = number;
+                    last.clone_from(&address);
                     call.copy(&mut copier).await
                 }
                 Err(failure) => {
-                    worst = Some(more_telling(worst, failure));
+                    add_primary(&mut addresses, &copier.link().contact, &failure);
+                    (worst, tried) = (Some(more_telling(worst, failure)), tried + 1);
                     continue;
                 }
             };
@@ -93,25 +98,48 @@ async fn follow(links: Arc<Links>, id: u64) {
     }
 }
 
+/// Returns the requests of a call. They end when the senders are dropped.
+fn requests(
+    start: FollowStart,
+    reports: watch::Receiver<FollowReport>,
+    digests: mpsc::Receiver<KeyDigests>,
+) -> impl Stream<Item = FollowRequest> {
+    let next = |(mut reports, mut digests): (watch::Receiver<FollowReport>, mpsc::Receiver<KeyDigests>)| async {
+        let request = tokio::select! {
+            digests = digests.recv() => Request::Digests(digests?),
+            changed = timeout(REPORT_EVERY, reports.changed()) => {
+                changed.unwrap_or(Ok(())).ok()?;
+                Request::Report(*reports.borrow_and_update())
+            }
+        };
+        Some((request, (reports, digests)))
+    };
+    let all = stream::iter([Request::Start(start)]).chain(stream::unfold((reports, digests), next));
+    all.map(|request| FollowRequest { request: Some(request) })
+}
+
 /// A call that the other cluster has accepted.
 struct Call<'a> {
     address: &'a str,
-    requests: mpsc::Sender<FollowRequest>,
+    report: watch::Sender<FollowReport>,
+    digests: mpsc::Sender<KeyDigests>,
+    progress: Arc<Notify>,
     messages: Streaming<FollowResponse>,
     first: Option<FollowResponse>,
 }
 
 impl<'a> Call<'a> {
     async fn open(copier: &mut Copier, address: &'a str) -> Result<Self, Failure> {
-        let (requests, rx) = mpsc::channel(8);
-        let _ = requests.try_send(FollowRequest { request: Some(Request::Start(copier.begin_call())) });
-        let mut request = tonic::Request::new(ReceiverStream::new(rx));
+        let (report, (digests, questions)) = (watch::Sender::default(), mpsc::channel(1));
+        let mut request = tonic::Request::new(requests(copier.begin_call()?, report.subscribe(), questions));
+        let progress = Arc::new(Notify::new());
         let link = copier.link();
         let token = format!("Bearer {}", link.token).parse().map_err(|_| Failure::bad("the token is malformed"))?;
         request.metadata_mut().insert("authorization", token);
-        let opened = timeout(CALL_TIMEOUT, dial(address, &link.contact.ca)?.follow(request)).await;
+        let opened =
+            timeout(CALL_TIMEOUT, dial(address, &link.contact.ca, Arc::clone(&progress))?.follow(request)).await;
         let messages = opened.map_err(|_| no_answer(address))?.map_err(|s| failure(address, &s))?.into_inner();
-        let mut call = Self { address, requests, messages, first: None };
+        let mut call = Self { address, report, digests, progress, messages, first: None };
         call.first = Some(call.next().await?);
         Ok(call)
     }
@@ -121,27 +149,26 @@ impl<'a> Call<'a> {
             return Ok(first);
         }
         let address = self.address;
-        let message = timeout(SILENCE_MAX, self.messages.message()).await.map_err(|_| no_answer(address))?;
+        let silence = async { while timeout(SILENCE_MAX, self.progress.notified()).await.is_ok() {} };
+        let message = tokio::select! {
+            biased;
+            message = self.messages.message() => message,
+            () = silence => return Err(no_answer(address)),
+        };
         let ended = || Failure::new(Code::NotReady, Class::NotExecuted, format!("{address} has ended the call"));
         message.map_err(|status| failure(address, &status))?.ok_or_else(ended)
     }
 
-    /// Copies until the call fails, or an operator asks for a comparison.
+    /// Copies until the call fails, or the copier needs a new one.
     async fn copy(mut self, copier: &mut Copier) -> Result<(), Failure> {
         let name = copier.link().cluster().name;
-        let mut reported = FollowReport::default();
         loop {
             let has_room = copier.has_room();
             let message = tokio::select! {
                 biased;
                 report = copier.committed() => {
                     let report = report?;
-                    // The other cluster may be waiting for this one to read, so do not wait for it. The next report replaces
-                    // this one. One place stays free for a comparison.
-                    if report != reported && self.requests.capacity() > 1 {
-                        reported = report;
-                        let _ = self.requests.try_send(FollowRequest { request: Some(Request::Report(report)) });
-                    }
+                    self.report.send_if_modified(|last| std::mem::replace(last, report) != report);
                     continue;
                 }
                 message = self.next(), if has_room => message?,
@@ -150,16 +177,14 @@ impl<'a> Call<'a> {
             if message.restart {
                 tracing::info!(link = name, "comparing all keys with a linked cluster");
             }
-            copier.merge_message(message).await?;
+            if !copier.merge_message(message).await? {
+                return Ok(());
+            }
             if was_comparing && !copier.is_comparing() {
                 tracing::info!(link = name, "compared all keys with a linked cluster");
             }
-            if copier.wants_comparison() {
-                return Ok(());
-            }
             if let Some(digests) = copier.next_digests()? {
-                let request = FollowRequest { request: Some(Request::Digests(digests)) };
-                self.requests.try_send(request).map_err(|_| no_answer(self.address))?;
+                self.digests.try_send(digests).map_err(|_| no_answer(self.address))?;
             }
         }
     }

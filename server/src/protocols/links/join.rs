@@ -2,6 +2,7 @@
 //!
 //! The joining cluster first asks without changing anything, so that a refusal does not use up the invitation.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_proto::v1::{
@@ -9,9 +10,10 @@ use mainstay_proto::v1::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::dial::{dial, failure, more_telling, no_answer};
+use super::dial::{add_primary, dial, failure, more_telling, no_answer};
 use super::{ACCEPT_BYTES_MAX, LinksApi};
 use crate::access::{Role, secret};
+use crate::overview::links::tls_differs;
 use crate::service::{Class, Code, Failure};
 
 /// Maximum time to look for the primary of the inviting cluster, and to wait for one of its answers.
@@ -23,19 +25,23 @@ fn user_of(cluster: &str) -> String {
 }
 
 async fn accept_at(address: &str, ca: &[u8], request: AcceptRequest) -> Result<AcceptResponse, Failure> {
-    let answer = timeout(PATIENCE, dial(address, ca)?.accept(request)).await.map_err(|_| no_answer(address))?;
+    let answer =
+        timeout(PATIENCE, dial(address, ca, Arc::default())?.accept(request)).await.map_err(|_| no_answer(address))?;
     answer.map(tonic::Response::into_inner).map_err(|status| failure(address, &status))
 }
 
 /// Sends a request that changes nothing to the primary of a cluster. Returns its address and its answer.
-async fn ask<'a>(cluster: &'a LinkContact, request: &AcceptRequest) -> Result<(&'a str, AcceptResponse), Failure> {
+async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<(String, AcceptResponse), Failure> {
     let end = Instant::now() + PATIENCE;
     loop {
-        let mut worst = None;
-        for address in &cluster.addresses {
-            match accept_at(address, &cluster.ca, request.clone()).await {
+        let (mut addresses, mut tried, mut worst) = (cluster.addresses.clone(), 0, None);
+        while let Some(address) = addresses.get(tried).cloned() {
+            match accept_at(&address, &cluster.ca, request.clone()).await {
                 Ok(answer) => return Ok((address, answer)),
-                Err(failure) => worst = Some(more_telling(worst, failure)),
+                Err(failure) => {
+                    add_primary(&mut addresses, cluster, &failure);
+                    (worst, tried) = (Some(more_telling(worst, failure)), tried + 1);
+                }
             }
         }
         let worst = worst.unwrap_or_else(|| Failure::bad("it has no address"));
@@ -90,6 +96,13 @@ impl LinksApi {
         Ok(Invitation { contact: Some(contact), secret, expires_us: expiry.0 })
     }
 
+    fn warn_of_plain_text(&self, link: &str, other: Option<&LinkContact>) {
+        if let Some(text) = tls_differs(link, self.node.tls.is_some(), other.is_some_and(|other| !other.ca.is_empty()))
+        {
+            tracing::warn!("{text}");
+        }
+    }
+
     /// The part of the inviting cluster.
     pub(super) async fn redeem(&self, request: AcceptRequest) -> Result<AcceptResponse, Failure> {
         let links = &self.node.links;
@@ -101,6 +114,7 @@ impl LinksApi {
             answer = links.accept_link(&request).await?;
             answer.token = self.create_user(name).await?;
             tracing::info!(link = name, "a cluster has joined with an invitation");
+            self.warn_of_plain_text(name, request.contact.as_ref());
         }
         Ok(answer)
     }
@@ -121,13 +135,14 @@ impl LinksApi {
         let token = self.create_user(&inviter.name).await?;
         let accept = AcceptRequest { contact: Some(own), dry_run: false, token, link_id, ..question };
         let store = async {
-            let accepted = accept_at(address, &contact.ca, accept).await?;
+            let accepted = accept_at(&address, &contact.ca, accept).await?;
             links.join_link(&plan, contact.clone(), accepted.token).await
         };
         store.await.map_err(|failure| {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");
             Failure::new(Code::Indeterminate, Class::Indeterminate, text)
         })?;
+        self.warn_of_plain_text(&inviter.name, Some(&contact));
         Ok(JoinLinkResponse { link: inviter.name, kept_data: plan.keeps_data })
     }
 }

@@ -61,7 +61,8 @@ impl v1::links_server::Links for LinksApi {
     }
 
     async fn list_links(&self, _: Request<v1::ListLinksRequest>) -> Answer<v1::ListLinksResponse> {
-        answer(self.node.links.list_links().await)
+        let uses_tls = self.node.tls.is_some();
+        answer(self.node.links.list_links().await.map(|all| v1::ListLinksResponse { uses_tls, ..all }))
     }
 
     async fn remove_link(&self, request: Request<v1::RemoveLinkRequest>) -> Answer<v1::RemoveLinkResponse> {

@@ -8,16 +8,19 @@ use mainstay_engine::batch::{Batch, Keyspace, Op};
 use mainstay_engine::store::Newest;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Error, Lsn, Result};
+use mainstay_engine::{CommitTs, Error, Lsn, Result};
 
 use super::Clock;
 use super::encoding::{self, Item, ItemReader, LEASED_FIELD, put_marker, stamp_field, stamp_of};
-use super::item::Stamp;
 use crate::service::expiry::{INDEX_PREFIX, put_value};
 use crate::service::system_keys::SystemKey;
 
 /// Maximum number of keys that the range deletes of one write remove. Each needs a marker, and other writes wait meanwhile.
 pub(super) const RANGE_KEYS_MAX: usize = 10_000;
+
+/// A cluster without links leaves markers for only this many keys of a write. No cluster waits for them, but their removal
+/// shows one that is linked again that it has missed deletes.
+const UNLINKED_MARKERS: usize = 16;
 
 pub(super) const fn keyspace(op: &Op<'_>) -> Keyspace {
     let (Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. }) = op;
@@ -25,7 +28,9 @@ pub(super) const fn keyspace(op: &Op<'_>) -> Keyspace {
 }
 
 /// Returns a batch with stamps and markers, or `None` if it deletes ranges and there is no view, or they have too many keys.
-pub(super) fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Result<Option<Batch>> {
+pub(super) fn stamped(batch: &Batch, clock: Clock, now: CommitTs, view: Option<&View>) -> Result<Option<Batch>> {
+    let stamp = clock.stamp(now);
+    let mut markers_left = if clock.has_links { usize::MAX } else { UNLINKED_MARKERS };
     let field = stamp_field(stamp);
     // A write with a lease checks that the lease exists, so it is a transaction.
     let leased = if view.is_some() { leased_keys(batch)? } else { BTreeSet::new() };
@@ -54,7 +59,8 @@ pub(super) fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Resul
             }
             Op::Delete { keyspace, key } => {
                 stamped.delete_in(keyspace, key)?;
-                if keyspace == Keyspace::USER {
+                if keyspace == Keyspace::USER && markers_left > 0 {
+                    markers_left -= 1;
                     put_marker(&mut stamped, key, stamp)?;
                 }
             }
@@ -67,8 +73,8 @@ pub(super) fn stamped(batch: &Batch, stamp: Stamp, view: Option<&View>) -> Resul
                 let stored = view.with_expired().scan(keyspace, start, end, false).map(|entry| entry.map(|e| e.key));
                 let just_put =
                     put.range(start..).take_while(|key| end.is_empty() || **key < end).map(|k| Ok(k.to_vec()));
-                for key in stored.chain(just_put) {
-                    in_ranges += 1;
+                for key in stored.chain(just_put).take(markers_left) {
+                    (in_ranges, markers_left) = (in_ranges + 1, markers_left - 1);
                     if in_ranges > RANGE_KEYS_MAX {
                         return Ok(None);
                     }

@@ -4,8 +4,12 @@ use std::collections::BTreeMap;
 
 /// Microseconds on the link clock: a commit timestamp, plus how far the fastest clock of the group is ahead.
 pub(crate) type Time = u64;
-/// Names a cluster between two restores.
+/// Names a cluster until it may have forgotten some of its writes.
 pub(crate) type Origin = u32;
+
+/// An increment adds no part to a number that has this many. The metadata of a value has room for four times as many, which
+/// other clusters may add at the same time.
+const PARTS_MAX: usize = 32;
 
 /// When and where a version was written. The default stands for "no value was written".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +73,9 @@ impl<V: Clone> Item<V> {
             Some(expiry) if expiry > now => return None,
             Some(_) => self.value = None,
             None => {}
+        }
+        if self.parts.len() >= PARTS_MAX && !self.parts.contains_key(&origin) {
+            return None;
         }
         let part = self.parts.entry(origin).or_insert(Part { sum: 0, first: time, last: time });
         (part.sum, part.last) = (part.sum.checked_add(by)?, time);

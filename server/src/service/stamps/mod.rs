@@ -10,6 +10,7 @@ pub(crate) mod state;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store};
@@ -17,6 +18,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Result};
 use mainstay_proto::v1::LinkState;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 
 use super::{Abort, Class, Code, Failure};
 use apply::{RANGE_KEYS_MAX, keyspace, stamped};
@@ -24,12 +26,16 @@ pub(super) use apply::{add_part, mark_expired};
 use item::{Origin, Stamp};
 use state::STATE;
 
+/// Maximum time that a cluster whose nodes have all started waits until the linked clusters confirm its log.
+pub(crate) const CONFIRM_TIME: Duration = Duration::from_secs(2);
+
 /// What a cluster needs to make stamps.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     origin: Origin,
     ahead: u64,
     old_origin: Origin,
+    has_links: bool,
 }
 
 impl Clock {
@@ -45,6 +51,8 @@ enum Mode {
     Stamped(Clock),
     Joining,
     Restored,
+    /// The origin is not trusted yet.
+    Starting,
 }
 
 /// The [`Mode`] of the newest state, so that writes need not read it.
@@ -63,11 +71,14 @@ pub(crate) struct Stamps {
     joined_at: AtomicU64,
     /// The LSN of the last record with which this node began to join. Until `joined_at` reaches it, reads look up the state.
     joins_at: AtomicU64,
+    /// Whether this node knows that the cluster has all writes of its origin. The disks may have been set back.
+    is_trusted: watch::Sender<bool>,
 }
 
 impl Default for Stamps {
     fn default() -> Self {
-        Self { cached: Mutex::default(), joined_at: AtomicU64::new(0), joins_at: AtomicU64::new(1) }
+        let (joined_at, joins_at) = (AtomicU64::new(0), AtomicU64::new(1));
+        Self { cached: Mutex::default(), joined_at, joins_at, is_trusted: watch::Sender::new(false) }
     }
 }
 
@@ -80,7 +91,7 @@ impl Stamps {
         self.cached().mode.filter(|(of, _)| *of == epoch).map(|(_, mode)| mode)
     }
 
-    /// Every transaction that changes the origin, `ahead` or `joining` must call this.
+    /// Every transaction that changes the origin, `ahead`, `joining` or the links must call this.
     pub(crate) fn forget_mode(&self, newest: &Newest) {
         let mut cached = self.cached();
         *cached = Cached { mode: None, valid_from: cached.valid_from.max(newest.view().lsn().next()) };
@@ -94,7 +105,10 @@ impl Stamps {
             None => Mode::Unchanged,
             Some(state) if state::is_restored(&state, store.identity()) => Mode::Restored,
             Some(state) if state.joining => Mode::Joining,
-            Some(s) => Mode::Stamped(Clock { origin: s.origin, ahead: s.ahead_us, old_origin: s.old_origin }),
+            Some(state) if !state.linked.is_empty() && !self.is_trusted() => return Ok(Mode::Starting),
+            Some(LinkState { origin, ahead_us, old_origin, linked, .. }) => {
+                Mode::Stamped(Clock { origin, ahead: ahead_us, old_origin, has_links: !linked.is_empty() })
+            }
         };
         let mut cached = self.cached();
         if newest.view().lsn() >= cached.valid_from {
@@ -113,17 +127,24 @@ impl Stamps {
     ) -> Result<Option<Cow<'a, Batch>>> {
         match self.cached_mode(epoch) {
             Some(Mode::Unchanged) => Ok(Some(Cow::Borrowed(batch))),
-            Some(Mode::Stamped(clock)) => Ok(stamped(batch, clock.stamp(now), None)?.map(Cow::Owned)),
+            Some(Mode::Stamped(clock)) => Ok(stamped(batch, clock, now, None)?.map(Cow::Owned)),
             _ => Ok(None),
         }
     }
 
     /// Returns the clock for the stamps of a transaction, if its writes get some.
-    pub(super) fn clock(&self, store: &Store, epoch: Epoch, newest: &Newest) -> Result<Option<Clock>> {
-        Ok(match self.mode(store, epoch, newest)? {
-            Mode::Stamped(clock) => Some(clock),
-            _ => None,
-        })
+    pub(super) fn clock(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        newest: &Newest,
+    ) -> std::result::Result<Option<Clock>, Abort> {
+        match self.mode(store, epoch, newest)? {
+            Mode::Stamped(clock) => Ok(Some(clock)),
+            // This can end before the batch gets its stamps.
+            Mode::Starting => Err(Abort::Refused(just_started())),
+            _ => Ok(None),
+        }
     }
 
     /// Adds stamps and markers to the batch of a transaction, if the cluster needs them.
@@ -139,7 +160,8 @@ impl Stamps {
             _ if !batch.iter().any(|op| keyspace(&op) == Keyspace::USER) => Ok(batch),
             Mode::Joining => Err(Abort::Refused(still_joining())),
             Mode::Restored => Err(Abort::Refused(just_restored())),
-            Mode::Stamped(clock) => stamped(&batch, clock.stamp(newest.time()), Some(newest.view()))?.ok_or_else(|| {
+            Mode::Starting => Err(Abort::Refused(just_started())),
+            Mode::Stamped(clock) => stamped(&batch, clock, newest.time(), Some(newest.view()))?.ok_or_else(|| {
                 let text = format!(
                     "in a linked cluster, one write can delete at most {RANGE_KEYS_MAX} keys by range or prefix; delete \
                      smaller ranges"
@@ -147,6 +169,32 @@ impl Stamps {
                 Abort::Refused(Failure::new(Code::Limit, Class::NeverRetry, text))
             }),
         }
+    }
+
+    pub(crate) fn is_trusted(&self) -> bool {
+        *self.is_trusted.borrow()
+    }
+
+    /// Notes that the cluster has all writes of its origin.
+    pub(crate) fn trust(&self) {
+        self.is_trusted.send_if_modified(|is_trusted| !std::mem::replace(is_trusted, true));
+    }
+
+    /// Waits for [`Self::trust`].
+    pub(crate) async fn until_trusted(&self) -> std::result::Result<(), Failure> {
+        if self.is_trusted() {
+            return Ok(());
+        }
+        let mut is_trusted = self.is_trusted.subscribe();
+        let trusted = tokio::time::timeout(CONFIRM_TIME * 2, is_trusted.wait_for(|is_trusted| *is_trusted)).await;
+        if trusted.is_ok() { Ok(()) } else { Err(just_started()) }
+    }
+
+    /// Holds back a write while a linked cluster is starting, because it would be refused.
+    pub(super) async fn until_started(&self, store: &Store) -> std::result::Result<(), Failure> {
+        let has_links =
+            || matches!(state::get::<LinkState>(&store.view(), &STATE), Ok(Some(s)) if !s.linked.is_empty());
+        if !self.is_trusted() && has_links() { self.until_trusted().await } else { Ok(()) }
     }
 
     /// The transaction that begins a join must call this.
@@ -170,6 +218,11 @@ impl Stamps {
 /// The failure of a call to a cluster that does not have the data of its group yet.
 pub(crate) fn still_joining() -> Failure {
     let text = "the cluster is joining a linked cluster, and does not have all data yet; try again later";
+    Failure::new(Code::NotReady, Class::NotExecuted, text)
+}
+
+fn just_started() -> Failure {
+    let text = "the cluster has just started, and is checking its log with the linked clusters; try again shortly";
     Failure::new(Code::NotReady, Class::NotExecuted, text)
 }
 

@@ -22,9 +22,14 @@ pub(crate) fn get<T: Message + Default>(view: &View, key: &[u8]) -> Result<Optio
     view.get_with(Keyspace::SYSTEM, key, |_, envelope| decode(envelope))?.transpose()
 }
 
-/// Whether the data was restored since the cluster drew its origin. It must draw a new one before it writes or sends anything,
-/// because it may have forgotten some of its own writes.
+/// Whether a restored cluster is not ready to write or send anything.
 pub(crate) fn is_restored(state: &LinkState, identity: Identity) -> bool {
+    has_forked(state, identity) || state.unstamped_after != 0
+}
+
+/// Whether the data was restored since the cluster drew its origin. It needs a new one, because it may have forgotten some of
+/// its own writes.
+pub(crate) fn has_forked(state: &LinkState, identity: Identity) -> bool {
     state.timeline != identity.timeline.0 || !is_of(state, identity)
 }
 

@@ -163,6 +163,9 @@ impl Service {
         };
         let ready = async {
             let (store, epoch) = self.until_writable().await?;
+            if demands.iter().any(|demand| demand.source == Source::Client) {
+                self.stamps.until_started(store).await?;
+            }
             // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
             let delay = store.pace(bytes(|_| true));
             if !delay.is_zero() {

@@ -1,9 +1,11 @@
 //! Clusters compare their keys when the log does not help: after a long outage, a restore, or a start from a backup.
 
-use mainstay_client::Write;
+use std::path::Path;
+
+use mainstay_client::{ReadOptions, Write};
 
 use super::{Data, Region, cut, data, link, reconnect, settle};
-use crate::support::{Cluster, Scratch, json, mainstay, until};
+use crate::support::{BINARY, Cluster, Scratch, json, mainstay, until};
 
 /// Writes more keys than one page of a comparison has.
 async fn fill(region: &Region) -> Data {
@@ -16,13 +18,21 @@ async fn fill(region: &Region) -> Data {
     data
 }
 
-async fn with_repository(name: &'static str) -> Region {
-    let region =
-        Region::start(name, |scratch| Cluster::new(scratch, 1, "quorum", &["--repository", &scratch.bucket()])).await;
+pub(super) async fn with_repository(name: &'static str, binary: impl AsRef<Path>) -> Region {
+    let region = Region::start(name, |scratch| {
+        let mut cluster = Cluster::new(scratch, 1, "quorum", &["--repository", &scratch.bucket()]);
+        cluster.node(1).binary = binary.as_ref().into();
+        cluster
+    })
+    .await;
     let list =
         || async { mainstay(&["backup", "list", "--repository", &region.scratch.bucket(), "-o", "json"]).stdout };
     until("the first base backup", list, |bases| String::from_utf8_lossy(bases).contains("\"lsn\"")).await;
     region
+}
+
+async fn version(region: &Region, key: &str) -> u64 {
+    region.client.get(key).await.unwrap().unwrap().version
 }
 
 /// Prepares a cluster with one node that has the data of a backup.
@@ -66,6 +76,8 @@ async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
     eu.has(&expected).await;
     us.has(&expected).await;
     settle(&[&eu, &us]).await;
+    // The two keys of the atomic write are on different pages.
+    assert_eq!(version(&us, "count").await, version(&us, "key/4999").await);
     let comparison = us.comparison().await;
     assert!(comparison.keys >= 5000 && comparison.bytes < all_bytes / 10, "{comparison:?} of {all_bytes} bytes");
     for region in [&eu, &us] {
@@ -75,7 +87,7 @@ async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
-    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
+    let (mut eu, us) = (with_repository("eu", BINARY).await, Region::single("us").await);
     link(&eu, &us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
     let moment = eu.client.put("same", "old").await.unwrap().lsn;
@@ -106,7 +118,7 @@ async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
-    let eu = with_repository("eu").await;
+    let eu = with_repository("eu", BINARY).await;
     let mut expected = fill(&eu).await;
     let invitation = eu.invite().await;
     eu.client.put("stamped", "eu").await.unwrap();
@@ -124,4 +136,42 @@ async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
     assert!(comparison.keys >= 5000 && comparison.bytes < 50_000, "{comparison:?}");
     eu.has(&expected).await;
     assert_eq!(eu.lost().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn atomic_writes_arrive_as_a_whole_while_an_operator_compares() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    fill(&eu).await;
+    link(&eu, &us).await;
+    let write_and_read = async {
+        for n in 0u64.. {
+            eu.client.write(Write::new().put("a", n.to_string()).put("z", n.to_string())).await.unwrap();
+            let found = us.client.get_many(["a", "z"], ReadOptions::default()).await.unwrap();
+            assert_eq!(found.first().map(|a| &a.value), found.get(1).map(|z| &z.value));
+        }
+    };
+    tokio::select! {
+        () = write_and_read => {}
+        differences = us.compare(&eu) => assert_eq!(differences, 0),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_copy_beside_its_original_neither_disturbs_the_link_nor_counts() {
+    let (eu, mut us) = (Region::single("eu").await, with_repository("us", BINARY).await);
+    link(&eu, &us).await;
+    us.client.wait_archived().await.unwrap();
+    let copy = Region::start("copy", |scratch| restored(scratch, &us, &["--to-latest"])).await;
+    eu.client.put("first", "1").await.unwrap();
+    for region in [&copy, &us] {
+        region.has(&data(&[("first", "1")])).await;
+    }
+    settle(&[&eu, &us]).await;
+    assert!(!us.node().log().contains("another node has started to read"));
+
+    us.node().kill();
+    eu.client.put("last", "1").await.unwrap();
+    copy.has(&data(&[("first", "1"), ("last", "1")])).await;
+    let list = until("the end of the call", || eu.list(), |list| !list.links[0].is_read).await;
+    assert_eq!(list.links[0].rpo_records, Some(1));
 }

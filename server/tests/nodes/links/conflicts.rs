@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mainstay_client::Write;
+use mainstay_client::{Condition, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_proto::v1;
 
@@ -35,7 +35,7 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
     reconnect(&[&eu, &us]);
 
     let mut expected = data(&[("put", "us"), ("created", "us"), ("sum", "3"), ("reset", "100"), ("text", "eu")]);
-    let lost = Vec::from_iter(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "5"), ("known", "7"), ("text", "3")]));
+    let lost = Vec::from_iter(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "5"), ("known", "6"), ("text", "3")]));
     settle(&[&eu, &us]).await;
     for region in [&eu, &us] {
         region.has(&expected).await;
@@ -49,9 +49,48 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
     take(&eu, "reset", false).await.unwrap();
     assert!(take(&eu, "reset", false).await.unwrap_err().contains("has changed since"));
     take(&eu, "reset", true).await.unwrap();
-    expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "110")]));
+    // The delete knew the first increment.
+    take(&eu, "known", false).await.unwrap();
+    expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "110"), ("known", "6")]));
     eu.has(&expected).await;
     us.has(&expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_last_of_many_overwrites_is_a_conflict_and_both_clusters_report_it() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    for n in 0..10 {
+        // Each is a message of its own.
+        us.client.put("report", vec![b'0' + n; 200_000]).await.unwrap();
+    }
+    eu.client.put("report", "last").await.unwrap();
+    us.client.put("end", "1").await.unwrap();
+    for (reader, source) in [(&eu, &us), (&us, &eu)] {
+        reconnect(&[source]);
+        reader.has(&data(&[("report", "last"), ("end", "1")])).await;
+        let conflicts = reader.conflicts().await;
+        assert!(matches!(&conflicts[..], [c] if c.lost[0] == b'9'), "{} conflicts", conflicts.len());
+        let log = || async { reader.cluster.nodes[0].log() };
+        until("the event", log, |log| log.contains(&format!("new conflicts with {}: 1", source.name))).await;
+    }
+}
+
+/// The manual warns of this.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_without_a_lease_ends_when_the_other_cluster_releases_its_own() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    let lock = |by| Write::new().condition(Condition::absent("lock")).put_ttl("lock", by, Duration::from_secs(3600));
+    eu.client.write(lock("first")).await.unwrap();
+    us.client.write(lock("us")).await.unwrap();
+    us.client.delete("lock").await.unwrap();
+    reconnect(&[&eu, &us]);
+    eu.has(&data(&[])).await;
+    eu.client.write(lock("second")).await.unwrap();
+    assert_eq!(eu.lost().await, [("lock".into(), "first".into())]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

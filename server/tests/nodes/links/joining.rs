@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use mainstay_client::{Client, Condition, Write};
+use mainstay_client::{Client, Condition, Metadata, Write};
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::{DeleteRangeRequest, RequestOp, TxnRequest};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Region;
+use super::{Region, data, link};
 use crate::etcd;
-use crate::support::Cluster;
 use crate::support::web::{http, request};
+use crate::support::{Cluster, succeed};
 
 /// Returns an address that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
 async fn only_for_the_join(node: String) -> String {
@@ -65,4 +65,26 @@ async fn a_joining_cluster_answers_no_write_from_its_old_data() {
     // Users and leases are no data of the group.
     us.client.create_user("app", "read-only", &[], false).await.unwrap();
     us.client.lease(Duration::from_secs(60)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metadata_that_leaves_no_room_for_a_stamp_does_not_stop_a_join() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    // A field with the tag 40 and 4,090 bytes.
+    let metadata = Metadata { lease: 0, fields: [&[40, 0xfa, 0x1f][..], &[b'm'; 4090]].concat() };
+    eu.client.write(Write::new().rewrite("large", "value", None, &metadata)).await.unwrap();
+    link(&eu, &us).await;
+    us.has(&data(&[("large", "value")])).await;
+    assert!(us.cluster.nodes[0].log().contains("without their metadata"));
+    assert_eq!(eu.compare(&us).await, 0);
+    assert!(succeed(&["export", "--endpoints", &eu.cluster.endpoint_list()]).contains("metadata_base64"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unused_invitation_does_not_limit_range_deletes() {
+    let eu = Region::single("eu").await;
+    eu.client.write((0..10_001).fold(Write::new(), |write, n| write.put(format!("key/{n}"), ""))).await.unwrap();
+    eu.invite().await;
+    eu.client.write(Write::new().delete_range("key/", "key0")).await.unwrap();
+    eu.has(&data(&[])).await;
 }

@@ -3,7 +3,9 @@
 mod comparing;
 mod conflicts;
 mod following;
+mod forgetting;
 mod joining;
+mod lines;
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Response, Status};
 
 use crate::support::proxy::{Fault, Proxy};
-use crate::support::{Cluster, Scratch, until};
+use crate::support::{Cluster, Node, Scratch, until};
 
 type Data = BTreeMap<String, String>;
 
@@ -40,6 +42,11 @@ impl Region {
         cluster.start();
         let proxies = futures::future::join_all(cluster.nodes.iter().map(|node| Proxy::start(&node.client))).await;
         Self { name, client: cluster.client(), cluster, proxies, scratch }
+    }
+
+    /// The first node.
+    fn node(&mut self) -> &mut Node {
+        &mut self.cluster.nodes[0]
     }
 
     fn channel(&self, address: &str) -> Channel {

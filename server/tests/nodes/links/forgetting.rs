@@ -1,0 +1,192 @@
+//! A cluster forgets writes without being told. The other one must keep them, and give them back.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use mainstay_client::Write;
+use mainstay_proto::v1;
+use mainstay_proto::v1::follow_request::Request;
+
+use super::comparing::with_repository;
+use super::{Region, cut, data, link, reconnect, settle};
+use crate::releases::binary;
+use crate::support::{BINARY, Cluster, Node, mainstay, skip, until};
+
+impl Region {
+    async fn running(name: &'static str, binary: &Path) -> Self {
+        Self::start(name, |scratch| {
+            let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
+            cluster.node(1).binary = binary.into();
+            cluster
+        })
+        .await
+    }
+
+    /// Copies the disk of a cluster with one node.
+    fn copy_disk(&mut self) -> PathBuf {
+        let copy = self.scratch.join("copy");
+        self.node().kill();
+        assert!(Command::new("cp").arg("-a").arg(&self.node().data).arg(&copy).status().unwrap().success());
+        self.cluster.start();
+        copy
+    }
+
+    /// Starts the cluster from that copy, with the binary under test.
+    fn set_back(&mut self, copy: PathBuf) {
+        let node = self.node();
+        node.kill();
+        (node.data, node.binary) = (copy, BINARY.into());
+        node.args.push("--moved".into());
+        self.cluster.start();
+    }
+
+    fn upgrade(&mut self) {
+        self.node().stop();
+        self.node().binary = BINARY.into();
+        self.cluster.start();
+    }
+}
+
+/// Sets `eu` back, lets it write more records than it has forgotten, and checks that both clusters end with everything.
+async fn set_back_and_check(eu: &mut Region, us: &mut Region, meanwhile: impl FnOnce(&mut Region)) {
+    link(eu, us).await;
+    eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
+    settle(&[eu, us]).await;
+    let copy = eu.copy_disk();
+    let later = Write::new().put("changed", "new").put("created", "new").delete("deleted").increment("count", 2);
+    eu.client.write(later).await.unwrap();
+    settle(&[eu, us]).await;
+    let end = eu.cluster.primary().await.commit_lsn + 5;
+    cut(&[eu, us]).await;
+    meanwhile(us);
+
+    eu.set_back(copy);
+    // A start that ends early has a later time than the forgotten writes, but must not count them as seen.
+    eu.node().kill();
+    eu.cluster.start();
+    eu.client.write(Write::new().put("after", "new").increment("count", 4)).await.unwrap();
+    while eu.client.put("filler", "x").await.unwrap().lsn < end {}
+    reconnect(&[eu, us]);
+    let expected = data(&[("changed", "new"), ("created", "new"), ("after", "new"), ("filler", "x"), ("count", "7")]);
+    us.has(&expected).await;
+    eu.has(&expected).await;
+    settle(&[eu, us]).await;
+    assert_eq!((eu.compare(us).await, us.compare(eu).await, us.lost().await), (0, 0, vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
+    set_back_and_check(&mut Region::single("eu").await, &mut Region::single("us").await, |_| ()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_linked_cluster_of_582d390_keeps_the_writes_that_the_other_one_has_forgotten() {
+    let Some(released) = binary("582d390") else { return };
+    set_back_and_check(&mut Region::single("eu").await, &mut Region::running("us", &released).await, |_| ()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clusters_that_were_upgraded_from_582d390_survive_a_disk_from_before_the_upgrade() {
+    let Some(released) = binary("582d390") else { return };
+    let (mut eu, mut us) = (Region::running("eu", &released).await, Region::running("us", &released).await);
+    set_back_and_check(&mut eu, &mut us, Region::upgrade).await;
+}
+
+/// Reads from a cluster like a linked one, and returns the first message.
+async fn first_message(region: &Region, start: &v1::FollowStart) -> v1::FollowResponse {
+    let call = async |mut links: v1::links_client::LinksClient<_>| {
+        let request = v1::FollowRequest { request: Some(Request::Start(start.clone())) };
+        let mut messages = links.follow(stream::iter([request]).chain(stream::pending())).await?.into_inner();
+        Ok(tonic::Response::new(messages.message().await?.unwrap()))
+    };
+    region.call(call).await.unwrap()
+}
+
+/// That happens if machines are set back together with their memory. The test plays the linked cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_cluster_draws_a_new_origin_if_a_reader_has_read_other_records() {
+    let eu = Region::single("eu").await;
+    let cluster = Some(v1::LinkedCluster { cluster_id: "test".into(), name: "us".into(), number: 1 });
+    let contact = Some(v1::LinkContact { cluster, addresses: eu.addresses(), ..Default::default() });
+    let accept = v1::AcceptRequest { secret: eu.invite().await.secret, contact, link_id: 7, ..Default::default() };
+    eu.call(async |mut links| links.accept(accept.clone()).await).await.unwrap();
+    let start = v1::FollowStart { version: 1, cluster_id: "test".into(), link_id: 7, ..Default::default() };
+    let v1::FollowResponse { lsn, chain, state, .. } = first_message(&eu, &start).await;
+    let v1::LinkState { origin, timeline, .. } = state.unwrap();
+
+    let same = v1::FollowStart { timeline, lsn, chain, origins: vec![origin], ..start };
+    assert!(!first_message(&eu, &same).await.restart);
+    let other = v1::FollowStart { chain: vec![1; 16].into(), ..same };
+    for _ in 0..2 {
+        let first = first_message(&eu, &other).await;
+        assert!(first.restart);
+        assert_eq!(first.state.unwrap().earlier_origins, [origin]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere() {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        return skip("it needs libfaketime");
+    }
+    let ahead = [("LD_PRELOAD", &*library), ("FAKETIME", "+1h"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+    let mut us = Region::start("us", |scratch| {
+        let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
+        cluster.node(1).env = ahead.map(|(name, value)| (name.into(), value.into())).into();
+        cluster
+    })
+    .await;
+    // The clock of the machine is right again, but the time of a cluster never goes back.
+    us.node().env.clear();
+    us.upgrade();
+    let eu = Region::single("eu").await;
+    eu.client.write(Write::new().put_ttl("session", "x", Duration::from_secs(1800)).put("plain", "x")).await.unwrap();
+    link(&eu, &us).await;
+    let is_ahead = |list: &v1::ListLinksResponse| list.links[0].clock_difference_ms.is_some_and(|ms| ms > 3_000_000);
+    until("the difference", || eu.list(), is_ahead).await;
+
+    // A new primary looks at all expired values. Then it has neither the value nor its marker.
+    us.upgrade();
+    let deletes = || async { us.client.history("session", "t", 0, 0).await.map(|history| history.changes.len()).ok() };
+    until("the end of the value", deletes, |changes| *changes == Some(2)).await;
+    us.client.delete("plain").await.unwrap();
+    until("the marker", || eu.client.get("plain"), |found| matches!(found, Ok(None))).await.unwrap();
+    settle(&[&eu, &us]).await;
+    assert_eq!(eu.compare(&us).await, 0);
+    settle(&[&eu, &us]).await;
+    assert_eq!((eu.data().await.unwrap(), us.data().await.unwrap()), (data(&[("session", "x")]), data(&[])));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_of_a_promoted_standby_that_knows_no_stamps_reach_the_linked_cluster() {
+    let Some(old) = binary("3da5262") else { return };
+    let (mut eu, us) = (with_repository("eu", &old).await, Region::single("us").await);
+    eu.client.put("before", "old").await.unwrap();
+    let mut standby = Node::new(&eu.scratch, 2, &["--repository", &eu.scratch.bucket(), "--standby"]);
+    standby.binary = old;
+    standby.start();
+    let address = standby.client.clone();
+    let has = async |key| {
+        let get = || async { mainstay(&["get", key, "--stale", "--endpoints", &address]).stdout };
+        until("the standby", get, |value| value == b"old").await;
+    };
+    has("before").await;
+    eu.upgrade();
+    link(&eu, &us).await;
+    eu.client.put("changed", "old").await.unwrap();
+    has("changed").await;
+    settle(&[&eu, &us]).await;
+    eu.node().kill();
+    eu.client.promote(&address, true, &[]).await.unwrap();
+
+    let promoted = std::mem::replace(eu.node(), standby);
+    eu.cluster.client().write(Write::new().put("changed", "new").put("created", "new")).await.unwrap();
+    eu.node().client.clone_from(&promoted.client);
+    eu.upgrade();
+    let expected = data(&[("before", "old"), ("changed", "new"), ("created", "new")]);
+    us.has(&expected).await;
+    eu.has(&expected).await;
+}
