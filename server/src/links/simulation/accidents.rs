@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Lsn, Record};
-use super::rules::{Rule, Rules};
+use super::rules::Rule;
 use super::world::{KEYS, OLD, Op, PLAIN, World, Write};
 use crate::service::stamps::item::{Origin, Stamp};
 
@@ -30,6 +30,8 @@ pub(super) const ACCIDENTS: [&[Accident]; 8] = {
 pub(super) struct History {
     /// Whether a cluster was restored or set back.
     pub(super) restored: bool,
+    /// Whether a cluster that had links has given up its data to join again.
+    pub(super) rejoined: bool,
     /// Whether that happened for the second time, or while a link was missing.
     pub(super) often_restored: bool,
     /// Whether it happened while another such cluster was still behind.
@@ -209,29 +211,5 @@ impl World {
         new.logged = (new.seen.clone(), new.links.clone());
         self.replace(c, new);
         self.note(|| format!("cluster {c} is restored, origin {}", self.clusters[c].origin));
-    }
-
-    /// An order of events that is too rare for random worlds: one restored cluster compares with another, which only then
-    /// learns from the third cluster what was deleted.
-    pub(super) fn two_restores(rules: Rules) -> Result<(), String> {
-        let mut world = Self::new(0, 1, rules, false);
-        (0..3).for_each(|_| world.link());
-        let catch_up = |world: &mut Self| (0..10).for_each(|_| world.exchange());
-        catch_up(&mut world);
-        world.write(2, &[(0, Op::Delete)]);
-        // The backup of cluster 1 is from before the put, that of cluster 0 from before the delete.
-        for (c, op) in [(1, Op::Put(None)), (0, Op::Delete)] {
-            catch_up(&mut world);
-            world.back_up(c);
-            world.write(2, &[(0, op)]);
-        }
-        catch_up(&mut world);
-        world.clusters[2].release_log();
-        world.restore(0);
-        world.restore(1);
-        for (d, s) in [(0, 1), (1, 2), (0, 1)] {
-            (0..10).for_each(|_| world.follow(d, s, 1000));
-        }
-        world.verdict()
     }
 }

@@ -7,6 +7,7 @@ mod accidents;
 mod cluster;
 mod copy;
 mod rules;
+mod scenarios;
 mod verdict;
 mod world;
 
@@ -17,18 +18,17 @@ use mainstay_engine::Env;
 use rules::{Rule, Rules};
 use world::World;
 
-/// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds.
-const NEEDED: [(Rule, u64); 33] = [
+/// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds. `scenarios` has two more rules.
+const NEEDED: [(Rule, u64); 32] = [
     (Rule::GoneWins, 1),
     (Rule::OriginBreaksTies, 2737),
-    (Rule::WinnerIsSent, 2247),
+    (Rule::WinnerIsSent, 3066),
     (Rule::LoserIsKept, 0),
     (Rule::ConflictsAreCopied, 136),
     (Rule::StampsGrow, 23),
     (Rule::CopyKeepsStamp, 0),
     (Rule::DeleteLeavesMarker, 14),
     (Rule::MarkerWaits, 9),
-    (Rule::MarkerWaitsForComparison, 30795),
     (Rule::OneRecord, 0),
     (Rule::ComparedKeysCount, 12),
     (Rule::OtherKeysAreSkipped, 32),
@@ -80,17 +80,12 @@ fn linked_clusters_converge_and_lose_nothing_silently() {
 #[test]
 fn each_rule_is_needed() {
     for (rule, known) in NEEDED {
-        let violation = |seed| Some((seed, World::run(seed, Rules { without: Some(rule) }, false).err()?));
+        let rules = Rules { without: Some(rule) };
+        let violation = |seed| Some((seed, World::run(seed, rules, false).err()?));
         // After a change of the simulation, the known seed may pass.
         let (seed, violation) =
             (known..known + 200_000).find_map(violation).unwrap_or_else(|| panic!("{rule:?} is not needed"));
         println!("without {rule:?}, seed {seed}: {violation}");
-        assert_eq!(World::run(seed, Rules { without: None }, false), Ok(()), "seed {seed} with all rules");
+        assert_eq!(World::run(seed, rules.completed(), false), Ok(()), "seed {seed} with {rule:?}");
     }
-}
-
-#[test]
-fn a_deleted_key_stays_deleted_after_two_restores() {
-    assert_eq!(World::two_restores(Rules { without: None }), Ok(()));
-    assert!(World::two_restores(Rules { without: Some(Rule::MissedMarkersAreCompared) }).is_err());
 }

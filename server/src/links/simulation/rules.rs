@@ -56,7 +56,9 @@ pub(super) enum Rule {
     PartsNeedLastingNumber,
     /// An increment after the expiry of a value starts a new number.
     NumberBeginsAfterExpiry,
-    /// Absence counts only against a cluster that has missed a removed marker. This and all later rules are for accidents.
+    /// Stands for all later rules. Worlds without them have no accidents.
+    AllForAccidents,
+    /// Absence counts only against a cluster that has missed a removed marker.
     AbsenceNeedsMissedDelete,
     /// What was removed is passed on.
     RemovalsArePassedOn,
@@ -86,12 +88,17 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn has(self, rule: Rule) -> bool {
-        self.without != Some(rule) && (rule < Rule::AbsenceNeedsMissedDelete || self.allow_accidents())
+        self.without != Some(rule) && (rule < Rule::AllForAccidents || self.allow_accidents())
     }
 
     /// The rules for accidents make up for the lack of two others. These are left out together with them.
     pub(super) const fn allow_accidents(self) -> bool {
-        !matches!(self.without, Some(Rule::WinnerIsSent | Rule::MarkerWaitsForComparison))
+        !matches!(self.without, Some(Rule::WinnerIsSent | Rule::MarkerWaitsForComparison | Rule::AllForAccidents))
+    }
+
+    /// The same rules with the missing one.
+    pub(super) fn completed(self) -> Self {
+        Self { without: (!self.allow_accidents()).then_some(Rule::AllForAccidents) }
     }
 
     /// Calls the server's [`decide`]. It has no switches, so this changes its input or its result to leave out a rule.

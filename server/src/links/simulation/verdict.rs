@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use super::cluster::{Id, Item, Key, Lost, Lsn, Value, shown};
 use super::rules::Rule;
-use super::world::{DAY, KEYS, LOCK, MIXED, NUMBERS, Op, PLAIN, World, Write};
+use super::world::{DAY, KEYS, LOCK, MIXED, NUMBERS, OLD, Op, PLAIN, World, Write};
 use crate::links::decide::Decision;
+use crate::service::stamps::item::Stamp;
 
 impl World {
     /// Only a cluster that has forgotten something, or lacked a link, may remove a value by absence. It must list the value.
@@ -22,7 +23,9 @@ impl World {
         {
             let is_later = |(other, write): (Id, &Write)| write.key == key && (other > id || write.stamp > mine.stamp);
             let removes = format!("cluster {d} removes write {id} of key {key}");
-            if !history.forgot.contains(&d) && !history.left_out.contains(&d) {
+            // Unlike a real cluster, a simulated one accepts writes while it is joining.
+            let has_joined = cluster.seen.writes.of(&[key]).covers(Stamp(OLD.0, cluster.old_origin));
+            if has_joined && !history.forgot.contains(&d) && !history.left_out.contains(&d) {
                 self.violation.get_or_insert(format!("healthy {removes} by absence"));
             } else if !decision.losers.contains(mine) && !self.ledger.iter().enumerate().any(is_later) {
                 self.violation.get_or_insert(format!("{removes}, which nobody has replaced, and does not list it"));
@@ -132,7 +135,9 @@ impl World {
         if let Some(id) = healthy.flat_map(|(_, held)| held.iter()).find(is_lost) {
             return Err(format!("write {id} of key {key}, which a healthy cluster had, was lost"));
         }
-        if is_lost(&last) && !history.two_restored {
+        // After a false claim, a cluster can count a write as seen that only another one has, until that forgets it, too.
+        let is_forgotten_twice = history.two_restored || history.false_claims && history.often_restored;
+        if is_lost(&last) && !is_forgotten_twice {
             return Err(format!("write {last} is the last one of key {key}, and was lost silently"));
         }
         if history.false_claims {
@@ -154,8 +159,7 @@ impl World {
         explained.extend(writes().filter(|id| self.ledger[*id].op != Op::Put(None)));
         explained.extend(self.clusters.iter().filter_map(|c| c.items.get(&key)?.value).map(|value| value.id));
         // The write that replaced a value may have been lost with the data of its cluster.
-        let was_replaced = |id: &Id| history.restored || self.ledger.iter().any(|write| write.over == Some(*id));
-        explained.extend(history.outdated.iter().filter(was_replaced));
+        explained.extend(history.outdated.iter().filter(|_| history.restored || history.rejoined));
         let explained = closure(explained);
         if let Some(id) = writes().find(|id| !explained.contains(id) && !history.two_restored) {
             return Err(format!("write {id} of key {key} was lost silently; the last one is {last}"));

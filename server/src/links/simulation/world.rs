@@ -295,7 +295,8 @@ impl World {
         if new && self.rules.has(Rule::JoinWithoutData) {
             self.origins += 1;
             let (links, logged) = (vec![None; n], (Seen::default(), vec![None; n]));
-            let Cluster { lsn, commit, .. } = self.clusters[b];
+            let Cluster { lsn, commit, stamps, .. } = self.clusters[b];
+            self.history.rejoined |= stamps;
             let (origin, timeline, old_origin) = (self.origins, self.origins, self.clusters[a].old_origin);
             let empty = Cluster { lsn, released: lsn, commit, links, logged, ..Cluster::default() };
             self.clusters[b] = Cluster { origin, timeline, old_origin, ..empty };
