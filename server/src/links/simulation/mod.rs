@@ -3,9 +3,11 @@
 //! The clusters around these are a model: the server's code for following, comparing and storing is tested with real
 //! processes. Digests and the limits of a record are not simulated.
 
+mod accidents;
 mod cluster;
 mod copy;
 mod rules;
+mod scenarios;
 mod verdict;
 mod world;
 
@@ -16,32 +18,40 @@ use mainstay_engine::Env;
 use rules::{Rule, Rules};
 use world::World;
 
-/// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds.
-const NEEDED: [(Rule, u64); 24] = [
+/// For each rule, a seed that fails without it. Some violations show only once in many thousand seeds. `scenarios` has two more rules.
+const NEEDED: [(Rule, u64); 32] = [
     (Rule::GoneWins, 1),
-    (Rule::OriginBreaksTies, 230),
-    (Rule::WinnerIsSent, 2247),
+    (Rule::OriginBreaksTies, 2737),
+    (Rule::WinnerIsSent, 3066),
     (Rule::LoserIsKept, 0),
-    (Rule::ConflictsAreCopied, 327),
-    (Rule::StampsGrow, 51),
+    (Rule::ConflictsAreCopied, 136),
+    (Rule::StampsGrow, 23),
     (Rule::CopyKeepsStamp, 0),
-    (Rule::DeleteLeavesMarker, 10),
+    (Rule::DeleteLeavesMarker, 14),
     (Rule::MarkerWaits, 9),
-    (Rule::MarkerWaitsForComparison, 30795),
     (Rule::OneRecord, 0),
-    (Rule::ComparedKeysCount, 5),
-    (Rule::OtherKeysAreSkipped, 107),
-    (Rule::OtherKeysDoNotCount, 0),
+    (Rule::ComparedKeysCount, 12),
+    (Rule::OtherKeysAreSkipped, 32),
+    (Rule::OtherKeysDoNotCount, 2),
     (Rule::PagesInOrder, 1),
     (Rule::NewOrigin, 0),
-    (Rule::PositionNamesTimeline, 19),
+    (Rule::PositionNamesTimeline, 44),
     (Rule::NumbersHaveParts, 0),
-    (Rule::JoinWithoutData, 16),
+    (Rule::JoinWithoutData, 29),
     (Rule::LeaseOutlastsDelete, 0),
     (Rule::KnownMarkerIsIgnored, 2),
     (Rule::LostIncrementsAreListed, 0),
     (Rule::PartsNeedLastingNumber, 2),
-    (Rule::NumberBeginsAfterExpiry, 49),
+    (Rule::NumberBeginsAfterExpiry, 146),
+    (Rule::AbsenceNeedsMissedDelete, 34),
+    (Rule::RemovalsArePassedOn, 83),
+    (Rule::RemovalCountsForSeenKeys, 697),
+    (Rule::ForgottenIsSentAgain, 729),
+    (Rule::AbsentIsListed, 757),
+    (Rule::PositionHasHash, 126),
+    (Rule::ForkRenewsOrigin, 317),
+    (Rule::StartRenewsOrigin, 1548),
+    (Rule::UnstampedGetsStamp, 48),
 ];
 
 fn variable(name: &str) -> Option<u64> {
@@ -70,11 +80,12 @@ fn linked_clusters_converge_and_lose_nothing_silently() {
 #[test]
 fn each_rule_is_needed() {
     for (rule, known) in NEEDED {
-        let violation = |seed| Some((seed, World::run(seed, Rules { without: Some(rule) }, false).err()?));
+        let rules = Rules { without: Some(rule) };
+        let violation = |seed| Some((seed, World::run(seed, rules, false).err()?));
         // After a change of the simulation, the known seed may pass.
         let (seed, violation) =
             (known..known + 200_000).find_map(violation).unwrap_or_else(|| panic!("{rule:?} is not needed"));
         println!("without {rule:?}, seed {seed}: {violation}");
-        assert_eq!(World::run(seed, Rules { without: None }, false), Ok(()), "seed {seed} with all rules");
+        assert_eq!(World::run(seed, rules.completed(), false), Ok(()), "seed {seed} with {rule:?}");
     }
 }
