@@ -65,7 +65,9 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
         last_error,
         down_ms: if state == "down" { millis(since.elapsed()) } else { 0 },
         is_read,
-        rpo_ms: missing.map(|(first, _)| first.map_or(0, |ts| store.time().0.saturating_sub(ts.0).div_ceil(1000))),
+        rpo_ms: missing.map(|(first, _)| {
+            first.map_or(0, |ts| u64::try_from(store.time_since(ts).as_micros().div_ceil(1000)).unwrap_or(u64::MAX))
+        }),
         rpo_records: missing.map(|(_, records)| records),
         behind_ms: live.caught_up.map(|at| millis(at.elapsed())),
         clock_difference_ms: live.clock_difference_ms,

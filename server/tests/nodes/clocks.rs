@@ -2,18 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::support::{Cluster, Node, Scratch, json, skip_unless_set, succeed, until};
-
-/// Returns the environment of a process whose wall clock is off by `offset`, such as `+2h`.
-fn wrong_clock(offset: &str) -> Option<Vec<(String, String)>> {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !std::path::Path::new(&library).exists() {
-        skip_unless_set("MAINSTAY_REQUIRE_FAKETIME", "install faketime to run it");
-        return None;
-    }
-    let variables = [("LD_PRELOAD", &library[..]), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-    Some(variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into())
-}
+use crate::support::{Cluster, Node, Scratch, json, succeed, until, wrong_clock};
 
 /// Returns by how many minutes the time of a new write is ahead of the real time.
 async fn minutes_ahead(cluster: &Cluster) -> i64 {

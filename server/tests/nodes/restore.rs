@@ -39,7 +39,7 @@ async fn a_cluster_restored_on_one_node_takes_in_the_others_with_their_old_data(
     let timeline = json(&restore, &[0])["timeline"].as_str().unwrap().to_owned();
     let seed = cluster.node(1).peer.clone();
     for node in &mut cluster.nodes {
-        node.args = vec!["--repository".into(), scratch.bucket()];
+        node.args = vec!["--repository".into(), scratch.bucket(), "--take-over".into()];
         if node.id == 1 {
             node.data.clone_from(&data);
         } else {
@@ -186,7 +186,7 @@ async fn what_was_restored_counts_as_archived_before_the_next_base_backup() {
     let kept = scratch.join("kept");
     std::fs::rename(&manifests, &kept).unwrap();
     std::fs::write(&manifests, "").unwrap();
-    let mut new = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut new = Node::new(&scratch, 1, &["--repository", &scratch.bucket(), "--take-over"]);
     new.data = data;
     new.start();
     put(&new.client, "key", "new");

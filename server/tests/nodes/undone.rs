@@ -14,7 +14,7 @@ fn restored(scratch: &Scratch, name: &str, target: &[&str]) -> Node {
     let data = scratch.join(name);
     let restore = ["restore", "--repository", &scratch.bucket(), "--data", data.to_str().unwrap()];
     succeed(&[&restore[..], target].concat());
-    let mut node = Node::new(scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut node = Node::new(scratch, 1, &["--repository", &scratch.bucket(), "--take-over"]);
     node.data = data;
     node.start();
     node
@@ -34,7 +34,7 @@ async fn watched(client: &Client, from: u64) -> Result<Vec<u8>, String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undone_lsns_are_gone_and_earlier_ones_stay_valid() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket(), "--take-over"]);
     node.start();
     put(&node, "first");
     succeed(&["backup", "create", "--endpoints", &node.client]);
@@ -78,7 +78,7 @@ async fn undone_lsns_are_gone_and_earlier_ones_stay_valid() {
 async fn a_second_restore_to_the_same_moment_uses_no_lsn_again() {
     let scratch = Scratch::new();
     let bucket = scratch.bucket();
-    let mut node = Node::new(&scratch, 1, &["--repository", &bucket, "--archive-interval-ms", "50"]);
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket, "--archive-interval-ms", "50", "--take-over"]);
     node.start();
     succeed(&["backup", "create", "--endpoints", &node.client]);
     let kept = put(&node, "kept").to_string();

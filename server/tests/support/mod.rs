@@ -48,6 +48,17 @@ pub fn skip_unless_set(variable: &str, why: &str) {
     skip(why);
 }
 
+/// Returns the environment of a process whose wall clock is off by `offset`, such as `+2h`.
+pub fn wrong_clock(offset: &str) -> Option<Vec<(String, String)>> {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        skip_unless_set("MAINSTAY_REQUIRE_FAKETIME", "install faketime to run it");
+        return None;
+    }
+    let variables = [("LD_PRELOAD", &library[..]), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+    Some(variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into())
+}
+
 /// Whether tests repeat and load as much as they can, as in CI.
 pub fn is_full() -> bool {
     std::env::var_os("MAINSTAY_TEST_FULL").is_some()

@@ -12,7 +12,7 @@ use mainstay_proto::v1::follow_request::Request;
 use super::comparing::with_repository;
 use super::{Region, cut, data, link, reconnect, settle};
 use crate::releases::binary;
-use crate::support::{BINARY, Cluster, Node, mainstay, skip, until};
+use crate::support::{BINARY, Cluster, Node, mainstay, until, wrong_clock};
 
 impl Region {
     async fn running(name: &'static str, binary: &Path) -> Self {
@@ -128,14 +128,10 @@ async fn a_running_cluster_draws_a_new_origin_if_a_reader_has_read_other_records
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere() {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        return skip("it needs libfaketime");
-    }
-    let ahead = [("LD_PRELOAD", &*library), ("FAKETIME", "+1h"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+    let Some(ahead) = wrong_clock("+1h") else { return };
     let mut us = Region::start("us", |scratch| {
         let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
-        cluster.node(1).env = ahead.map(|(name, value)| (name.into(), value.into())).into();
+        cluster.node(1).env = ahead;
         cluster
     })
     .await;

@@ -50,7 +50,7 @@ const COMMANDS: [(&str, &str); 42] = [
     ("delete", "k"),
     ("export", ""),
     ("import", "{records}"),
-    ("watch", "--from 1 --to 3"),
+    ("watch", "--from 1 --to 6"),
     ("status", ""),
     ("events", ""),
     ("incident report", "--since 1h"),
