@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn only_writes_that_were_not_known_to_be_committed_come_into_doubt() {
         assert_eq!(in_doubt(&[(1, 5, Some(4)), (1, 9, Some(6))]), []);
-        assert_eq!(in_doubt(&[(1, 5, Some(4)), (1, 9, Some(6)), (2, 20, None)]), [(7, 9)]);
+        assert_eq!(in_doubt(&[(1, 5, Some(4)), (1, 8, Some(4)), (1, 9, Some(6)), (2, 20, None)]), [(7, 9)]);
         assert_eq!(in_doubt(&[(1, 5, Some(4)), (1, 9, None), (2, 20, None)]), []);
         assert_eq!(in_doubt(&[(1, 5, None), (2, 20, None), (1, 6, Some(5))]), [(6, 6)], "a late answer");
         assert_eq!(in_doubt(&[(1, 5, None), (2, 9, None), (3, 9 + (1 << 32), None)]), [(5, 9)], "a new timeline");

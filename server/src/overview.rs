@@ -366,6 +366,14 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     if let Some(a) = lead.archive.as_ref().filter(|a| !a.last_error.is_empty()) {
         out.push(format!("archive: {}", a.last_error));
     }
+    // Unknown is not healthy [I16]. The oldest releases do not report all that is needed to know it.
+    let is_explained = lead.archive.as_ref().is_none_or(|a| !a.last_error.is_empty()) || !lead.other_cluster.is_empty();
+    if let Loss::Unknown(why) = site_loss(lead)
+        && !is_explained
+        && lead.newest_format > 1
+    {
+        out.push(format!("archive: {why}"));
+    }
     out.extend(lead.archive.as_ref().and_then(archive_backlog));
     out.extend(lead.archive.iter().flat_map(objectives_at_risk).flatten());
     out

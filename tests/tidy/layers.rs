@@ -27,7 +27,7 @@ const SERVER: [&str; 19] = [
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 11] = [
+const APPENDS: [&str; 12] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
     "links/copy.rs",
@@ -37,6 +37,7 @@ const APPENDS: [&str; 11] = [
     "service/expiry.rs",
     "links/upkeep.rs",
     "admin/losses.rs",
+    "admin/time.rs",
     "links/unstamped.rs",
     "archive/known_repository.rs",
     "archive/settings.rs",

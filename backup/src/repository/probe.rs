@@ -52,6 +52,20 @@ impl Repository {
         .await
     }
 
+    /// Returns the time of the store, in microseconds since the Unix epoch. It may be rounded to seconds.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn store_time_us(&self) -> Result<u64> {
+        let access = self.access().await?;
+        let name = ObjectName::Probe(new_ulid(&self.inner.env));
+        access.create(&name, Bytes::from_static(b"time")).await?;
+        let listed = access.list(Listing::Probes).await;
+        access.discard(&name).await;
+        let found = listed?.0.into_iter().find(|listed| listed.name == name);
+        found.map(|listed| listed.written_us).ok_or_else(|| unfit(&access, &name, "created objects are not listed"))
+    }
+
     async fn test_store(&self) -> Result<()> {
         let stored = self.stored(true).await?;
         match self.access().await {

@@ -16,8 +16,8 @@ use crate::merge::{Merged, Merger};
 use crate::repository::Repository;
 use crate::repository::names::ObjectName;
 use crate::testing::{
-    CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, copy, damage, names, range_of, remove, repository,
-    repository_with,
+    CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, contents, copy, damage, names, range_of, remove,
+    replace, repository, repository_with,
 };
 use crate::{Target, plan};
 
@@ -39,11 +39,20 @@ impl World {
         let clock = SimClock::new(CommitTs(1_000_000));
         let common = History::new().epoch(1, 25);
         archive_all(&store, &common.clone().fork(1, 5), primary(1), 1).await;
+        // They arrive after the next epoch has begun. Otherwise its primary would not continue the archive.
+        let mut late = contents(&store).await;
+        late.retain(|name, _| name.starts_with("wal/") && *range_of(name).start() > 25);
+        for name in late.keys() {
+            remove(&store, name).await;
+        }
         let history = common.clone().epoch(2, 30).epoch(3, 5);
         let start = ArchiverOptions { epoch_start: Some(common.end()), ..options(1) };
         let mut second = archiver(&store, &MemoryLog::new(&history), primary(2), Lsn(55), start);
         drain(&mut second.archiver).await.unwrap();
         archive_all(&store, &history, primary(3), 1).await;
+        for (name, bytes) in &late {
+            replace(&store, name, bytes).await;
+        }
         opaque_base(&store, history.position(3), WRITER).await;
         Self { store, clock, history, base: 3 }
     }

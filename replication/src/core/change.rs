@@ -74,7 +74,7 @@ impl Core {
             let silent = new.members.iter().filter(|m| m.kind.votes() && !answers(m.disk));
             let silent = silent.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
             return Err(Refused(format!(
-                "this change would stop the cluster, because the nodes {silent} do not answer; start them first, or remove \
+                "this change would stop the cluster, because these nodes do not answer: {silent}. Start them first, or remove \
                  them with `mainstay cluster remove`"
             )));
         }

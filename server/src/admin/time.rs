@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_engine::batch::Batch;
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 
@@ -27,12 +28,21 @@ impl Node {
     pub async fn correct_time(&self, dry_run: bool) -> Result<v1::CorrectTimeResponse, Failure> {
         // A primary that was cut off knows only its own clock.
         self.service.system_view(ReadAt::default()).await?;
-        let store = Arc::clone(self.driver.require_primary()?.0);
+        let (store, epoch, _) = self.driver.require_primary()?;
+        let read = Arc::clone(store);
         let offset_ms = status(&self.driver).ok_or_else(Failure::epoch_ended)?.offset_ms;
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());
-        let expiring = blocking(move || Ok(Service::count_expiring(&store, skipped, COUNT_MAX)?)).await?;
+        let expiring = blocking(move || Ok(Service::count_expiring(&read, skipped, COUNT_MAX)?)).await?;
         if !dry_run {
             self.driver.correct_time();
+            // No later primary goes back behind a committed record.
+            let shared = Arc::clone(store);
+            let lsn = blocking(move || Ok(shared.append(epoch, &Batch::new(), &[])?)).await?.lsn;
+            tokio::select! {
+                biased;
+                () = self.driver.until_role_ends(epoch) => return Err(Failure::epoch_ended()),
+                _ = store.applied().reached(lsn) => {}
+            }
             emit(
                 Kind::TimeCorrected,
                 format!("an operator corrects the time of the cluster, which was {}", offset_text(offset_ms)),

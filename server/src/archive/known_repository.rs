@@ -29,15 +29,16 @@ fn is_known(store: &Store, repository: &Repository) -> Result<bool> {
     Ok(store.get(Keyspace::SYSTEM, &key(repository))?.is_some())
 }
 
-/// Tells writers not to create the repository if the cluster remembers it.
-pub(super) async fn recall(store: &Arc<Store>, repository: &Repository) {
+/// Tells writers not to create the repository if the cluster remembers it. Returns whether it does.
+pub(super) async fn recall(store: &Arc<Store>, repository: &Repository) -> bool {
     let store = Arc::clone(store);
     let known = repository.clone();
-    match tokio::task::spawn_blocking(move || is_known(&store, &known)).await {
-        Ok(Ok(false)) => {}
-        // If the record cannot be read, waiting for a repository is the safe choice.
-        _ => repository.expect_existing(),
+    // If the record cannot be read, waiting for a repository is the safe choice.
+    let is_known = !matches!(tokio::task::spawn_blocking(move || is_known(&store, &known)).await, Ok(Ok(false)));
+    if is_known {
+        repository.expect_existing();
     }
+    is_known
 }
 
 /// Remembers the repository. Does nothing if the cluster remembers it already.

@@ -124,11 +124,15 @@ impl Own {
             ));
         }
         let own = self.key.as_ref().map(Key::id).unwrap_or_default();
-        (!stored.key_id.is_empty() && own != stored.key_id).then(|| {
-            format!(
-                "the cluster encrypts its backups with key {}, which this node lacks; start it with --key-file",
-                stored.key_id
-            )
+        let key = &stored.key_id;
+        (!key.is_empty() && own != *key).then(|| match own.is_empty() {
+            true => format!(
+                "the cluster encrypts its backups with key {key}, which this node lacks; start it with --key-file"
+            ),
+            // After a change of the key, either one may be the old one.
+            false => format!(
+                "it has key {own}, but the primary has key {key}; give all nodes the newest key of the repository"
+            ),
         })
     }
 }

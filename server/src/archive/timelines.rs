@@ -19,7 +19,7 @@ use mainstay_replication::core::{Claim, LogEnd};
 use mainstay_replication::driver::{Driver, RoleName, RoleView};
 
 use super::Archive;
-use super::known_repository::show_life;
+use super::known_repository::{recall, show_life};
 use crate::directory::identity_written_us;
 use crate::service::RoleChecks;
 
@@ -39,6 +39,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// If the older timeline is not written for this long, its cluster counts as stopped.
 const QUIET_TIME: Duration = Duration::from_secs(60);
+/// A smaller difference to the clock of the object store may only be its rounding and its delay.
+const CLOCK_NOISE_US: i64 = 5_000_000;
 
 /// How the log of this node relates to the repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +136,8 @@ struct Comparison {
     parent: Option<(u64, Duration)>,
     /// The timeline and the epoch in which the log was found to have everything that is archived.
     checked: Option<(TimelineId, Epoch)>,
+    /// By how much the clock of the object store is ahead of that of this machine.
+    store_ahead_us: Option<i64>,
 }
 
 impl Comparison {
@@ -221,7 +225,11 @@ impl Comparison {
         };
         let unreadable = match opened.await {
             Ok(_) => None,
-            Err(Error::NoRepository(_)) => return Ok(Relation::Missing),
+            Err(Error::NoRepository(_)) => {
+                // No cluster can have taken over from one that is only about to create its repository.
+                self.was_newest |= !recall(store, repository).await;
+                return Ok(Relation::Missing);
+            }
             Err(e @ Error::ForeignCluster { .. }) => return Ok(Relation::Foreign(e.to_string())),
             Err(e @ Error::Store { .. }) => return Err(e),
             Err(e) => Some(Relation::Unreadable(e.to_string())),
@@ -231,7 +239,7 @@ impl Comparison {
             return if let Some(unreadable) = unreadable {
                 Ok(unreadable)
             } else {
-                relate_to_parent(repository, store, leads).await
+                self.relate_to_parent(repository, store, leads).await
             };
         };
         // The cluster that took over may have changed the key. The names of the objects can still be read.
@@ -265,6 +273,39 @@ impl Comparison {
         }
         Ok(relation)
     }
+
+    async fn relate_to_parent(
+        &mut self,
+        repository: &Repository,
+        store: &Arc<Store>,
+        leads: bool,
+    ) -> Result<Relation, Error> {
+        let own = store.identity();
+        let Some(start) = store.tree().timeline().filter(|t| t.timeline == own.timeline) else {
+            return Ok(if leads { Relation::Newest } else { Relation::NotReady });
+        };
+        // There is none if this is the first timeline, or if only the repository is new.
+        let Some((_, written)) = last_upload(&repository.access().await?, own.cluster, start.parent).await? else {
+            return Ok(Relation::Newest);
+        };
+        // Commit timestamps continue those of the cluster, so they do not say when this node began the timeline.
+        let dir = store.dir().to_owned();
+        let began = tokio::task::spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX);
+        // The clock of this machine may be wrong, so all moments are converted to that of the store.
+        let wall = || store.env().clock.wall().0;
+        let ahead_us = match self.store_ahead_us {
+            Some(known) => known,
+            None => *self.store_ahead_us.insert(repository.store_time_us().await?.cast_signed() - wall().cast_signed()),
+        };
+        let ahead_us = if ahead_us.abs() > CLOCK_NOISE_US { ahead_us } else { 0 };
+        let began = began.saturating_add_signed(ahead_us);
+        let quiet = Duration::from_micros(wall().saturating_add_signed(ahead_us).saturating_sub(written));
+        Ok(match written > began {
+            true => Relation::ParentIsWritten(start.parent, written),
+            false if quiet < QUIET_TIME => Relation::ParentMayBeIdle(start.parent),
+            false => Relation::Newest,
+        })
+    }
 }
 
 const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
@@ -272,29 +313,9 @@ const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promo
 const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with the data of this node by \
                       `mainstay cluster promote --accept-loss --node ADDRESS`";
 
-async fn relate_to_parent(repository: &Repository, store: &Arc<Store>, leads: bool) -> Result<Relation, Error> {
-    let own = store.identity();
-    let Some(start) = store.tree().timeline().filter(|t| t.timeline == own.timeline) else {
-        return Ok(if leads { Relation::Newest } else { Relation::NotReady });
-    };
-    // There is none if this is the first timeline, or if only the repository is new.
-    let Some((_, written)) = last_upload(&repository.access().await?, own.cluster, start.parent).await? else {
-        return Ok(Relation::Newest);
-    };
-    // Commit timestamps continue those of the cluster, so they do not say when this node began the timeline.
-    let dir = store.dir().to_owned();
-    let began = tokio::task::spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX);
-    let quiet = Duration::from_micros(store.env().clock.wall().0.saturating_sub(written));
-    Ok(match written > began {
-        true => Relation::ParentIsWritten(start.parent, written),
-        false if quiet < QUIET_TIME => Relation::ParentMayBeIdle(start.parent),
-        false => Relation::Newest,
-    })
-}
-
 fn unanswered(why: &str) -> String {
     format!(
-        "nothing is archived, and it is not known whether the repository has newer writes or another cluster: {why}"
+        "{why}; nothing is archived, and it is not known whether the repository has newer writes or another cluster"
     )
 }
 
@@ -328,7 +349,9 @@ impl Archive {
         tokio::time::sleep(ANSWER_TIMEOUT).await;
         if !self.inner.standing.borrow().is_answered {
             driver.set_claim(Claim::Undisputed);
-            self.inner.standing.send_modify(|s| s.obstacle = s.obstacle.take().or(Some(unanswered("it is slow"))));
+            self.inner.standing.send_modify(|s| {
+                s.obstacle = s.obstacle.take().or(Some(unanswered("cannot get an answer from the repository")))
+            });
         }
     }
 
@@ -422,7 +445,13 @@ impl Archive {
     /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
     /// the repository says that in time.
     pub(crate) async fn prepare_promotion(&self, timeline: TimelineId) -> Lsn {
-        self.inner.standing.send_modify(|s| s.decided_after = Some(timeline));
+        self.inner.standing.send_modify(|s| {
+            s.decided_after = Some(timeline);
+            // If the promotion fails, the next comparison finds this again.
+            if std::mem::take(&mut s.is_behind) {
+                s.obstacle = None;
+            }
+        });
         let Some(repository) = self.repository() else { return Lsn::ZERO };
         let used = tokio::time::timeout(PROMOTION_TIMEOUT, repository.used_lsn()).await;
         used.ok().and_then(Result::ok).unwrap_or_default()

@@ -221,7 +221,12 @@ async fn a_change_that_would_stop_or_shrink_the_cluster_is_refused() {
     until("the loss of a node", async || client.status(&node.client).await.unwrap(), is_silent).await;
     check_refusal(&node.run(&["cluster", "replace", &dead, "--with", &healthy]), "a voter", 1, &["votes already"]);
     for change in [&["remove", &healthy][..], &["mode", "semi-sync:2"], &["mode", "sync", "--min-in-sync", "3"]] {
-        check_refusal(&node.run(&[&["cluster"], change].concat()), change[0], 1, &["would stop the cluster"]);
+        check_refusal(
+            &node.run(&[&["cluster"], change, &["--timeout", "5s"]].concat()),
+            change[0],
+            1,
+            &["would stop the cluster"],
+        );
     }
     let promote = ["cluster", "promote", "--accept-loss", "--yes", "--node", &node.client, "--destroyed", &healthy];
     assert!(!node.run(&promote).status.success());

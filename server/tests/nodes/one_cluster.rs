@@ -4,7 +4,9 @@
 use std::path::PathBuf;
 use std::process::Output;
 
-use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web};
+use crate::support::{
+    Cluster, Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web, wrong_clock,
+};
 
 fn put(node: &Node, key: &str) {
     succeed(&["put", key, "1", "--endpoints", &node.client]);
@@ -249,6 +251,8 @@ async fn a_copy_of_a_quiet_cluster_archives_nothing() {
     let bucket = regions.scratch.bucket();
     let mut copy = Node::new(&regions.scratch, 3, &["--repository", &bucket, "--archive-interval-ms", "50"]);
     succeed(&["restore", "--repository", &bucket, "--data", copy.data.to_str().unwrap(), "--to-latest"]);
+    // By the clock of its machine, the cluster has been quiet for long.
+    copy.env = wrong_clock("+1h").unwrap_or_default();
     copy.start();
     put(&copy, "copy");
     copy.attention(&["archives nothing", "--new-cluster"]).await;

@@ -411,7 +411,10 @@ fn is_whole(all: &[Option<StatusResponse>]) -> bool {
     let is_good = |s: &StatusResponse| {
         s.epoch == lead.epoch && s.trouble.is_empty() && is_member(s) && (s.node_id == lead.node_id || follows(s))
     };
-    !lead.degraded && all.iter().all(|s| s.as_ref().is_some_and(is_good))
+    let is_explained = |a: &mainstay_proto::v1::ArchiveStatus| a.no_base || a.gone || !a.last_error.is_empty();
+    let is_known = |a| is_explained(a) || a.base_ts_us > 0 && lead.archived_lsn > 0;
+    let knows_archive = lead.archive.as_ref().is_none_or(is_known) || !lead.other_cluster.is_empty();
+    knows_archive && !lead.degraded && all.iter().all(|s| s.as_ref().is_some_and(is_good))
 }
 
 /// Asserts that a server exits with code 1 and prints these texts.

@@ -342,8 +342,13 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         match client.promote(&addr, args.accept_loss, &args.destroyed).await {
             Ok(p) => {
                 let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy };
-                let loss =
-                    if p.lossy { "; a new timeline started, and acknowledged writes may be missing" } else { "" };
+                let loss = match p.lossy {
+                    true => {
+                        "; a new timeline started, and acknowledged writes may be missing\n\
+                         if the cluster has users, they are suspended until you run `mainstay user confirm`"
+                    }
+                    false => "",
+                };
                 return print(global, &promoted, || {
                     format!("{} is primary of epoch {}{loss}", promoted.addr, promoted.epoch)
                 });
