@@ -216,6 +216,7 @@ mod tests {
             peers: vec![PeerStatus { node_id: 2, ..PeerStatus::default() }],
             bounded_loss: Some(mainstay_proto::v1::BoundedLoss { automatic: true, ..Default::default() }),
             clocks: Some(ClockDifference::default()),
+            time: Some(mainstay_proto::v1::ClusterTime::default()),
             commit_ts_us: 5_000_000,
             archive: Some(ArchiveStatus {
                 repository: "file:///r".into(),

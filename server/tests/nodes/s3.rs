@@ -170,6 +170,7 @@ async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state() {
 
     // The restored node uses the same bucket, with a new timeline.
     node.data = latest.data.clone();
+    node.args.push("--take-over".to_owned());
     node.start();
     let mut onward = History::new(&[node.client.clone()]);
     onward.moments = vec![history.last().clone()];

@@ -100,7 +100,8 @@ impl Report {
             && !facts.events.iter().any(|e| matches!(&*e.event, "promoted_with_loss" | "failed_over_with_loss"));
         let unmeasured = unmeasured(&facts.events);
         Self {
-            is_interruption_known: is_complete && unmeasured.is_empty(),
+            // Before its first primary, a cluster had no clients to interrupt.
+            is_interruption_known: is_complete && unmeasured.iter().all(|text| text.ends_with("(epoch 1)")),
             is_loss_known,
             cluster: facts.overview.cluster,
             from_us: facts.from_us,
@@ -170,8 +171,6 @@ fn total_us(all: &[Interruption]) -> u64 {
 /// Finds new primaries that did not report how long writes had waited.
 fn unmeasured(events: &[Merged]) -> Vec<String> {
     let became = events.iter().filter(|e| e.event == "role_changed" && e.text.contains("is the primary now"));
-    // Before its first primary, a cluster had no clients to interrupt.
-    let became = became.filter(|e| !e.text.ends_with("(epoch 1)"));
     let is_measured = |e: &Merged| {
         let mut all = events.iter().filter(|m| m.event == "took_over" && m.nodes == e.nodes);
         all.any(|m| m.time_us.abs_diff(e.time_us) < SAME_CHANGE_US)
