@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a command with a bucket in SeaweedFS, an S3 server that checks signatures and stores objects on disk:
 #
-#   tests/with-seaweedfs.sh cargo test --workspace --test nodes s3::
+#   tests/with-seaweedfs.sh cargo test --workspace s3::
 #
 # Needs weed, curl and python3. The server listens only on free ports of this machine, and sends no telemetry.
 set -euo pipefail
