@@ -152,11 +152,16 @@ impl Node {
     pub fn start(&mut self) {
         let log = std::fs::File::options().create(true).append(true).open(&self.log).unwrap();
         let mut child = self.command().stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let (stdout, (said, first_line)) = (child.stdout.take().unwrap(), std::sync::mpsc::channel());
+        self.child = Some(child);
+        std::thread::spawn(move || {
+            let mut line = String::new();
+            BufReader::new(stdout).read_line(&mut line).unwrap();
+            said.send(line)
+        });
+        let line = first_line.recv_timeout(PATIENCE * 2).unwrap_or_default();
         assert!(line.starts_with("ready "), "node {} said {line:?}; its log:\n{}", self.id, self.log());
         self.ready = line;
-        self.child = Some(child);
     }
 
     /// Starts the process without waiting for it.
