@@ -86,22 +86,24 @@ async fn a_switchover_and_a_stop_wait_for_the_replicas() {
     assert_eq!((distant.count("first").await, distant.count("second").await), (40, 40));
 }
 
-#[test]
-fn a_stop_that_leaves_acknowledged_writes_behind_fails() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_that_leaves_acknowledged_writes_behind_fails() {
     let scratch = Scratch::new();
     // Without its replicas, the primary still has a majority with the witnesses.
     let mut cluster = Cluster::new(&scratch, 5, "async", &ASYNC);
     cluster.nodes[3..].iter_mut().for_each(|node| node.args.extend(["--part".to_owned(), "witness".to_owned()]));
-    cluster.start();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let lead = runtime.block_on(cluster.settled()).node_id;
-    cluster.nodes[..3].iter_mut().filter(|node| node.id != lead).for_each(Node::kill);
     // On a busy machine, the primary can miss the witnesses as well.
-    if cluster.node(lead).run(&["put", "k", "1", "--timeout", "2s"]).status.success() {
-        cluster.node(lead).signal("-TERM");
-        assert_eq!(cluster.node(lead).ended().code(), Some(1), "{}", cluster.node(lead).log());
-        assert!(cluster.node(lead).log().contains("before the replicas had its last"));
+    for _attempt in 0..10 {
+        cluster.nodes.iter_mut().filter(|node| !node.is_running()).for_each(Node::start);
+        let lead = cluster.settled().await.node_id;
+        cluster.nodes[..3].iter_mut().filter(|node| node.id != lead).for_each(Node::kill);
+        if cluster.node(lead).run(&["put", "k", "1", "--timeout", "2s"]).status.success() {
+            cluster.node(lead).signal("-TERM");
+            assert_eq!(cluster.node(lead).ended().code(), Some(1), "{}", cluster.node(lead).log());
+            return assert!(cluster.node(lead).log().contains("before the replicas had its last"));
+        }
     }
+    panic!("no write was acknowledged without the replicas");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,15 +127,14 @@ async fn a_client_learns_which_writes_a_failover_may_have_lost() {
     let mut distant = Distant::start(&scratch, "async", &ASYNC).await;
     let kept = distant.client.write(Write::new().put("kept", "1").replicated()).await.unwrap();
     assert_eq!(kept.level, "replicated");
-    let lead = distant.fall_behind("first").await;
-    let last = distant.client.put("last", "1").await.unwrap();
+    // On a busy machine, a write may wait for its commit.
+    let write = async || (distant.fall_behind("first").await, distant.client.put("last", "1").await.unwrap());
+    let (lead, last) = until("an early acknowledgement", write, |(_, last)| last.level == "local").await;
     distant.cluster.node(lead).kill();
     distant.cut().await;
     let now = distant.cluster.primary().await.node_id;
     let in_doubt = distant.client.confirm_writes().await.unwrap();
-    if last.level == "local" {
-        assert!(in_doubt[0].first_lsn > kept.lsn && in_doubt.last().unwrap().last_lsn == last.lsn, "{in_doubt:?}");
-    }
+    assert!(in_doubt[0].first_lsn > kept.lsn && in_doubt.last().unwrap().last_lsn == last.lsn, "{in_doubt:?}");
 
     // The next primary still knows the loss.
     let all = distant.cluster.endpoint_list();
