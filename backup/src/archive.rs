@@ -381,7 +381,7 @@ impl Archiver {
         upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
         if let Some((first, last)) = running.gap {
-            self.record_gap(&running.access, first, last).await?;
+            self.record_gap(&running.access, self.writer.timeline, first, last).await?;
         }
         self.repository.check_present(self.writer.cluster).await?;
         self.archived.raise(pending.header.name.last);
@@ -447,8 +447,8 @@ impl Archiver {
     }
 
     /// Records in the repository that a gap was accepted, so that `verify` can tell it from lost objects.
-    async fn record_gap(&self, access: &Access, first: Lsn, last: Lsn) -> Result<()> {
-        let WriterId { cluster, timeline, node, .. } = self.writer;
+    async fn record_gap(&self, access: &Access, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
+        let WriterId { cluster, node, .. } = self.writer;
         let created_us = self.repository.env().clock.wall().0;
         let doc = GapDoc { format: FORMAT, cluster, timeline, first_lsn: first, last_lsn: last, node, created_us };
         create_document(access, &ObjectName::Gap(timeline, first, last), &doc).await.map(drop)
@@ -549,6 +549,17 @@ impl Archiver {
             None => blocking(move || origin_from_log(&*source, &writer, committed)).await?,
         };
         let Some(origin) = origin else { return Ok(None) };
+        // After a forced promotion, nobody archives the last records of the parent.
+        if origin.parent != TimelineId(0) {
+            match archived_lsn(&self.repository, writer.cluster, origin.parent, Lsn::ZERO).await {
+                Ok(Some(end)) if end < origin.fork_lsn => {
+                    self.record_gap(access, origin.parent, end.next(), origin.fork_lsn).await?;
+                }
+                Err(e @ Error::Store { .. }) => return Err(e),
+                // Damage in the archive of the parent must not stop this one.
+                _ => {}
+            }
+        }
         ensure_timeline(access, &self.writer, &origin, now).await.map(Some)
     }
 }

@@ -63,7 +63,7 @@ pub struct Verified {
     pub bytes_read: u64,
     /// Everything that is wrong. Empty if the repository is intact.
     pub findings: Vec<Finding>,
-    /// Gaps that were accepted when the log had to be deleted before it was archived. They are no findings.
+    /// Records that were never archived, because the log had to be deleted or a forced promotion came first. They are no findings.
     pub accepted_gaps: Vec<AcceptedGap>,
 }
 

@@ -85,6 +85,9 @@ async fn a_node_that_learns_late_that_it_is_behind_serves_but_archives_nothing()
     node.promote("--accept-loss");
     node.archived("decided").await;
     succeed(&["backup", "create", "--endpoints", &node.client]);
+    assert!(web::get(&node, "/metrics").1.contains("mainstay_archive_diverged 0"));
+    // The old timeline never archived the last writes before the promotion.
+    assert!(succeed(&["backup", "verify", "--repository", &bucket]).contains("accepted gap"));
     assert!(restored(&scratch, &bucket, &[]).contains("served"));
     assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
 }

@@ -23,7 +23,7 @@ Examples:
 Without --repository, this verifies the repository of the running cluster. With --sample, it still checks that
 every object exists, but reads only a random part of the data, a different one each time.
 
-A gap that was accepted, because the log had to be deleted before it was archived, is named but is no error.
+Records that were never archived, because of a full log or a forced promotion, are named but are no error.
 
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
