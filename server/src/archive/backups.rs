@@ -12,13 +12,12 @@ use mainstay_backup::speed::measure;
 use mainstay_backup::{BaseInfo, Error, Repository, Target, oldest_moment, plan};
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Lsn, Options, TimelineId};
+use mainstay_engine::{CommitTs, Lsn, Options, TimelineId};
 use mainstay_proto::v1::CreateBackupRequest;
 use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use mainstay_replication::rule::Member;
 use tokio::time::timeout;
 
-use super::known_repository::remember;
 use super::{Archive, Bases};
 use crate::config::Schedule;
 use crate::events::{Kind, emit};
@@ -141,21 +140,14 @@ impl Archive {
         *self.inner.oldest.lock()
     }
 
-    /// Takes base backups and deletes old ones, while this node is the primary of `epoch`.
-    pub(super) async fn back_up(self, driver: Arc<Driver>, store: Arc<Store>, repository: Repository, epoch: Epoch) {
-        let mut is_remembered = false;
+    /// Takes base backups and deletes old ones, while this node is the primary.
+    pub(super) async fn back_up(self, driver: Arc<Driver>, store: Arc<Store>, repository: Repository) {
         let mut measured = None;
         let mut prune_fails = false;
         let mut next_prune = Duration::ZERO;
         let mut next_oldest = Duration::ZERO;
         *self.inner.oldest.lock() = None;
         loop {
-            if !is_remembered && repository.exists() {
-                let from = Arc::clone(&store);
-                let known = repository.clone();
-                let remembered = tokio::task::spawn_blocking(move || remember(&from, epoch, &known)).await;
-                is_remembered = matches!(remembered, Ok(Ok(())));
-            }
             let mut pause = CHECK_INTERVAL;
             if let Some(due) = self.due(&repository, &store).await {
                 if self.take_base(&driver, &store, &repository, due).await {
@@ -357,7 +349,7 @@ mod tests {
         BaseInfo {
             id: Default::default(),
             timeline: TimelineId(1),
-            epoch: Epoch(1),
+            epoch: mainstay_engine::Epoch(1),
             lsn: Lsn(lsn),
             ts: CommitTs(ts * HOUR),
             bytes: 1,

@@ -17,6 +17,8 @@ use crate::service::system_keys::SystemKey;
 
 /// First byte of the keys in the system keyspace. The repository's URL follows.
 const KEY: u8 = SystemKey::Repository as u8;
+/// Time between two looks whether the repository was created.
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
@@ -41,18 +43,19 @@ pub(super) async fn recall(store: &Arc<Store>, repository: &Repository) -> bool 
     is_known
 }
 
-/// Remembers the repository. Does nothing if the cluster remembers it already.
-///
-/// # Errors
-/// Those of the engine, also if this node is no longer the primary of `epoch`.
-pub(super) fn remember(store: &Store, epoch: Epoch, repository: &Repository) -> Result<()> {
-    if is_known(store, repository)? { Ok(()) } else { touch(store, epoch, repository) }
+/// Remembers the repository as soon as it exists, unless the cluster remembers it already.
+pub(super) async fn remember(store: Arc<Store>, epoch: Epoch, repository: Repository) {
+    loop {
+        let (store, known) = (Arc::clone(&store), repository.clone());
+        let write = move || if is_known(&store, &known)? { Ok(()) } else { touch(&store, epoch, &known) };
+        if repository.exists() && matches!(tokio::task::spawn_blocking(write).await, Ok(Ok(()))) {
+            return;
+        }
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
 }
 
-/// Writes again that the cluster uses the repository.
-///
-/// # Errors
-/// As [`remember`].
+/// Writes that the cluster uses the repository. Fails if this node is no longer the primary of `epoch`.
 fn touch(store: &Store, epoch: Epoch, repository: &Repository) -> Result<()> {
     let mut batch = Batch::new();
     batch.put_with(Keyspace::SYSTEM, &key(repository), &Value::plain(b""))?;

@@ -42,7 +42,7 @@ use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::{Channels, Tls};
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
-use known_repository::{recall, show_life_when_idle};
+use known_repository::{recall, remember, show_life_when_idle};
 pub use settings::Stored as StoredSettings;
 use settings::{Active, Own};
 pub use standby::Standby;
@@ -371,7 +371,8 @@ impl Archive {
             recall(store, repository).await;
             let (epoch, end) = (view.epoch, stop.child_token());
             let mut tasks = JoinSet::new();
-            tasks.spawn(self.clone().back_up(Arc::clone(driver), Arc::clone(store), repository.clone(), epoch));
+            tasks.spawn(self.clone().back_up(Arc::clone(driver), Arc::clone(store), repository.clone()));
+            tasks.spawn(remember(Arc::clone(store), epoch, repository.clone()));
             tasks.spawn(self.clone().test_restores(Arc::clone(store), repository.clone(), epoch));
             tasks.spawn(merging::merge_log(repository.clone(), self.writer(driver, store, epoch)));
             tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
@@ -494,9 +495,6 @@ impl Archive {
             let text = "no repository is configured; start the server with --repository URL";
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
         };
-        if let Some(why) = self.inner.standing.borrow().refusal() {
-            return Err(Failure::new(Code::Archive, Class::NeverRetry, why));
-        }
         if driver.role().borrow().role != RoleName::Primary {
             // Only the primary knows whether the repository existed before, so only the primary creates it.
             let present = repository.check_present(store.identity().cluster).await;
@@ -508,6 +506,10 @@ impl Archive {
         let (tx, rx) = mpsc::channel(16);
         let this = self.clone();
         tokio::spawn(async move {
+            // The timeout of the client ends with the answer to its call, and this may wait longer.
+            if let Err(refusal) = this.check_own().await {
+                return drop(tx.send(Err(refusal)).await);
+            }
             let made = run_base(&repository, &writer, store, &request.restore_point, &tx).await;
             this.report_backup(&made);
             let result = match made {

@@ -21,7 +21,7 @@ use mainstay_replication::driver::{Driver, RoleName, RoleView};
 use super::Archive;
 use super::known_repository::{recall, show_life};
 use crate::directory::identity_written_us;
-use crate::service::RoleChecks;
+use crate::service::{Class, Code, Failure, RoleChecks};
 
 /// How long a node that has seen no primary waits for the repository before it leads.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,16 +88,10 @@ pub(super) struct Standing {
     /// Why this node archives nothing, unless another cluster explains it.
     pub(super) obstacle: Option<String>,
     is_behind: bool,
+    /// A later comparison will decide whose cluster this is.
+    is_pending: bool,
     /// An operator has promoted this node while it had this timeline.
     decided_after: Option<TimelineId>,
-}
-
-impl Standing {
-    /// Why this node must not write a base backup.
-    pub(super) fn refusal(&self) -> Option<String> {
-        let other = "another cluster uses the repository; `mainstay status` says which";
-        (self.whose == Whose::Other).then(|| self.obstacle.clone().unwrap_or_else(|| other.to_owned()))
-    }
 }
 
 /// What follows from a [`Relation`].
@@ -427,15 +421,30 @@ impl Archive {
         // A replica may only be about to copy the newer timeline, so its primary raises the alert. It must not
         // lead either way: the primary that it remembers may be gone.
         let is_silent = is_replaced && role.role == RoleName::Replica && role.primary.is_some();
+        let may_be_pending = matches!(relation, Relation::ParentMayBeIdle(_) | Relation::NotReady);
         let Verdict { claim, may_archive, whose, other_cluster, obstacle } = comparison.judge(relation, driver.now());
+        let is_pending = may_be_pending && !may_archive;
         *self.inner.other_cluster.lock() = if is_silent { String::new() } else { other_cluster };
-        self.inner.standing.send_modify(|s| *s = Standing { whose, is_answered: true, obstacle, is_behind, ..*s });
+        let standing = &self.inner.standing;
+        standing.send_modify(|s| *s = Standing { whose, is_answered: true, obstacle, is_behind, is_pending, ..*s });
         driver.set_claim(claim);
         self.inner.may_archive.send_replace((may_archive && leads).then_some((own, role.epoch)));
         if shows_life {
             show_life(store, role.epoch, repository).await;
         }
         pause
+    }
+
+    /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
+    pub(super) async fn check_own(&self) -> Result<(), Failure> {
+        let mut standing = self.inner.standing.subscribe();
+        let _ = tokio::time::timeout(QUIET_TIME + SHORT_INTERVAL * 3, standing.wait_for(|s| !s.is_pending)).await;
+        let Standing { whose, obstacle, .. } = standing.borrow().clone();
+        let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
+        match whose {
+            Whose::Other => Err(Failure::new(Code::Archive, Class::NeverRetry, obstacle.unwrap_or_else(other))),
+            Whose::Own | Whose::Unknown => Ok(()),
+        }
     }
 
     fn is_decided(&self, timeline: TimelineId) -> bool {

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::process::Output;
+use std::time::Duration;
 
 use crate::support::{
     Cluster, Node, Scratch, check_refusal, json, mainstay, refused, succeed, until, web, wrong_clock,
@@ -145,6 +146,8 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     main.archived("production").await;
     main.stop();
     main.start();
+    // The node reports the other cluster before its election has ended.
+    until("a primary", async || get(&main, "production"), |out| out.status.success()).await;
     let status = main.attention(&["two clusters", "mainstay cluster promote"]).await;
     assert_eq!(status["nodes"][0]["role"], "primary", "{status}");
     let both = format!("{},{}", main.client, standby.client);
@@ -152,7 +155,6 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     let is_compared =
         |out: &Output| String::from_utf8_lossy(&out.stderr).contains(&format!("ignoring {}", main.client));
     assert_eq!(until("a comparison of both nodes", read, is_compared).await.stdout, b"1");
-    assert!(get(&main, "production").status.success());
     assert!(web::get(&main, "/metrics").1.contains("mainstay_other_cluster 1"));
     let events = async || succeed(&["events", "--endpoints", &main.client]);
     until("an event", events, |text| text.contains("two clusters continue the same data")).await;
@@ -256,10 +258,31 @@ async fn a_copy_of_a_quiet_cluster_archives_nothing() {
     copy.start();
     put(&copy, "copy");
     copy.attention(&["archives nothing", "--new-cluster"]).await;
-    assert!(!copy.run(&["backup", "create"]).status.success());
+    let endpoint = copy.client.clone();
+    let backup = std::thread::spawn(move || mainstay(&["backup", "create", "--endpoints", &endpoint]));
+    regions.main.archived("alive").await;
+    check_refusal(&backup.join().unwrap(), "a base backup of a copy", 1, &["another cluster uses the repository"]);
     let data = regions.scratch.join("latest").display().to_string();
     let keys = succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-latest", "--prefix", ""]);
     assert!(keys.contains("\"k\"") && !keys.contains("copy"), "{keys}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_base_backup_after_a_restore_waits_until_the_old_cluster_counts_as_gone() {
+    let mut regions = Regions::start().await;
+    regions.main.kill();
+    regions.standby.kill();
+    let bucket = regions.scratch.bucket();
+    let mut new = Node::new(&regions.scratch, 3, &["--repository", &bucket]);
+    succeed(&["restore", "--repository", &bucket, "--data", new.data.to_str().unwrap(), "--to-latest"]);
+    // Most of the minute has passed.
+    for path in regions.written() {
+        let file = std::fs::File::open(path).unwrap();
+        file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(50)).unwrap();
+    }
+    new.start();
+    succeed(&["backup", "create", "--endpoints", &new.client]);
+    new.archived("new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
