@@ -1,5 +1,6 @@
 //! Checks with the other nodes that a starting node has the right data directory.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -184,9 +185,45 @@ impl DataCheck<'_> {
         (!members.iter().flatten().any(is_old)).then_some(restored)
     }
 
+    /// A witness has no timeline. Only the disks of the members show that its cluster was replaced.
+    async fn ask_as_witness(&self) -> anyhow::Result<Others> {
+        let (promise, config) = (self.driver.promise(), self.config);
+        let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(MemberKind::Witness)) else {
+            return Ok(Others::Agree);
+        };
+        let named = config.peers.values().chain(&config.join).chain(old.everybody().map(|m| &m.addr));
+        let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
+        let ask = |addr, timeout| async move { Some((addr, self.transport.identify(addr, timeout).await?)) };
+        let is_old = |s: &Identified| old.everybody().any(|m| s.disks.contains(&m.disk));
+        let mut stranger = None;
+        // A member that is only slow gets a second chance.
+        for timeout in [ASK_TIMEOUT, ASK_MEMBERS_TIMEOUT] {
+            let answers = futures::future::join_all(named.iter().map(|addr| ask(addr.as_str(), timeout))).await;
+            let mut answers: Vec<_> = answers.into_iter().flatten().filter(|(_, s)| !s.is_self).collect();
+            if answers.iter().any(|(_, s)| is_old(s)) {
+                return Ok(Others::Agree);
+            }
+            answers.retain(|(_, s)| !s.disks.is_empty() && s.cluster != ClusterId(0));
+            stranger = answers.pop();
+            if stranger.is_none() {
+                break;
+            }
+        }
+        let Some((addr, s)) = stranger else { return Ok(Others::Silent) };
+        if config.replace_data == Some(s.timeline) {
+            return Ok(Others::Restored);
+        }
+        anyhow::bail!(
+            "node {} at {addr} knows no member of the cluster in which this witness has voted. If it was restored from a backup \
+             and replaces that cluster, start this node with --join {addr} --replace-data {}. If it is only a copy, stop it",
+            s.node,
+            s.timeline
+        )
+    }
+
     /// Fails if the directory belongs to another cluster, or if it is a copy and the node with the original is running.
     pub(super) async fn ask_others(&self) -> anyhow::Result<Others> {
-        let (Some(identity), config) = (self.identity, self.config) else { return Ok(Others::Agree) };
+        let (Some(identity), config) = (self.identity, self.config) else { return self.ask_as_witness().await };
         let cluster = identity.cluster;
         let cluster_view = self.driver.cluster();
         let original =

@@ -28,7 +28,7 @@ use anyhow::Context;
 use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Workers};
 use mainstay_replication::core::Start;
-use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings};
+use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, give_up_disk};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
 use tokio::task::JoinHandle;
@@ -303,11 +303,15 @@ fn replication_start(config: &Config, listeners: &Listeners, env: &Env, is_stand
 
 /// Keeps the data of this node aside, because its cluster was restored from a backup. The process must restart then.
 async fn set_data_aside(config: &Config, driver: &Driver) -> anyhow::Result<ExitReason> {
-    driver.set_data_aside()?;
+    let what = if driver.promise().part() == Some(MemberKind::Witness) {
+        give_up_disk(&Env::real(), &config.data)?;
+        "the witness forgets its votes".to_owned()
+    } else {
+        driver.set_data_aside()?;
+        format!("the old data moves to a directory replaced-* in {}", config.data.display())
+    };
     let text = format!(
-        "the cluster was restored from a backup without this node; the old data moves to a directory replaced-* in {}, and \
-         the node joins the restored cluster",
-        config.data.display()
+        "the cluster was restored from a backup without this node; {what}, and the node joins the restored cluster"
     );
     Ok(report_set_aside(text).await)
 }

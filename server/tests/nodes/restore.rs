@@ -67,6 +67,36 @@ async fn a_cluster_restored_on_one_node_takes_in_the_others_with_their_old_data(
     put(&all, "key", "new");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_with_its_old_votes_joins_a_restored_cluster_only_if_told_to() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &bucket]);
+    cluster.node(3).args.extend(["--part".to_owned(), "witness".to_owned()]);
+    cluster.start();
+    cluster.settled().await;
+    succeed(&["backup", "create", "--endpoints", &cluster.endpoint_list()]);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let seed = cluster.node(1);
+    (seed.data, seed.args) = (scratch.join("restored"), Vec::new());
+    let restored =
+        json(&["restore", "--repository", &bucket, "--data", seed.data.to_str().unwrap(), "--to-latest"], &[0]);
+    let timeline = restored["timeline"].as_str().unwrap();
+    seed.start();
+    let seed = seed.peer.clone();
+    refused(cluster.node(3), "an old witness", &[&format!("--join {seed} --replace-data {timeline}")]);
+    for (id, part) in [(2, "voter"), (3, "witness")] {
+        cluster.node(id).args = ["--join", &seed, "--replace-data", timeline, "--part", part].map(str::to_owned).into();
+        cluster.node(id).start();
+    }
+    for _restart in 0..2 {
+        until("three voters", async || cluster.settled().await, |s| (s.members.len(), s.tolerated_failures) == (3, 1))
+            .await;
+        cluster.node(3).stop();
+        cluster.node(3).start();
+    }
+}
+
 /// Somebody restores a copy without `--new-cluster`, and a node has its address in `--join`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_stays_with_its_cluster_when_a_restored_copy_runs_as_well() {
