@@ -259,6 +259,14 @@ fn find(view: &View, id: &str) -> Result<Entry, Failure> {
     found.ok_or_else(|| Failure::bad(format!("there is no conflict {id}; it may have expired")))
 }
 
+/// Lets the write that repeats the increments of an entry note that they are no longer lost. More of them may arrive later.
+fn note_taken(write: &mut Write, entry: &Entry, conflict: StoredConflict) -> Result<(), Error> {
+    let old = Value::decode(&entry.envelope)?;
+    let taken =
+        StoredConflict { known_sum: encoding::number(old.data), known_until: conflict.last_increment, ..conflict };
+    write.replace_system_key(&entry.key, entry.lsn, &Value { metadata: &taken.encode_to_vec(), ..old })
+}
+
 impl Links {
     /// Lists a page of the conflicts whose keys have a prefix. The page can be empty although more follow.
     ///
@@ -331,9 +339,19 @@ impl Links {
                 None => Operation::Rewrite { key: &key, value: lost, ttl, lease: 0, fields: &conflict.fields },
             };
             write.add(operation, now)?;
+            if conflict.is_increment {
+                note_taken(&mut write, &entry, conflict)?;
+            }
             Ok((key, write))
         })
         .await?;
-        Ok((key, self.service.write(write).await?.position.lsn))
+        let written = self.service.write(write).await.map_err(|failure| match failure.code {
+            Code::LeaseGone => {
+                let text = "the conflict has just changed, so nothing was added; list it again";
+                Failure::new(Code::ConditionFailed, Class::NeverRetry, text)
+            }
+            _ => failure,
+        })?;
+        Ok((key, written.position.lsn))
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use mainstay_engine::CommitTs;
-use mainstay_engine::batch::{Batch, Condition, Expect};
+use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace};
 use mainstay_engine::store::WriteId;
 use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Error, Lsn};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -152,6 +152,16 @@ impl Write {
         let write = Self::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
         // A revoked token must not return with a failover.
         Self { source: Source::Users, batch, may_be_lost: false, ..write }
+    }
+
+    /// Also replaces a system key. The write fails with `LEASE_GONE` if that no longer has this version.
+    pub(crate) fn replace_system_key(&mut self, key: &[u8], version: Lsn, value: &Value<'_>) -> Result<(), Error> {
+        self.conditions.push(Condition {
+            keyspace: Keyspace::SYSTEM,
+            key: key.to_vec(),
+            expect: Expect::Version(version),
+        });
+        Ok(self.batch.put_with(Keyspace::SYSTEM, key, value).map(drop)?)
     }
 
     /// Adds a part of the request to its fingerprint. Nodes store it, so the same request must always get the same one. Times to

@@ -51,7 +51,7 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
     take(&eu, "reset", true).await.unwrap();
     // The delete knew the first increment.
     take(&eu, "known", false).await.unwrap();
-    expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "110"), ("known", "6")]));
+    expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "105"), ("known", "6")]));
     eu.has(&expected).await;
     us.has(&expected).await;
 }
@@ -75,6 +75,30 @@ async fn only_the_last_of_many_overwrites_is_a_conflict_and_both_clusters_report
         let log = || async { reader.cluster.nodes[0].log() };
         until("the event", log, |log| log.contains(&format!("new conflicts with {}: 1", source.name))).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn increments_that_were_taken_are_not_added_again_when_more_are_lost() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    us.client.increment("n", 5).await.unwrap();
+    eu.client.put("n", "100").await.unwrap();
+    // Only eu reads, so us goes on with the old number.
+    reconnect(&[&us]);
+    for (lost, sum) in [("5", "105"), ("2", "107")] {
+        until("the lost sum", || eu.lost(), |all| *all == [("n".into(), lost.into())]).await;
+        take(&eu, "n", false).await.unwrap();
+        eu.has(&data(&[("n", sum)])).await;
+        if lost == "5" {
+            us.client.increment("n", 2).await.unwrap();
+        }
+    }
+    reconnect(&[&eu]);
+    settle(&[&eu, &us]).await;
+    assert_eq!(us.lost().await, [("n".into(), "0".into())]);
+    take(&us, "n", true).await.unwrap();
+    us.has(&data(&[("n", "107")])).await;
 }
 
 /// The manual warns of this.
