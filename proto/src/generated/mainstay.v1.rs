@@ -1580,7 +1580,7 @@ pub struct LinkStatus {
     /// Whether the other cluster uses TLS.
     #[prost(bool, tag = "14")]
     pub uses_tls: bool,
-    /// A comparison has applied a part of its differences, so reads can see a part of an atomic write of the other cluster.
+    /// A comparison has applied a part of its differences, so reads that could see a part of an atomic write are refused.
     #[prost(bool, tag = "15")]
     pub is_partly_applied: bool,
 }
@@ -1963,6 +1963,9 @@ pub struct LinkPosition {
     /// All keys were compared, or are being compared, since both clusters keep `removed`.
     #[prost(bool, tag = "9")]
     pub is_checked: bool,
+    /// The comparison has changed some keys below this one, and none from it on. It is after `compare_from` if the comparison began again.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub applied_until: ::prost::bytes::Bytes,
 }
 /// The metadata of a stored conflict. The data of the entry is the value that lost.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1991,7 +1994,7 @@ pub struct StoredConflict {
     /// The time of the last increment that was lost. An entry with a later one replaces this entry.
     #[prost(uint64, tag = "10")]
     pub last_increment: u64,
-    /// How much of the sum the put or delete knew, and the time of the last of these increments. Absent if that is unknown.
+    /// How much of the sum the put or delete knew or was taken, and the time of the last of these increments. Absent if that is unknown.
     #[prost(sint64, optional, tag = "11")]
     pub known_sum: ::core::option::Option<i64>,
     #[prost(uint64, tag = "12")]

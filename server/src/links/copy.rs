@@ -399,7 +399,7 @@ impl Copier {
             tracing::warn!(link, values, "copied values without their metadata, which leaves no room for a stamp");
         }
         if held.is_none() {
-            self.link.position = at.clone();
+            self.link.position = stored::after_copies(at, effects.copied > 0);
         }
         self.held = held;
         Ok(effects)
@@ -424,7 +424,8 @@ impl Copier {
     /// Appends a record, or several if one would be too large. Merging a change again does no harm, so only the last one has
     /// to store the position.
     fn write(&mut self, work: Work<'_>, must_store: bool, effects: &mut Effects) -> Result<(), Failure> {
-        let builder = Builder { links: &self.links, link: &self.link, items: &self.items };
+        let builder =
+            Builder { links: &self.links, link: &self.link, items: &self.items, has_copied: effects.copied > 0 };
         let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
             let Some((batch, effects, has_changed)) = builder.build(newest, work)? else { return Ok((None, None)) };
             Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(effects)))

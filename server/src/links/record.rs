@@ -75,6 +75,8 @@ pub(super) struct Builder<'a> {
     /// Its position is that of the last message which was merged.
     pub link: &'a Link,
     pub items: &'a ItemReader,
+    /// Whether an earlier record of the same message has changed a key.
+    pub has_copied: bool,
 }
 
 impl Builder<'_> {
@@ -139,7 +141,8 @@ impl Builder<'_> {
             self.link.put(&mut batch)?;
         }
         if work.is_last {
-            let position = LinkPosition { unchanged, ..work.at.clone() };
+            let position =
+                LinkPosition { unchanged, ..stored::after_copies(work.at, self.has_copied || effects.copied > 0) };
             stored::put(&mut batch, &self.link.key(SystemKey::LinkPosition), &position)?;
         }
         Ok(Some((batch, effects, has_changed)))

@@ -75,7 +75,7 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
         conflicts: live.conflicts,
         comparison: live.comparison,
         uses_tls: !link.contact.ca.is_empty(),
-        is_partly_applied: link.position.compare_from.as_ref().is_some_and(|key| !key.is_empty()),
+        is_partly_applied: !link.position.applied_until.is_empty(),
     }
 }
 

@@ -149,3 +149,36 @@ pub(super) fn seen_at(position: &LinkPosition) -> Seen {
 pub(super) fn reached(position: &LinkPosition) -> Until {
     position.compare_from.as_ref().map_or(Until::End, |key| Until::Key(key.to_vec()))
 }
+
+/// Returns a position that says how far its comparison has applied differences. Until it changes a key, all reads are whole.
+pub(super) fn after_copies(at: &LinkPosition, has_copied: bool) -> LinkPosition {
+    let from = at.compare_from.as_ref().filter(|_| has_copied || !at.applied_until.is_empty());
+    LinkPosition {
+        applied_until: from.map(|from| from.max(&at.applied_until).clone()).unwrap_or_default(),
+        ..at.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applied_differences_count_from_the_first_change_until_a_comparison_ends() {
+        let mut at = LinkPosition::default();
+        // The fourth step is a comparison that begins again.
+        let steps = [
+            ("c", false, ""),
+            ("f", true, "f"),
+            ("m", false, "m"),
+            ("", false, "m"),
+            ("d", true, "m"),
+            ("x", false, "x"),
+        ];
+        for (from, has_copied, until) in steps {
+            at = after_copies(&LinkPosition { compare_from: Some(from.into()), ..at }, has_copied);
+            assert_eq!(at.applied_until, until, "at {from}");
+        }
+        assert!(after_copies(&LinkPosition { compare_from: None, ..at }, true).applied_until.is_empty());
+    }
+}

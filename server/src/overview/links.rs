@@ -129,7 +129,7 @@ pub fn attention(all: &ListLinksResponse) -> Vec<String> {
             out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
         }
         if link.is_partly_applied && !all.joining {
-            out.push(format!("link {there}: until the comparison has ended, reads can see a part of an atomic write"));
+            out.push(format!("link {there}: until the comparison has ended, reads of several keys can be refused"));
         }
         if let Some(ms) = link.clock_difference_ms.filter(|ms| ms.unsigned_abs() > CLOCKS_DIFFER_MS) {
             let how = if ms > 0 { "ahead" } else { "behind, or its messages take that long" };
@@ -198,7 +198,7 @@ mod tests {
         assert!(of(link(Some((60_001, 1))), None).contains("link.rpo allows 60.0 s"));
         assert!(of(LinkStatus { is_read: false, ..good() }, None).contains("does not read"));
         assert!(of(LinkStatus { clock_difference_ms: Some(9000), ..good() }, None).ends_with("9.0 s ahead"));
-        assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("a part of an atomic write"));
+        assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("can be refused"));
         assert_eq!(problems(&StatusResponse { link_rpo_ms: 60_000, ..StatusResponse::default() }).len(), 1);
         let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };
         assert_eq!(of(down, None), "link us: down for 5 ms: refused");

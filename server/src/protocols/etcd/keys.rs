@@ -32,6 +32,20 @@ impl<'a> Span<'a> {
         }
     }
 
+    /// Returns the smallest range with all keys of these spans, unless they have at most one key. An empty end is the end of the
+    /// keyspace.
+    pub(super) fn around(spans: &[Self]) -> Option<(&'a [u8], Vec<u8>)> {
+        if spans.iter().all(|span| matches!(span, Self::One(_)) && Some(span) == spans.first()) {
+            return None;
+        }
+        let ranges = spans.iter().filter_map(|span| match *span {
+            Self::One(key) => Some((key, [key, &[0]].concat())),
+            Self::Between(start, end) => Some((start, end.to_vec())),
+            Self::Nothing => None,
+        });
+        ranges.reduce(|(a, x), (b, y)| (a.min(b), if x.is_empty() || y.is_empty() { Vec::new() } else { x.max(y) }))
+    }
+
     /// Whether the span includes this key.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

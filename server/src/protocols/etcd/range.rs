@@ -123,14 +123,18 @@ impl Read {
 impl Etcd {
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
         check(&request)?;
-        caller.authorize(Action::Read, Span::new(&request.key, &request.range_end).keys())?;
-        let (mut view, _) = self.service().view(ReadAt { stale: request.serializable, ..ReadAt::default() }).await?;
+        let span = Span::new(&request.key, &request.range_end);
+        caller.authorize(Action::Read, span.keys())?;
+        let at = ReadAt { stale: request.serializable, ..ReadAt::default() };
+        let (mut view, _) = self.service().view(at).await?;
         let newest = view.lsn();
         if request.revision > revision(newest) {
             return Err(Error::FutureRevision);
         }
         if request.revision > 0 {
             view = self.view_at(request.revision)?;
+        } else if let Span::Between(start, end) = span {
+            self.service().check_whole_range(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
         let is_long_page = known_count.min(usize::try_from(request.limit).unwrap_or(0)) > SMALL_KEYS;

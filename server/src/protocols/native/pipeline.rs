@@ -296,10 +296,12 @@ async fn finish_alone(service: Service, ticket: Ticket, appended: Result<Appende
 fn read_one(
     service: &Service,
     view: &Result<(View, Epoch), Failure>,
+    at: ReadAt,
     age: Option<Duration>,
     keys: &[bytes::Bytes],
 ) -> Option<Result<(Answer, usize), Failure>> {
     let found = view.as_ref().map_err(Clone::clone).and_then(|(view, epoch)| {
+        service.check_whole(view, at, keys)?;
         let found = service.read(view, keys)?.map(|found| kv::found(found, view.lsn(), *epoch, age));
         Ok(found.map(|found| (found.encoded_len(), found)))
     });
@@ -343,7 +345,7 @@ async fn read(service: Service, replies: Replies, at: ReadAt, mut reads: Vec<Rea
             let answer = if deadline <= now {
                 let text = "the client's timeout expired before this node could execute the read";
                 Err(Failure::new(Code::NotReady, Class::NotExecuted, text))
-            } else if let Some(answer) = read_one(&service, &view, age, &keys) {
+            } else if let Some(answer) = read_one(&service, &view, at, age, &keys) {
                 answer
             } else {
                 waiting.push((ticket, deadline, keys));

@@ -4,6 +4,7 @@
 //! uncommitted data \[I2\].
 
 mod acknowledged;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -237,6 +238,7 @@ impl Service {
     pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadAt) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
         let (view, epoch) = self.view_for(at, only.as_deref()).await?;
+        self.check_whole(&view, at, keys)?;
         loop {
             if let Some(found) = self.read(&view, keys)? {
                 return Ok((found, view.lsn(), epoch));
@@ -291,6 +293,7 @@ impl Service {
         let full = |_| Failure::new(Code::Overloaded, Class::NotExecuted, "too many scans are open; try again shortly");
         let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
         let (view, _) = self.view(at).await?;
+        self.check_whole_range(&view, at, &range.start, &range.end)?;
         let lsn = view.lsn();
         let (tx, rx) = mpsc::channel(2);
         // Keep a place for an error, so that it arrives even if the client takes no pages.

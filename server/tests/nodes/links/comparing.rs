@@ -1,10 +1,12 @@
 //! Clusters compare their keys when the log does not help: after a long outage, a restore, or a start from a backup.
 
 use std::path::Path;
+use std::time::Duration;
 
-use mainstay_client::{ReadOptions, Write};
+use mainstay_client::{Client, Consistency, Entry, ReadOptions, Scan, Write};
 
-use super::{Data, Region, cut, data, link, reconnect, settle};
+use super::{Data, Region, cut, data, link, reconnect, settle, text};
+use crate::support::proxy::Fault;
 use crate::support::{BINARY, Cluster, Scratch, json, mainstay, until};
 
 /// Writes more keys than one page of a comparison has.
@@ -45,14 +47,61 @@ fn restored(scratch: &Scratch, from: &Region, args: &[&str]) -> Cluster {
     cluster
 }
 
+fn short_log(scratch: &Scratch) -> Cluster {
+    let config = scratch.join("small.toml");
+    let text = "[storage]\nmemtable_bytes = '1MiB'\nsegment_bytes = '21MiB'\nretained_log_bytes = '1MiB'\n";
+    std::fs::write(&config, text).unwrap();
+    Cluster::new(scratch, 1, "quorum", &["--config", config.to_str().unwrap()])
+}
+
+/// Writes until the log no longer has this record.
+async fn release_log(region: &Region, lsn: u64) {
+    let oldest = async || {
+        region.client.put("filler", vec![b'x'; 4 << 20]).await.unwrap();
+        region.cluster.primary().await.storage.unwrap().oldest_log_lsn
+    };
+    until("the end of the log", oldest, |oldest| *oldest > lsn).await;
+    region.client.delete("filler").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_comparison_refuses_only_the_reads_that_could_see_a_part_of_a_write() {
+    let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
+    let both = |value| Write::new().put("a", value).put("z", value);
+    eu.client.write(both("old")).await.unwrap();
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    let first = eu.client.write(both("new")).await.unwrap().lsn;
+    for n in 0..24 {
+        eu.client.put(format!("m/{n:02}"), vec![b'm'; 1 << 20]).await.unwrap();
+    }
+    release_log(&eu, first).await;
+    eu.proxies[0].set(Fault::Slow(2 << 20));
+    until("a part of the differences", || us.list(), |list| list.links[0].is_partly_applied).await;
+    eu.proxies[0].set(Fault::Reset);
+
+    let client = Client::builder().endpoints(us.cluster.endpoints()).timeout(Duration::from_secs(2)).connect().unwrap();
+    let values = |entries: Vec<Entry>| entries.iter().map(|entry| text(&entry.value)).collect::<Vec<_>>();
+    let refusal = client.get_many(["a", "z"], ReadOptions::default()).await.unwrap_err();
+    assert!(refusal.to_string().contains("a part of an atomic write"), "{refusal}");
+    assert!(client.scan(Scan::all()).await.is_err());
+    for (keys, value) in [(["a", "b"], "new"), (["y", "z"], "old")] {
+        assert_eq!(values(us.client.get_many(keys, ReadOptions::default()).await.unwrap()), [value]);
+    }
+    assert_eq!(
+        values(
+            us.client.get_many(["a", "z"], ReadOptions { consistency: Consistency::Stale, at_lsn: 0 }).await.unwrap()
+        ),
+        ["new", "old"]
+    );
+
+    reconnect(&[&eu, &us]);
+    settle(&[&eu, &us]).await;
+    assert_eq!(values(us.client.get_many(["a", "z"], ReadOptions::default()).await.unwrap()), ["new", "new"]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
-    let short_log = |scratch: &Scratch| {
-        let config = scratch.join("small.toml");
-        let text = "[storage]\nmemtable_bytes = '1MiB'\nsegment_bytes = '21MiB'\nretained_log_bytes = '1MiB'\n";
-        std::fs::write(&config, text).unwrap();
-        Cluster::new(scratch, 1, "quorum", &["--config", config.to_str().unwrap()])
-    };
     let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
     let mut expected = fill(&eu).await;
     link(&eu, &us).await;
@@ -63,12 +112,7 @@ async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
     us.client.write(Write::new().put("key/4999", "loses").delete("key/0002").increment("count", 1)).await.unwrap();
     let write = Write::new().put("key/4999", "wins").delete("key/0001").increment("count", 2);
     let first = eu.client.write(write).await.unwrap().lsn;
-    let oldest = async || {
-        eu.client.put("filler", vec![b'x'; 4 << 20]).await.unwrap();
-        eu.cluster.primary().await.storage.unwrap().oldest_log_lsn
-    };
-    until("the end of the log", oldest, |oldest| *oldest > first).await;
-    eu.client.delete("filler").await.unwrap();
+    release_log(&eu, first).await;
     reconnect(&[&eu, &us]);
 
     expected.retain(|key, _| key != "key/0001" && key != "key/0002");

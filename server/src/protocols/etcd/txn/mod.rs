@@ -17,6 +17,7 @@ use prost::Message;
 
 use super::Etcd;
 use super::error::Error;
+use super::keys::Span;
 use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
@@ -59,7 +60,11 @@ impl Etcd {
         let permissions = caller.permissions()?;
         caller.authorize_with(&permissions, Action::Read, uses.reads.iter().filter_map(|span| span.keys()))?;
         if uses.writes.is_empty() {
-            return self.read_only(txn).await;
+            let (view, _) = self.service().view(ReadAt::default()).await?;
+            if let Some((start, end)) = Span::around(&uses.reads) {
+                self.service().check_whole_range(&view, ReadAt::default(), start, &end)?;
+            }
+            return self.read_only(view, txn).await;
         }
         caller.authorize_with(
             &permissions,
@@ -96,8 +101,7 @@ impl Etcd {
         Ok(TxnResponse { header: self.header(decided.lsn), ..response })
     }
 
-    async fn read_only(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        let (view, _) = self.service().view(ReadAt::default()).await?;
+    async fn read_only(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
         let response = match self.respond(&view, &txn, Budget { read: Some(SMALL_BYTES), answer }) {
