@@ -105,6 +105,7 @@ fn every_error_is_json_and_names_the_limit() {
         ("POST /v1/batch", Some("origin: http://other.example"), "", 403, "another site"),
         ("POST /v1/kv/a", None, "", 400, "use PUT"),
         ("POST /v1/kv/text?increment=1", None, "", 400, "not a whole number"),
+        ("PUT /v1/kv/a", Some("mainstay-ack: all"), "", 400, "committed or replicated"),
         ("PUT /v1/kv/a", Some("idempotency-key:"), "", 400, "256"),
         ("PUT /v1/kv/a", None, &"v".repeat((16 << 20) + 1), 413, "16777216"),
         ("GET /v1/scan?limit=10001", None, "", 400, "10000"),

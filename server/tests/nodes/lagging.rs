@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::{
-    BINARY, Cluster, Node, Scratch, assert_same, json, read_jsonl, sample, skips_load, succeed, until, write_jsonl,
+    BINARY, Cluster, Node, Scratch, assert_same, json, read_jsonl, sample, skips_load, succeed, until, web, write_jsonl,
 };
 use mainstay_client::{Client, Write};
 
@@ -127,6 +127,10 @@ async fn a_client_learns_which_writes_a_failover_may_have_lost() {
     let mut distant = Distant::start(&scratch, "async", &ASYNC).await;
     let kept = distant.client.write(Write::new().put("kept", "1").replicated()).await.unwrap();
     assert_eq!(kept.level, "replicated");
+    for node in &distant.cluster.nodes {
+        let (_, head, _) = web::exchange(&web::http(node), "PUT", "/v1/kv/kept", &["mainstay-ack: replicated"], b"1");
+        assert!(head.contains("mainstay-ack: replicated"), "{head}");
+    }
     // On a busy machine, a write may wait for its commit.
     let write = async || (distant.fall_behind("first").await, distant.client.put("last", "1").await.unwrap());
     let (lead, last) = until("an early acknowledgement", write, |(_, last)| last.level == "local").await;

@@ -16,6 +16,8 @@ use crate::service::{Ack, Code, Failure, Operation, Write, Written, deadline};
 
 /// Epoch of the write.
 const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
+/// In a request: what the write waits for. In a response: what it has reached.
+const ACK: HeaderName = HeaderName::from_static("mainstay-ack");
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
@@ -38,6 +40,11 @@ pub(super) async fn execute(
     let keys = operations.iter().map(|(keys, _)| *keys);
     caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
     let mut write = Write::new(conditions, Ack::Committed, deadline(None), id(caller, headers)?);
+    match headers.get(ACK).map(HeaderValue::as_bytes) {
+        None | Some(b"committed") => {}
+        Some(b"replicated") => write.wait_for_replicas(),
+        Some(_) => return Err(Failure::bad("the header mainstay-ack must be committed or replicated").into()),
+    }
     let now = node.service.now();
     for (_, operation) in operations {
         write.add(*operation, now)?;
@@ -52,9 +59,10 @@ pub(super) async fn execute(
     })
 }
 
-/// Returns the headers that say where a write is in the log.
-pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 2] {
-    [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into())]
+/// Returns the headers that say where a write is in the log, and how safe it is.
+pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 3] {
+    let level = HeaderValue::from_static(written.level);
+    [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level)]
 }
 
 /// Turns an idempotency key into a session with a single write. All versions of the server must compute the same one.
