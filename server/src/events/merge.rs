@@ -1,6 +1,6 @@
 //! Combines the events of several nodes into one list.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
@@ -16,6 +16,9 @@ pub struct Merged {
     pub time_us: u64,
     /// The nodes that reported it.
     pub nodes: BTreeSet<u64>,
+    /// When each of them reported it.
+    #[serde(skip)]
+    pub times_us: BTreeMap<u64, u64>,
     /// Name of the [`Kind`](super::Kind).
     pub event: String,
     /// How urgent the event is.
@@ -40,10 +43,14 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
         };
         let same = merged.iter().skip(recent).position(is_same);
         match same.and_then(|i| merged.get_mut(recent + i)) {
-            Some(same) => drop(same.nodes.insert(e.node)),
+            Some(same) => {
+                same.nodes.insert(e.node);
+                same.times_us.insert(e.node, e.time_us);
+            }
             None => merged.push(Merged {
                 time_us: e.time_us,
                 nodes: BTreeSet::from([e.node]),
+                times_us: BTreeMap::from([(e.node, e.time_us)]),
                 event: e.event,
                 level: e.level,
                 text: e.text,

@@ -90,8 +90,7 @@ async fn a_witness_with_its_old_votes_joins_a_restored_cluster_only_if_told_to()
         cluster.node(id).start();
     }
     for _restart in 0..2 {
-        until("three voters", async || cluster.settled().await, |s| (s.members.len(), s.tolerated_failures) == (3, 1))
-            .await;
+        until("the witness", async || cluster.settled().await, |s| s.members.iter().any(|m| m.part == "witness")).await;
         cluster.node(3).stop();
         cluster.node(3).start();
     }

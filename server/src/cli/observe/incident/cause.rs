@@ -99,13 +99,16 @@ pub(super) fn failovers(events: &[Merged]) -> Vec<Failover> {
 
 /// Returns the first event with which the old primary explains the end of its term, and the cause that it shows.
 fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
-    let own: Vec<_> = events.iter().filter(|e| e.nodes.contains(&old.node)).collect();
+    // Other nodes may have reported the same change earlier.
+    let time = |e: &Merged| e.times_us.get(&old.node).copied().unwrap_or(e.time_us);
+    let mut own: Vec<_> = events.iter().filter(|e| e.nodes.contains(&old.node)).collect();
+    own.sort_by_key(|e| time(e));
     let is_role = |e: &Merged| is(e, Kind::RoleChanged);
-    let began = own.iter().find(|e| is_role(e) && epoch(e) == Some(old.epoch)).map_or(old.from_us, |e| e.time_us);
-    let ended = own.iter().find(|e| is_role(e) && epoch(e) > Some(old.epoch)).map_or(u64::MAX, |e| e.time_us);
+    let began = own.iter().find(|e| is_role(e) && epoch(e) == Some(old.epoch)).map_or(old.from_us, |e| time(e));
+    let ended = own.iter().find(|e| is_role(e) && epoch(e) > Some(old.epoch)).map_or(u64::MAX, |e| time(e));
     let cause = |e: &Merged| {
-        let is_during = (began..ended).contains(&e.time_us);
-        let is_near = (began..ended.saturating_add(SLACK_US)).contains(&e.time_us);
+        let is_during = (began..ended).contains(&time(e));
+        let is_near = (began..ended.saturating_add(SLACK_US)).contains(&time(e));
         let is_of_term = epoch(e) == Some(old.epoch);
         let is_asked = e.text.contains("operator") || e.text.contains("stops");
         Some(match Kind::ALL.iter().find(|kind| is(e, **kind))? {
@@ -121,9 +124,9 @@ fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
     };
     own.iter().find_map(|e| Some((cause(e)?, *e))).or_else(|| {
         // A node that is started with room on its disk does not report `writes_accepted`.
-        let is_restart = |e: &Merged| is(e, Kind::Started) && e.time_us <= began;
+        let is_restart = |e: &Merged| is(e, Kind::Started) && time(e) <= began;
         let is_room = |e: &Merged| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted) || is_restart(e);
-        let last = own.iter().rfind(|e| is_room(e) && e.time_us < ended.saturating_add(SLACK_US))?;
+        let last = own.iter().rfind(|e| is_room(e) && time(e) < ended.saturating_add(SLACK_US))?;
         is(last, Kind::WritesRefused).then_some((Cause::DiskFull, *last))
     })
 }
@@ -237,6 +240,10 @@ mod tests {
             (&[][..], Cause::Unknown),
             (&[gone], Cause::Killed),
             (&["900 1 crash_detected"], Cause::Killed),
+            (
+                &[&follows.replace("100 1", "100 3"), "103 1 crash_detected", &follows.replace("100", "104")],
+                Cause::Killed,
+            ),
             (&[gone, "98 1 stopping"], Cause::Operator),
             (&[gone, asked], Cause::Operator),
             (&[follows, "101 1 handed_over as an operator requested"], Cause::Operator),

@@ -316,6 +316,7 @@ mod tests {
         Merged {
             time_us: START + second * 1_000_000,
             nodes: BTreeSet::from([node]),
+            times_us: [(node, START + second * 1_000_000)].into(),
             event: event.to_owned(),
             level: Level::Info,
             text: text.to_owned(),
