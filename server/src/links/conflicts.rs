@@ -325,6 +325,10 @@ impl Links {
                 let text = "the key has changed since the conflict, so the value was not written";
                 return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
             }
+            if conflict.is_increment && conflict.known_until == conflict.last_increment {
+                let text = "the number has all of these increments, because they were taken or not lost";
+                return Err(Failure::new(Code::ConditionFailed, Class::NeverRetry, text));
+            }
             if may_include_known(&conflict) && !force {
                 let text = "the sum may include increments that were not lost, so it was not added; increment the key by \
                             what is missing, or pass --force to add all of it";

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::compare::{self, PendingPage};
 use super::conflicts::{self, Additions};
 use super::held::Held;
-use super::record::{Builder, Change, Effects, Work};
+use super::record::{Builder, Change, Effects, Losers, Work};
 use super::seen::{Seen, Until};
 use super::stored::{self, STATE};
 use super::{Link, Links, Progress, VERSION, message};
@@ -285,6 +285,11 @@ impl Copier {
             if at.state.as_ref().is_some_and(|before| before.timeline != state.timeline) {
                 at.report = None;
             }
+            // A cluster with a new origin may also have forgotten what it has confirmed.
+            if at.state.as_ref().is_some_and(|before| before.origin != state.origin) {
+                at.report.iter_mut().for_each(|report| report.lsn = 0);
+                self.links.live(self.link.id, |live| live.readers.doubt_other_origins(state.origin));
+            }
             at.state = Some(state);
         }
         if message.restart {
@@ -389,7 +394,7 @@ impl Copier {
             let demand = Demand::new(Source::Link, bytes, deadline(None));
             self.links.service.admit(&[demand]).await.remove(0)?;
             let (conflicts, is_last) = (&message.conflicts, held.is_none());
-            let work = Work { changes: &changes, conflicts, at, is_last, only_losers: false };
+            let work = Work { changes: &changes, conflicts, at, is_last, losers: Losers::WithWinners };
             block_in_place(|| {
                 self.write(work, must_store, &mut effects).and_then(|()| self.clarify(&effects.unclear))
             })?;
@@ -431,27 +436,17 @@ impl Copier {
             Ok(((has_changed || must_store && work.is_last).then_some(batch), Some(effects)))
         });
         let done = match done {
-            Err(Error::Limit(e)) => {
-                let first = Work { is_last: false, ..work };
+            // This keeps atomic writes whole, however large the values are that they replace.
+            Err(Error::Limit(_)) if work.losers == Losers::WithWinners => {
+                self.write(Work { losers: Losers::Alone, is_last: false, ..work }, false, effects)?;
+                return self.write(Work { losers: Losers::Written, ..work }, true, effects);
+            }
+            Err(Error::Limit(e)) if work.changes.len() + work.conflicts.len() < 2 => return Err(too_large(&e)),
+            Err(Error::Limit(_)) => {
                 let changes = work.changes.split_at(work.changes.len() / 2);
                 let conflicts = work.conflicts.split_at(work.conflicts.len().div_ceil(2));
-                let parts = match work.changes.len() + work.conflicts.len() {
-                    2.. => [
-                        Work { changes: changes.0, conflicts: conflicts.0, ..first },
-                        Work { changes: changes.1, conflicts: conflicts.1, ..work },
-                    ],
-                    _ if !work.only_losers => {
-                        let before = self.appended;
-                        self.write(Work { only_losers: true, ..first }, false, effects)?;
-                        return if self.appended > before {
-                            self.write(work, true, effects)
-                        } else {
-                            Err(too_large(&e))
-                        };
-                    }
-                    _ => return Err(too_large(&e)),
-                };
-                return parts.into_iter().try_for_each(|part| self.write(part, true, effects));
+                self.write(Work { changes: changes.0, conflicts: conflicts.0, is_last: false, ..work }, true, effects)?;
+                return self.write(Work { changes: changes.1, conflicts: conflicts.1, ..work }, true, effects);
             }
             done => done.map_err(|e| self.links.service.append_failed(e))?,
         };

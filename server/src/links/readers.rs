@@ -62,6 +62,11 @@ impl Readers {
         self.0.iter().rfind(|reader| reader.is_linked(linked))
     }
 
+    /// Forgets what was confirmed with any other origin. An open call repeats its report.
+    pub(super) fn doubt_other_origins(&mut self, origin: Origin) {
+        self.0.iter_mut().filter(|reader| reader.origin != origin).for_each(|reader| reader.report.lsn = 0);
+    }
+
     /// Ends all calls.
     pub(super) fn clear(&mut self) {
         self.0.clear();

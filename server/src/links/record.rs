@@ -45,8 +45,17 @@ pub(super) struct Work<'a> {
     pub at: &'a LinkPosition,
     /// Whether the record completes the message, and so stores the position and what was seen.
     pub is_last: bool,
-    /// Write only the losers of conflicts, because a large loser and a large winner do not fit into one record.
-    pub only_losers: bool,
+    pub losers: Losers,
+}
+
+/// Where the losers of conflicts go. If they do not fit into the record of their winners, they get earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Losers {
+    WithWinners,
+    /// The record has nothing else.
+    Alone,
+    /// Earlier records have them.
+    Written,
 }
 
 /// What records have done.
@@ -110,7 +119,7 @@ impl Builder<'_> {
                 conflicts.add(key, loser, merged.as_ref(), name, is_known)?;
             }
             match action {
-                _ if work.only_losers => {}
+                _ if work.losers == Losers::Alone => {}
                 Action::Store => {
                     let stored = merged.as_ref().map(fitted);
                     store_item(&mut batch, key, local.as_ref(), stored.as_deref(), now)?;

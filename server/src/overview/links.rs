@@ -128,6 +128,10 @@ pub fn attention(all: &ListLinksResponse) -> Vec<String> {
         } else if !link.is_read {
             out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
         }
+        // The cluster may have been restored or set back, so its data can be of any age [I16].
+        if link.behind_ms.is_none() && link.state != "down" && !all.joining {
+            out.push(format!("link {there}: this cluster has not caught up yet, so reads can return old values"));
+        }
         if link.is_partly_applied && !all.joining {
             out.push(format!("link {there}: until the comparison has ended, reads of several keys can be refused"));
         }
@@ -170,6 +174,7 @@ mod tests {
             cluster: named("us"),
             state: "following".into(),
             is_read: true,
+            behind_ms: Some(3),
             rpo_ms,
             rpo_records,
             ..LinkStatus::default()
@@ -198,6 +203,7 @@ mod tests {
         assert!(of(link(Some((60_001, 1))), None).contains("link.rpo allows 60.0 s"));
         assert!(of(LinkStatus { is_read: false, ..good() }, None).contains("does not read"));
         assert!(of(LinkStatus { clock_difference_ms: Some(9000), ..good() }, None).ends_with("9.0 s ahead"));
+        assert!(of(LinkStatus { behind_ms: None, ..good() }, None).contains("has not caught up"));
         assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("can be refused"));
         assert_eq!(problems(&StatusResponse { link_rpo_ms: 60_000, ..StatusResponse::default() }).len(), 1);
         let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };

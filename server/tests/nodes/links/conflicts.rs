@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mainstay_client::{Condition, Write};
+use mainstay_client::{Condition, ReadOptions, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_proto::v1;
 
@@ -45,10 +45,12 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
     assert_eq!((&*conflict.lost_from, &*conflict.winner_from, conflict.winner), ("eu", "us", Some("us".into())));
 
     take(&us, "put", false).await.unwrap();
+    assert!(take(&us, "put", false).await.unwrap_err().contains("has changed since"));
+    take(&us, "put", true).await.unwrap();
     take(&eu, "deleted", false).await.unwrap();
     take(&eu, "reset", false).await.unwrap();
     assert!(take(&eu, "reset", false).await.unwrap_err().contains("has changed since"));
-    take(&eu, "reset", true).await.unwrap();
+    assert!(take(&eu, "reset", true).await.unwrap_err().contains("were taken"));
     // The delete knew the first increment.
     take(&eu, "known", false).await.unwrap();
     expected.extend(data(&[("put", "eu"), ("deleted", "eu"), ("reset", "105"), ("known", "6")]));
@@ -97,7 +99,7 @@ async fn increments_that_were_taken_are_not_added_again_when_more_are_lost() {
     reconnect(&[&eu]);
     settle(&[&eu, &us]).await;
     assert_eq!(us.lost().await, [("n".into(), "0".into())]);
-    take(&us, "n", true).await.unwrap();
+    assert!(take(&us, "n", true).await.unwrap_err().contains("were taken"));
     us.has(&data(&[("n", "107")])).await;
 }
 
@@ -132,6 +134,22 @@ async fn a_loser_and_a_winner_that_do_not_fit_into_one_record_are_both_kept() {
         let conflicts = region.conflicts().await;
         assert!(matches!(&conflicts[..], [c] if c.key == key && c.lost_bytes == 11 << 20 && c.lost[0] == b'e'));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_atomic_write_stays_whole_although_its_losers_do_not_fit_into_one_record() {
+    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    cut(&[&eu, &us]).await;
+    for key in ["a", "b", "c"] {
+        us.client.put(key, vec![b'u'; 7 << 20]).await.unwrap();
+    }
+    eu.client.write(Write::new().put("a", "eu").put("b", "eu").put("c", "eu")).await.unwrap();
+    reconnect(&[&eu]);
+    until("the write", || us.client.get("c"), |c| matches!(c, Ok(Some(c)) if c.value == b"eu")).await.unwrap();
+    let entries = us.client.get_many(["a", "b", "c"], ReadOptions::default()).await.unwrap();
+    assert_eq!(entries.iter().map(|entry| entry.version).collect::<Vec<_>>(), [entries[0].version; 3]);
+    until("the conflicts", || us.list(), |list| list.links[0].conflicts == 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

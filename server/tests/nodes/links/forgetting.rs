@@ -82,6 +82,26 @@ async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_cluster_has_confirmed_before_it_was_set_back_no_longer_counts() {
+    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    let copy = eu.copy_disk();
+    us.client.put("us", "1").await.unwrap();
+    eu.client.put("eu", "1").await.unwrap();
+    settle(&[&eu, &us]).await;
+    cut(&[&eu, &us]).await;
+    eu.set_back(copy);
+    eu.client.put("after", "1").await.unwrap();
+    // Only us reads.
+    reconnect(&[&eu]);
+    us.has(&data(&[("us", "1"), ("eu", "1"), ("after", "1")])).await;
+    until("the doubt", || us.list(), |list| list.links[0].rpo_records.is_none()).await;
+    reconnect(&[&us]);
+    settle(&[&eu, &us]).await;
+    eu.has(&us.data().await.unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_linked_cluster_of_582d390_keeps_the_writes_that_the_other_one_has_forgotten() {
     let Some(released) = binary("582d390") else { return };
     set_back_and_check(&mut Region::single("eu").await, &mut Region::running("us", &released).await, |_| ()).await;
