@@ -52,7 +52,7 @@
 
 /// Compiles the examples of the documentation.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/clients.md")]
+#[doc = include_str!("../../docs/guides/clients.md")]
 struct Examples;
 
 mod admin;

@@ -1,7 +1,7 @@
 //! Replicates a log between the nodes of a cluster, and replaces a failed primary without losing a committed record.
 //!
 //! This introduction assumes that you know Raft. The protocol is a relative of it, in which a majority is only one of
-//! several ways to commit a record. Numbers such as R8 refer to the rules in `docs/failover.md`, which gives the reason
+//! several ways to commit a record. Numbers such as R8 refer to the rules in `docs/internals/failover.md`, which gives the reason
 //! for each rule and the files that enforce it. All times below are those of a cluster on one site.
 //!
 //! | in Raft | here |
@@ -159,7 +159,7 @@
 //! | heartbeats are | empty appends | messages of their own, so a large write does not delay them |
 //! | a diverging log is found | by rejected appends | by a handshake when the stream opens |
 //!
-//! `docs/decisions.md` says why Mainstay has a protocol of its own.
+//! `docs/internals/decisions.md` says why Mainstay has a protocol of its own.
 //!
 //! # Core and driver
 //!

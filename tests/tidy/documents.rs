@@ -23,35 +23,35 @@ fn subcommands(source: &str, name: &str) -> Vec<String> {
 #[test]
 fn every_configuration_key_is_documented() {
     let keys = config_keys(&read("server/src/config/settings.rs"));
-    let page = read("docs/configuration.md");
+    let page = read("docs/reference/configuration.md");
     assert!(keys.len() > 10, "found only {keys:?}");
     let missing: Vec<_> = keys.iter().filter(|k| !page.contains(&format!("`{k}`"))).collect();
-    assert!(missing.is_empty(), "docs/configuration.md does not name {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/configuration.md does not name {missing:?}");
 }
 
 #[test]
 fn every_subcommand_is_documented() {
-    let page = read("docs/cli.md");
+    let page = read("docs/reference/cli.md");
     let names = subcommands(&read("server/src/cli/mod.rs"), "Command");
     assert!(names.len() > 10, "found only {names:?}");
     let missing: Vec<_> =
         names.iter().filter(|n| !page.contains(&format!("`{n}")) && !page.contains(&format!(" {n}`"))).collect();
-    assert!(missing.is_empty(), "docs/cli.md does not name {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/cli.md does not name {missing:?}");
     let names = subcommands(&read("server/src/cli/cluster/mod.rs"), "ClusterCommand");
     assert!(names.contains(&"lost-writes".to_owned()), "found only {names:?}");
     let missing: Vec<_> = names.iter().filter(|n| !page.contains(&format!("`cluster {n}"))).collect();
-    assert!(missing.is_empty(), "docs/cli.md does not name {missing:?} of `mainstay cluster`");
+    assert!(missing.is_empty(), "docs/reference/cli.md does not name {missing:?} of `mainstay cluster`");
 }
 
 #[test]
 fn every_error_code_is_documented() {
     let source = read("server/src/codes.rs");
-    let page = read("docs/errors.md");
+    let page = read("docs/reference/errors.md");
     let table = source.split("\ncodes! {").nth(1).unwrap_or_default();
     let codes: Vec<_> = table.lines().filter_map(|l| l.split_once(": \"")?.1.split('"').next()).collect();
     assert!(codes.len() > 10, "found only {codes:?}");
     let missing: Vec<_> = codes.iter().filter(|c| !page.contains(&format!("`{c}`"))).collect();
-    assert!(missing.is_empty(), "docs/errors.md does not name {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/errors.md does not name {missing:?}");
 }
 
 /// Returns the source files that a text names with their full path, but that do not exist.

@@ -3,7 +3,7 @@
 //! It is a state machine without I/O: events go in, effects come out, and time is part of the input. The driver carries
 //! out the effects of one event, in order, before it passes the next event or appends a record. The simulation does the
 //! same with simulated disks and an in-memory network. The [crate's introduction](crate) explains the protocol, and
-//! `docs/failover.md` defines the numbered rules.
+//! `docs/internals/failover.md` defines the numbered rules.
 
 mod change;
 mod claim;

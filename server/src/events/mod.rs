@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn the_monitoring_page_explains_every_event() {
-        let page = include_str!("../../../docs/monitoring.md");
+        let page = include_str!("../../../docs/guides/monitoring.md");
         for kind in Kind::ALL {
             assert!(page.contains(&format!("\n| `{}` |", kind.as_str())), "{}", kind.as_str());
         }

@@ -1,4 +1,4 @@
-//! The metrics of a node in Prometheus' format. [The reference](../../../docs/metrics.md) explains each.
+//! The metrics of a node in Prometheus' format. [The reference](../../../docs/reference/metrics.md) explains each.
 //!
 //! Requests are counted and timed as they happen. Everything else is read from the node's status and from the engine's
 //! statistics when somebody asks, so it costs nothing in between.
@@ -245,7 +245,7 @@ mod tests {
         let exported: BTreeSet<&str> =
             text.lines().filter_map(|l| l.strip_prefix("# TYPE ")?.split(' ').next()).collect();
         assert!(text.contains("mainstay_backup_age_seconds 4.0"), "{text}");
-        let page = include_str!("../../../docs/metrics.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let explained: BTreeSet<&str> =
             page.lines().filter_map(|l| l.strip_prefix("| `")?.split(['`', '{']).next()).collect();
         assert!(exported.len() > 30, "{text}");

@@ -1,6 +1,6 @@
 //! The metadata of a user's value: a list of fields, each `tag u8 | varint length | content`.
 //!
-//! Each use has its own range of tags; see `docs/formats.md`. Fields that describe one write are never copied to another
+//! Each use has its own range of tags; see `docs/reference/formats.md`. Fields that describe one write are never copied to another
 //! write. All other fields belong to the value and travel with it, also if this release does not know them.
 
 use std::ops::RangeInclusive;

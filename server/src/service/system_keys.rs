@@ -1,4 +1,4 @@
-//! The kinds of keys in the system keyspace. `docs/formats.md` describes their contents.
+//! The kinds of keys in the system keyspace. `docs/reference/formats.md` describes their contents.
 
 /// What a key in the system keyspace belongs to. The number is the first byte of the key, and the compiler rejects a
 /// number that is used twice. So a scan for one kind never finds another one.

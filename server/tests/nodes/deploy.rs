@@ -67,7 +67,7 @@ fn runbooks() -> Vec<(String, String)> {
 
 #[test]
 fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
-    let reference = read("../docs/metrics.md");
+    let reference = read("../docs/reference/metrics.md");
     let known: BTreeSet<_> =
         reference.lines().filter_map(|l| l.strip_prefix("| `")?.split(['`', '{']).next()).collect();
     let exists = |name: &str| {
@@ -94,7 +94,7 @@ fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
     }
     assert!(used > 100, "found only {used} metrics");
     assert!(!exists("mainstay_no_such_metric"));
-    let errors = read("../docs/errors.md");
+    let errors = read("../docs/reference/errors.md");
     let codes = texts.iter().flat_map(|(_, text)| text.split("result=~\"").skip(1));
     for code in codes.flat_map(|rest| rest.split('"').next().unwrap().split('|')) {
         assert!(errors.contains(&format!("`{code}`")), "there is no error code {code}");

@@ -1,5 +1,5 @@
 //! Runs etcd's own command line against a real etcd and against Mainstay. The answers must be equal, except for the
-//! differences that `docs/etcd.md` lists.
+//! differences that `docs/guides/etcd.md` lists.
 
 use std::process::Stdio;
 
