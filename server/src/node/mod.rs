@@ -85,10 +85,12 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
     let ending = Ending::default();
     let ended = match run_once(&config, stop.clone(), &ending).await {
         Ok(ended) => ended,
-        Err(error) => heal::after(error, &config, stop).await?,
+        Err(error) => heal::after(error, &config, stop.clone()).await?,
     };
     match ended {
         ExitReason::Stopped => Ok(()),
+        // The new process would know nothing of the signal.
+        ExitReason::Replaced if stop.is_cancelled() => Ok(()),
         ExitReason::Replaced => {
             tracing::info!("the data was replaced or promoted; restarting with it");
             Err(restart(ending.has_taken_over.load(Ordering::Relaxed)))
