@@ -65,6 +65,8 @@ pub struct RestoreOptions {
     pub instant: bool,
     /// Create a standby, which continues on the same timeline. It then follows the archive; see [`crate::follow`].
     pub standby: bool,
+    /// Write nothing to the repository, not even a pin. If a prune then deletes an object, the restore fails.
+    pub read_only: bool,
     /// Called with the restored data, before the new timeline begins.
     pub inspect: Arc<dyn Fn(&Builder) + Send + Sync>,
 }
@@ -73,7 +75,15 @@ impl Default for RestoreOptions {
     fn default() -> Self {
         let progress = Arc::new(|_, _, _| ());
         let engine = Options::default();
-        Self { new_cluster: None, progress, engine, instant: false, standby: false, inspect: Arc::new(|_| ()) }
+        Self {
+            new_cluster: None,
+            progress,
+            engine,
+            instant: false,
+            standby: false,
+            read_only: false,
+            inspect: Arc::new(|_| ()),
+        }
     }
 }
 
@@ -129,8 +139,8 @@ pub async fn execute(
     let repo = repository.verify_owner(Some(plan.cluster)).await?;
     let access = repository.access().await?;
     // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
-    let pin = repository.pin("a restore is running").await;
-    if let Err(e) = &pin {
+    let pin = if options.read_only { None } else { Some(repository.pin("a restore is running").await) };
+    if let Some(Err(e)) = &pin {
         tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
     }
     let started = env.clock.monotonic();
@@ -158,7 +168,7 @@ pub async fn execute(
         keep_tables(repository, &point, plan).await;
     }
     let (last, first) = restore.finish(store, identity, destination).await?;
-    if let Ok(pin) = pin {
+    if let Some(Ok(pin)) = pin {
         pin.release().await;
     }
     (options.progress)(Phase::Finish, 1, 1);

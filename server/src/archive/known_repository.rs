@@ -20,7 +20,7 @@ const KEY: u8 = SystemKey::Repository as u8;
 /// Time between two looks whether the repository was created.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 
 fn key(repository: &Repository) -> Vec<u8> {
     [&[KEY], repository.url().as_bytes()].concat()

@@ -42,6 +42,7 @@ use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::{Channels, Tls};
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
+pub(crate) use known_repository::IDLE_MAX;
 use known_repository::{recall, remember, show_life_when_idle};
 pub use settings::Stored as StoredSettings;
 use settings::{Active, Own};

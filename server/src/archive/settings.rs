@@ -59,6 +59,12 @@ impl Stored {
         others.map(|(path, text)| format!(" --set '{path}={text}'")).collect()
     }
 
+    /// Returns a setting that is a duration, unless it is turned off.
+    #[must_use]
+    pub fn duration(&self, path: &str) -> Option<Duration> {
+        mainstay_backup::duration::parse(self.text(path))
+    }
+
     fn text(&self, path: &str) -> &str {
         self.values.get(path).map_or(default_text(path), String::as_str)
     }

@@ -14,6 +14,7 @@ pub(crate) enum Scenario {
     RollingRestart,
     FatFinger,
     RegionLoss,
+    Modes,
     PilotLight,
     WarmStandby,
     ZoneLoss,
@@ -32,13 +33,14 @@ pub(crate) struct About {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Scenario; 12] = [
+    pub(crate) const ALL: [Scenario; 13] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
         Scenario::RollingRestart,
         Scenario::FatFinger,
         Scenario::RegionLoss,
+        Scenario::Modes,
         Scenario::PilotLight,
         Scenario::WarmStandby,
         Scenario::ZoneLoss,
@@ -47,14 +49,15 @@ impl Scenario {
         Scenario::SlowDisk,
     ];
 
-    /// The scenarios of `all`. They need no privilege, and take about a minute together.
-    pub(crate) const QUICK: [Scenario; 6] = [
+    /// The scenarios of `all`. They need no privilege, and take less than two minutes together.
+    pub(crate) const QUICK: [Scenario; 7] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
         Scenario::RollingRestart,
         Scenario::FatFinger,
         Scenario::RegionLoss,
+        Scenario::Modes,
     ];
 
     pub(crate) const fn about(self) -> About {
@@ -65,6 +68,7 @@ impl Scenario {
             Scenario::RollingRestart => ROLLING_RESTART,
             Scenario::FatFinger => FAT_FINGER,
             Scenario::RegionLoss => REGION_LOSS,
+            Scenario::Modes => MODES,
             Scenario::PilotLight => PILOT_LIGHT,
             Scenario::WarmStandby => WARM_STANDBY,
             Scenario::ZoneLoss => ZONE_LOSS,
@@ -81,9 +85,14 @@ impl Scenario {
 
     /// Whether the same cluster can be used for another fault.
     pub(crate) const fn keeps_cluster(self) -> bool {
-        !matches!(self, Scenario::FatFinger | Scenario::ZoneLoss | Scenario::BucketLoss)
+        !matches!(self, Scenario::FatFinger | Scenario::Modes | Scenario::ZoneLoss | Scenario::BucketLoss)
             && !self.loses_region()
             && self.file_system().is_none()
+    }
+
+    /// Whether the scenario delays or cuts the lines between the nodes.
+    pub(crate) const fn needs_proxies(self) -> bool {
+        matches!(self, Scenario::Partition | Scenario::Modes)
     }
 
     /// Whether all nodes and their disks are lost.
@@ -137,6 +146,12 @@ const REGION_LOSS: [&str; 4] = [
     "all nodes and their disks are gone",
     "the cluster is restored from the bucket, except for writes not yet archived",
 ];
+const MODES: [&str; 4] = [
+    "modes",
+    "Compare the replication modes: latency against loss",
+    "in each mode, a replica is slow, and then the primary is destroyed with its disk",
+    "only async loses acknowledged writes, and no more than its bound",
+];
 const PILOT_LIGHT: [&str; 4] = [
     "pilot-light",
     "As region-loss, but a stopped standby is started and promoted",
@@ -187,6 +202,8 @@ pub(crate) enum Choice {
     Strategies,
     /// Faults on the user's own cluster.
     Chaos,
+    /// A restore of the user's own backups.
+    Restore,
 }
 
 impl Choice {
@@ -194,9 +211,9 @@ impl Choice {
     pub(crate) fn scenarios(self) -> Vec<Scenario> {
         match self {
             Choice::One(scenario) => vec![scenario],
-            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || *s != Scenario::Partition).collect(),
+            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || !s.needs_proxies()).collect(),
             Choice::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
-            Choice::Linked(_) | Choice::Chaos => Vec::new(),
+            Choice::Linked(_) | Choice::Chaos | Choice::Restore => Vec::new(),
         }
     }
 }

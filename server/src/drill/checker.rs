@@ -331,7 +331,7 @@ pub(crate) struct Rpo {
     pub(super) first_lost_lsn: Option<u64>,
     pub(super) last_lost_lsn: Option<u64>,
     /// Lost writes that were sent after that fault, so the recovered system had acknowledged them.
-    pub(super) after_fault: u64,
+    pub(crate) after_fault: u64,
 }
 
 /// Returns the loss of a comparison.

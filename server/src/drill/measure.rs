@@ -11,7 +11,7 @@ const SUSTAINED_SHARE: f64 = 0.9;
 /// Time for which the rate must hold.
 const SUSTAINED_WINDOW_US: u64 = 1_000_000;
 /// Length of one step of the series in the report.
-const SERIES_STEP_US: u64 = 250_000;
+pub(crate) const SERIES_STEP_US: u64 = 250_000;
 
 /// The drill's clock: microseconds since the drill began, monotonic.
 #[derive(Clone, Copy, Debug)]
@@ -129,19 +129,28 @@ fn consecutive_successes(calls: &[&Sample], from: u64) -> Option<(u64, u64)> {
     Some((ten.first()?.done_us, ten.last()?.done_us))
 }
 
-/// Latency of acknowledged writes since they were due, in milliseconds.
+/// Latency of acknowledged writes, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50_ms: f64,
-    pub(super) p99_ms: f64,
+    pub(crate) p99_ms: f64,
     pub(super) max_ms: f64,
 }
 
-/// Returns the latency of acknowledged writes that were due between two times.
+/// Returns the latency of acknowledged writes that were due between two times, from the moment when they were due.
 pub(crate) fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+    percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.intended_us))
+}
+
+/// The same as [`latency`], but only the time in the client library: without the drill's timer and its ledger.
+pub(super) fn call_latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+    percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.sent_us + s.ledger_us))
+}
+
+fn percentiles(samples: &[Sample], from_us: u64, to_us: u64, time_us: fn(&Sample) -> u64) -> Option<Latency> {
     let due =
         samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
-    let mut us: Vec<u64> = due.map(|s| s.done_us.saturating_sub(s.intended_us)).collect();
+    let mut us: Vec<u64> = due.map(time_us).collect();
     us.sort_unstable();
     let at = |share: f64| {
         let i = ((us.len() as f64 * share).ceil() as usize).clamp(1, us.len()) - 1;
@@ -155,10 +164,10 @@ pub(crate) fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<La
 
 /// One step of the series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct Step {
+pub(crate) struct Step {
     /// Start of the step in seconds after the drill began.
-    pub(super) at_s: f64,
-    pub(super) acked: u64,
+    pub(crate) at_s: f64,
+    pub(crate) acked: u64,
     pub(super) failed: u64,
     pub(super) reads_ok: u64,
     pub(super) reads_failed: u64,

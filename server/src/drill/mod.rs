@@ -1,10 +1,11 @@
 //! Drills: breaks a cluster, lets it recover, and measures what was lost and how long recovery took.
 //!
 //! A drill observes the cluster only from outside: through the client library, signals and the command line. It trusts
-//! only its own ledger, and only `live` touches a live cluster.
+//! only its own ledger, and only `live` touches a live cluster. `restore` reads its backups.
 
 mod catalog;
 mod checker;
+pub(crate) mod comparison;
 mod fault;
 mod ledger;
 pub(crate) mod linked;
@@ -13,6 +14,7 @@ pub(crate) mod measure;
 mod network;
 pub mod ports;
 pub(crate) mod report;
+pub(crate) mod restore;
 mod runner;
 pub(crate) mod scenario;
 mod scratch;
@@ -25,4 +27,4 @@ pub(crate) use catalog::{Choice, Scenario};
 pub(crate) use fault::Sabotage;
 pub(crate) use network::CAN_CUT;
 pub(crate) use runner::{Options, Progress, run_scenarios};
-pub(crate) use verdict::Verdict;
+pub(crate) use verdict::{Allowed, Verdict};

@@ -6,6 +6,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer and reads /proc")]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
@@ -64,18 +65,27 @@ pub(super) struct ProxiedNode {
     pub(super) pid: Arc<AtomicU32>,
 }
 
+/// The present state of all lines.
+#[derive(Debug, Default)]
+struct Lines {
+    /// Delay in each direction, on the lines of sites that have none of their own.
+    delay: Duration,
+    /// Delay in each direction on all lines of a site.
+    site_delays: BTreeMap<u32, Duration>,
+    cut: Option<Cut>,
+}
+
 /// The proxies. Dropping this stops them.
 #[derive(Debug)]
 pub(super) struct Network {
-    delay: Duration,
-    cut: watch::Sender<Option<Cut>>,
+    lines: watch::Sender<Lines>,
     proxies: JoinSet<()>,
 }
 
 impl Network {
     /// Creates a network without proxies. It delays every byte by `delay` in each direction.
     pub(super) fn new(delay: Duration) -> Self {
-        Self { delay, cut: watch::Sender::new(None), proxies: JoinSet::new() }
+        Self { lines: watch::Sender::new(Lines { delay, ..Lines::default() }), proxies: JoinSet::new() }
     }
 
     /// Creates a network with a proxy for each node. A proxy asks the operating system which node's process has opened
@@ -109,16 +119,16 @@ impl Network {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let proxy_address = listener.local_addr()?.to_string();
-        let (delay, cut) = (self.delay, self.cut.subscribe());
+        let lines = self.lines.subscribe();
         self.proxies.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((near, peer)) = listener.accept().await {
                 // Errors are ignored: the sites reconnect, as after any broken connection.
                 while connections.try_join_next().is_some() {}
-                let (source, address, cut) = (source.clone(), address.clone(), cut.clone());
+                let (source, address, lines) = (source.clone(), address.clone(), lines.clone());
                 connections.spawn(async move {
                     let from = source(peer.port()).context("the connection is not from a site")?;
-                    forward(near, &address, Route { from, to, delay, cut }).await
+                    forward(near, &address, Route { from, to, lines }).await
                 });
             }
         });
@@ -127,7 +137,14 @@ impl Network {
 
     /// Disconnects a site from the others; `None` reconnects it.
     pub(super) fn cut(&self, cut: Option<Cut>) {
-        self.cut.send_replace(cut);
+        self.lines.send_modify(|lines| lines.cut = cut);
+    }
+
+    /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
+    pub(super) fn set_round_trip(&self, site: u32, time: Duration) {
+        self.lines.send_modify(|lines| {
+            lines.site_delays.insert(site, time / 2);
+        });
     }
 }
 
@@ -136,13 +153,18 @@ impl Network {
 struct Route {
     from: u32,
     to: u32,
-    delay: Duration,
-    cut: watch::Receiver<Option<Cut>>,
+    lines: watch::Receiver<Lines>,
 }
 
 impl Route {
+    fn delay(&self) -> Duration {
+        let lines = self.lines.borrow();
+        let of_sites = [self.from, self.to].into_iter().filter_map(|site| lines.site_delays.get(&site));
+        of_sites.max().copied().unwrap_or(lines.delay)
+    }
+
     async fn wait_until_open(&mut self) -> anyhow::Result<()> {
-        self.cut.wait_for(|cut| !cut.is_some_and(|cut| cut.stops(self.from, self.to))).await?;
+        self.lines.wait_for(|lines| !lines.cut.is_some_and(|cut| cut.stops(self.from, self.to))).await?;
         Ok(())
     }
 }
@@ -163,13 +185,13 @@ async fn forward(near: TcpStream, address: &str, mut there: Route) -> anyhow::Re
 async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Route) -> anyhow::Result<()> {
     // Reading continues while a chunk waits, so that the delays do not add up.
     let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
-    let delay = route.delay;
+    let entry = route.clone();
     let read = async move {
         loop {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             let result = source.read_buf(&mut chunk).await;
             let is_last = !matches!(result, Ok(1..));
-            sender.send((Instant::now() + delay, result.map(|_| chunk))).await?;
+            sender.send((Instant::now() + entry.delay(), result.map(|_| chunk))).await?;
             if is_last {
                 return anyhow::Ok(());
             }
@@ -177,9 +199,9 @@ async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Ro
     };
     let write = async {
         while let Some((due, chunk)) = chunks.recv().await {
-            // The timer rounds up to a millisecond, which would slow down a network without a delay.
-            if !delay.is_zero() {
-                tokio::time::sleep_until(due).await;
+            // The timer of the runtime rounds up to a millisecond, which is more than the delay of a short line.
+            if due > Instant::now() {
+                tokio::task::spawn_blocking(move || std::thread::sleep(due - Instant::now())).await?;
             }
             route.wait_until_open().await?;
             sink.write_all(&chunk?).await?;

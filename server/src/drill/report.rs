@@ -15,7 +15,7 @@ use super::strategies::Strategy;
 use super::verdict::{Objectives, Verdict};
 
 /// Version of the report. Increase it when a field is removed or changes meaning.
-const SCHEMA: u32 = 1;
+pub(super) const SCHEMA: u32 = 1;
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]
@@ -26,7 +26,7 @@ pub(crate) struct DrillReport {
     pub(crate) version: &'static str,
     /// When the drill began, in UTC.
     pub(crate) begun: String,
-    pub(super) host: Host,
+    pub(crate) host: Host,
     pub(crate) runs: Vec<RunReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) linked_runs: Vec<super::linked::report::LinkedReport>,
@@ -38,18 +38,61 @@ pub(crate) struct DrillReport {
     /// The comparison of `strategies`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) strategies: Vec<Strategy>,
-    /// Where the report was written.
-    #[serde(skip)]
-    pub(crate) report: Option<PathBuf>,
+    /// The result of `restore`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restore: Option<super::restore::RestoreReport>,
+    /// The comparison with an earlier report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) comparison: Option<super::comparison::Comparison>,
+}
+
+impl DrillReport {
+    /// Creates the report of a drill that begins now.
+    pub(super) fn begin() -> Self {
+        Self {
+            verdict: Verdict::Partial,
+            version: env!("CARGO_PKG_VERSION"),
+            begun: jiff::Timestamp::now().to_string(),
+            host: Host {
+                os: std::env::consts::OS,
+                architecture: std::env::consts::ARCH,
+                cpus: std::thread::available_parallelism().map_or(1, usize::from),
+                debug_build: cfg!(debug_assertions),
+                note: "all nodes, clients, ledger and bucket share one machine, its disk and its loopback",
+            },
+            runs: Vec::new(),
+            linked_runs: Vec::new(),
+            summary: Vec::new(),
+            skipped: Vec::new(),
+            strategies: Vec::new(),
+            restore: None,
+            comparison: None,
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Host {
-    pub(super) os: &'static str,
-    pub(super) architecture: &'static str,
-    pub(super) cpus: usize,
-    pub(super) debug_build: bool,
-    pub(super) note: &'static str,
+pub(crate) struct Host {
+    pub(crate) os: &'static str,
+    pub(crate) architecture: &'static str,
+    pub(crate) cpus: usize,
+    pub(crate) debug_build: bool,
+    pub(crate) note: &'static str,
+}
+
+/// What the scenario `modes` has measured in one mode, besides loss and recovery.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct ModeCosts {
+    /// Round-trip times to the near replica, to the others, and to the near one while it is slow.
+    pub(crate) near_ms: f64,
+    pub(crate) far_ms: f64,
+    pub(crate) slow_ms: f64,
+    /// How long the lines held back the data of the primary before it was destroyed.
+    pub(crate) held_back_ms: f64,
+    pub(crate) latency: Option<Latency>,
+    pub(crate) latency_with_slow_replica: Option<Latency>,
+    /// Whether the drill had to promote a replica, as an operator would.
+    pub(crate) needs_operator: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -70,9 +113,9 @@ pub(crate) struct Copies {
 
 /// An event, with the time on the drill's clock.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Event {
-    pub(super) at_s: f64,
-    pub(super) event: String,
+pub(crate) struct Event {
+    pub(crate) at_s: f64,
+    pub(crate) event: String,
 }
 
 /// Recovery times in seconds since the fault, and the time of each phase.
@@ -85,10 +128,10 @@ pub(crate) struct Rto {
     /// Longest time without an acknowledged write between sustained service and the end of the
     /// load. Returning nodes must not interrupt service.
     pub(crate) longest_gap_after_s: Option<f64>,
-    pub(super) phases: BTreeMap<&'static str, f64>,
+    pub(crate) phases: BTreeMap<&'static str, f64>,
     /// Start of the times, if it is not the fault itself.
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub(super) basis: &'static str,
+    pub(crate) basis: &'static str,
 }
 
 impl Rto {
@@ -133,9 +176,9 @@ pub(super) struct PointInTimeRestore {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct LoadReport {
-    pub(super) clients: u32,
-    pub(super) writes_per_second: u32,
+pub(crate) struct LoadReport {
+    pub(crate) clients: u32,
+    pub(crate) writes_per_second: u32,
     pub(super) acked_per_second_before: f64,
     pub(super) shed: u64,
     pub(super) latency_before: Option<Latency>,
@@ -143,8 +186,8 @@ pub(super) struct LoadReport {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Dataset {
-    pub(super) records: u64,
+pub(crate) struct Dataset {
+    pub(crate) records: u64,
     pub(super) keys_found: u64,
     pub(super) bytes_found: u64,
     pub(super) archive_objects: u64,
@@ -161,32 +204,39 @@ pub(super) struct LedgerReport {
 pub(crate) struct RunReport {
     pub(crate) scenario: &'static str,
     pub(crate) mode: String,
-    pub(super) nodes: u32,
+    pub(crate) nodes: u32,
     pub(crate) seed: u64,
     pub(crate) verdict: Verdict,
     pub(crate) reasons: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sabotage: Option<Sabotage>,
-    pub(super) objectives: Objectives,
+    pub(crate) objectives: Objectives,
     pub(super) attempted: u64,
     pub(crate) acked: u64,
     pub(super) refused: u64,
     pub(super) unknown: u64,
     pub(crate) rpo: Rpo,
     pub(crate) rto: Rto,
+    /// The recovery time that is compared with the objective; `None` if service did not come back in time.
+    pub(crate) recovery_s: Option<f64>,
+    /// Time of each fault on the drill's clock.
+    pub(crate) faults_at_s: Vec<f64>,
     /// All faults, if there are several. `rto` then has the longest times.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) recoveries: Vec<Recovery>,
     pub(super) counts: Counts,
-    pub(super) prefix_rule_holds: bool,
+    pub(crate) prefix_rule_holds: bool,
+    /// False if a failover has lost more than `--max-lag` allows.
+    #[serde(skip)]
+    pub(crate) keeps_bound: bool,
     pub(super) holes: u64,
     pub(super) replicas_agree: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pitr: Option<PointInTimeRestore>,
-    pub(super) load: LoadReport,
-    pub(super) dataset: Dataset,
+    pub(crate) load: LoadReport,
+    pub(crate) dataset: Dataset,
     pub(super) ledger: LedgerReport,
-    pub(super) timeline: Vec<Event>,
+    pub(crate) timeline: Vec<Event>,
     pub(super) findings: Vec<String>,
     pub(super) notes: Vec<String>,
     /// Measurements that only this scenario has.
@@ -194,12 +244,14 @@ pub(crate) struct RunReport {
     pub(crate) results: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) copies: Option<Copies>,
-    pub(super) series: Vec<Step>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) costs: Option<ModeCosts>,
+    pub(crate) series: Vec<Step>,
 }
 
 impl RunReport {
     /// Returns the times of each fault.
-    fn clocks(&self) -> Vec<&Rto> {
+    pub(crate) fn clocks(&self) -> Vec<&Rto> {
         if self.recoveries.is_empty() { vec![&self.rto] } else { self.recoveries.iter().map(|r| &r.rto).collect() }
     }
 }
@@ -251,14 +303,23 @@ pub(crate) fn write_json(dir: &Path, body: &impl Serialize) -> anyhow::Result<Pa
         #[serde(flatten)]
         body: T,
     }
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let path = dir.join("report.json");
-    let text = serde_json::to_vec_pretty(&Versioned { schema: SCHEMA, body })?;
+    write_file(dir, "report.json", &serde_json::to_vec_pretty(&Versioned { schema: SCHEMA, body })?)
+}
+
+/// Writes a file of a report, and creates the directory if necessary. Returns the path of the file.
+pub(crate) fn write_file(dir: &Path, name: &str, content: &[u8]) -> anyhow::Result<PathBuf> {
+    create_dir(dir)?;
+    let path = dir.join(name);
     // Rename, so that other programs never see an incomplete report.
-    let partial = dir.join("report.json.partial");
-    std::fs::write(&partial, text).with_context(|| format!("cannot write {}", partial.display()))?;
-    std::fs::rename(&partial, &path)?;
+    let partial = dir.join(format!("{name}.partial"));
+    std::fs::write(&partial, content).with_context(|| format!("cannot write {}", partial.display()))?;
+    std::fs::rename(&partial, &path).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(path)
+}
+
+/// Creates the directory of a report.
+pub(crate) fn create_dir(dir: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub(crate) mod demo;
 mod disk;
 mod failover;
 mod fat_finger;
+pub(crate) mod modes;
 mod region_loss;
 mod standby;
 mod zone_loss;
@@ -18,11 +19,13 @@ use anyhow::Context;
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
 use serde_json::Value;
 
-use super::checker::{Contents, Expected, Found, compare, rpo};
+use super::checker::{Comparison, Contents, Expected, Found, compare, rpo};
 use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{self, Entry, Ledger, Recorded, Reply};
 use super::measure::{Clock, SampleKind, latency, longest_gap, rate, series, sustained};
-use super::report::{Copies, Dataset, Event, LedgerReport, LoadReport, PointInTimeRestore, Recovery, Rto, RunReport};
+use super::report::{
+    Copies, Dataset, Event, LedgerReport, LoadReport, ModeCosts, PointInTimeRestore, Recovery, Rto, RunReport,
+};
 use super::scratch::{Cluster, ClusterOptions, Node, POLL_EVERY, ScratchDir, wait_for};
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
@@ -46,6 +49,10 @@ struct ScenarioRun<'a> {
     /// Measurements that only this scenario has.
     results: Vec<String>,
     copies: Option<Copies>,
+    costs: Option<ModeCosts>,
+    /// When the primary was gone, if that was later than the start of the fault. It could acknowledge writes until then.
+    destroyed_us: Option<u64>,
+    keeps_bound: bool,
     broken: Vec<String>,
     skipped: Vec<String>,
     /// Time of each fault.
@@ -91,6 +98,7 @@ pub(super) async fn run_once(
         }
         Scenario::FatFinger => fat_finger::execute(&mut run).await,
         Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => region_loss::execute(&mut run).await,
+        Scenario::Modes => modes::execute(&mut run).await,
         Scenario::ZoneLoss => zone_loss::execute(&mut run).await,
         Scenario::BucketLoss => bucket_loss::execute(&mut run).await,
         Scenario::DiskFull => disk::full(&mut run).await,
@@ -106,7 +114,7 @@ pub(super) async fn run_once(
         }
         Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
     };
-    run.evaluate(seed, read_back)
+    run.evaluate(seed, &read_back)
 }
 
 impl<'a> ScenarioRun<'a> {
@@ -135,6 +143,9 @@ impl<'a> ScenarioRun<'a> {
             notes: Vec::new(),
             results: Vec::new(),
             copies: None,
+            costs: None,
+            destroyed_us: None,
+            keeps_bound: true,
             broken: Vec::new(),
             skipped: Vec::new(),
             faults_us: Vec::new(),
@@ -150,17 +161,30 @@ impl<'a> ScenarioRun<'a> {
 }
 
 impl ScenarioRun<'_> {
+    /// Returns the mode as reports name it. `modes` runs `async` twice, so it names the bound.
+    fn mode_name(&self) -> String {
+        match self.options.max_lag.filter(|_| self.scenario == Scenario::Modes) {
+            Some(max_lag) => format!("async, max-lag {max_lag}"),
+            None => self.mode.clone(),
+        }
+    }
+
+    /// `modes` has no repository, so that a promotion can take nothing from the archive.
+    fn archives(&self) -> bool {
+        self.scenario != Scenario::Modes
+    }
+
     fn mark(&mut self, text: impl Into<String>) -> u64 {
         let at_us = self.clock.us();
         let event = text.into();
         let at_s = at_us as f64 / 1e6;
-        (self.progress)(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode));
+        (self.progress)(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode_name()));
         self.timeline.push(Event { at_s, event });
         at_us
     }
 
     fn note(&mut self, text: String) {
-        (self.progress)(format!("{} {}: {text}", self.scenario.as_str(), self.mode));
+        (self.progress)(format!("{} {}: {text}", self.scenario.as_str(), self.mode_name()));
         self.notes.push(text);
     }
 
@@ -207,9 +231,9 @@ impl ScenarioRun<'_> {
             name: name.to_owned(),
             nodes: self.options.nodes,
             mode: Some(self.mode.clone()),
-            repository: Some(self.repository.clone()),
+            repository: self.archives().then(|| self.repository.clone()),
             archive_interval_ms: self.options.archive_interval_ms,
-            can_cut: self.scenario == Scenario::Partition || self.options.max_lag.is_some() && super::CAN_CUT,
+            can_cut: self.scenario.needs_proxies() || self.options.max_lag.is_some() && super::CAN_CUT,
         }
     }
 
@@ -224,8 +248,8 @@ impl ScenarioRun<'_> {
     async fn start_and_preload(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
         cluster.start().await?;
         let client = connect(&cluster.endpoints())?;
-        super::scratch::wait_for_full_recovery(&client, self.options.nodes, true, STEP_TIMEOUT).await?;
-        self.mark(format!("{} nodes are up in mode {}, archiving", self.options.nodes, self.mode));
+        super::scratch::wait_for_full_recovery(&client, self.options.nodes, self.archives(), STEP_TIMEOUT).await?;
+        self.mark(format!("{} nodes are up in mode {}", self.options.nodes, self.mode));
         self.work.preload(&client).await?;
         self.mark(format!("{} records are loaded", self.options.records));
         if self.options.sabotage == Some(Sabotage::SkipLedgerWrites) {
@@ -440,6 +464,7 @@ impl ScenarioRun<'_> {
         match self.scenario {
             Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => Allowed::Tail,
             Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
+            Scenario::Modes if self.mode == "async" => Allowed::Tail,
             _ => Allowed::Nothing,
         }
     }
@@ -453,21 +478,23 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn evaluate(mut self, seed: u64, ReadBack { found, upto }: ReadBack) -> anyhow::Result<RunReport> {
+    /// Compares what was read back with the ledger.
+    fn judge(
+        &mut self,
+        seed: u64,
+        ReadBack { found, upto }: &ReadBack,
+    ) -> anyhow::Result<(Recorded, Comparison, Facts)> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if !self.recoveries.is_empty() {
             self.rto = Rto::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
-        let compared = compare(&recorded.attempts, &found, Expected { seed, upto, epoch_before: self.epoch_before });
+        let compared =
+            compare(&recorded.attempts, found, Expected { seed, upto: *upto, epoch_before: self.epoch_before });
         self.check_standby(compared.first_lost_lsn);
-        let bounded = bounded_loss::judge(&mut self, &recorded.attempts, &found, &compared);
-        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &self.faults_us));
-        let objectives = Objectives {
-            allowed_loss: self.allowed(),
-            rpo_seconds: self.options.rpo_seconds,
-            rto_seconds: self.options.rto_seconds,
-        };
+        let bounded = bounded_loss::judge(self, &recorded.attempts, found, &compared);
+        let ends_us = self.destroyed_us.map_or_else(|| self.faults_us.clone(), |us| vec![us]);
+        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &ends_us));
         if let Some(pitr) = &mut self.pitr {
             let c = &compared.counts;
             pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
@@ -477,7 +504,7 @@ impl ScenarioRun<'_> {
         let facts = Facts {
             acked_before_fault,
             counts: compared.counts.clone(),
-            rpo: rpo.clone(),
+            rpo,
             prefix_rule_holds: compared.prefix_rule_holds(),
             // With load after the recovery, service is back when it is sustained.
             rto_s: match self.scenario {
@@ -486,6 +513,16 @@ impl ScenarioRun<'_> {
             },
             broken: std::mem::take(&mut self.broken),
             skipped: std::mem::take(&mut self.skipped),
+        };
+        Ok((recorded, compared, facts))
+    }
+
+    fn evaluate(mut self, seed: u64, read_back: &ReadBack) -> anyhow::Result<RunReport> {
+        let (recorded, compared, facts) = self.judge(seed, read_back)?;
+        let objectives = Objectives {
+            allowed_loss: self.allowed(),
+            rpo_seconds: self.options.rpo_seconds,
+            rto_seconds: self.options.rto_seconds,
         };
         let (verdict, reasons) = evaluate(&objectives, &facts);
         self.mark(format!("verdict: {}", verdict.as_str()));
@@ -503,31 +540,35 @@ impl ScenarioRun<'_> {
             acked,
             refused,
             unknown,
-            rpo,
+            rpo: facts.rpo,
+            recovery_s: facts.rto_s,
+            faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
             counts: compared.counts.clone(),
             prefix_rule_holds: compared.prefix_rule_holds(),
             holes: compared.holes,
+            keeps_bound: self.keeps_bound,
             replicas_agree: self.replicas_agree,
             pitr: self.pitr.take(),
-            load: self.load_report(fault_us),
-            dataset: self.dataset(&found),
+            load: self.load_report(),
+            dataset: self.dataset(&read_back.found),
             ledger: LedgerReport { entries: recorded.entries, digest: format!("{:016x}", recorded.digest) },
             findings: compared.findings,
             series: series(&self.work.samples()),
+            mode: self.mode_name(),
             rto: self.rto,
             recoveries: self.recoveries,
-            mode: self.mode,
             timeline: self.timeline,
             notes: self.notes,
             results: self.results,
             copies: self.copies,
+            costs: self.costs,
         })
     }
 
     /// Saves ledger and logs beside the report, unless the run passed.
     fn keep_evidence(&mut self, verdict: Verdict, seed: u64) {
         let Some(report) = self.options.report.as_ref().filter(|_| verdict != Verdict::Pass) else { return };
-        let mode = self.mode.replace(':', "-");
+        let mode = self.mode_name().replace(", ", "-").replace([':', ' '], "-");
         let to = report.join(format!("evidence-{}-{mode}-seed{seed}", self.scenario.as_str()));
         match self.scratch.save_evidence(&to) {
             Ok(()) => self.note(format!("ledger and logs: {}", to.display())),
@@ -535,7 +576,8 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn load_report(&self, fault_us: u64) -> LoadReport {
+    fn load_report(&self) -> LoadReport {
+        let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
         let samples = self.work.samples();
         LoadReport {
             clients: self.options.clients,

@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer with a directory of its own")]
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(super) struct ScratchDir {
 }
 
 impl ScratchDir {
-    /// Creates a new directory in `parent`.
+    /// Creates a new directory in `parent`. Only this user can read it, because `restore` puts real data there.
     ///
     /// # Errors
     /// Fails if the directory cannot be created.
@@ -48,7 +49,7 @@ impl ScratchDir {
         let parent = parent.canonicalize().with_context(|| format!("cannot find {}", parent.display()))?;
         for n in 0..1000 {
             let path = parent.join(format!("mainstay-drill-{}-{n}", std::process::id()));
-            match std::fs::create_dir(&path) {
+            match std::fs::DirBuilder::new().mode(0o700).create(&path) {
                 Ok(()) => return Ok(Self { path, bucket: "bucket", keep }),
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(e).with_context(|| format!("cannot create {}", path.display())),
@@ -147,10 +148,19 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
     let out = out.with_context(|| format!("cannot run `mainstay {name}`"))?;
     let warned = out.status.code() == Some(EXIT_WARNINGS);
     if !out.status.success() && !warned {
-        bail!("`mainstay {name}` ended with {}: {}", out.status, String::from_utf8_lossy(&out.stderr).trim());
+        bail!("`mainstay {name}` ended with {}: {}", out.status, failure(&String::from_utf8_lossy(&out.stderr)));
     }
     let printed = serde_json::from_slice(&out.stdout).with_context(|| format!("`mainstay {name}` printed no JSON"))?;
     Ok((printed, warned))
+}
+
+/// Returns the error that a subcommand has printed as JSON, with its causes and its advice.
+fn failure(stderr: &str) -> String {
+    let printed = stderr.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let Some(printed) = printed else { return stderr.trim().to_owned() };
+    let causes = printed.get("because").and_then(|causes| causes.as_array()).into_iter().flatten();
+    let parts = printed.get("error").into_iter().chain(causes).chain(printed.get("next"));
+    parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; ")
 }
 
 /// Options for the nodes of a cluster.

@@ -41,7 +41,7 @@ impl Verdict {
 /// The loss that a scenario allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Allowed {
+pub(crate) enum Allowed {
     /// No acknowledged write may be lost.
     Nothing,
     /// The newest writes may be lost, up to the RPO objective.
@@ -50,10 +50,10 @@ pub(super) enum Allowed {
 
 /// The objectives of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(super) struct Objectives {
-    pub(super) allowed_loss: Allowed,
-    pub(super) rpo_seconds: f64,
-    pub(super) rto_seconds: f64,
+pub(crate) struct Objectives {
+    pub(crate) allowed_loss: Allowed,
+    pub(crate) rpo_seconds: f64,
+    pub(crate) rto_seconds: f64,
 }
 
 /// What was measured. Times are in seconds since the fault; `None` if the scenario has no such time.

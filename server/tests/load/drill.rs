@@ -1,6 +1,10 @@
 //! Runs drills on real processes. They pass when nothing is lost, and fail when they are sabotaged.
 
-use crate::support::{Scratch, mainstay, skip_unless_set, skips_load};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use crate::support::{Node, Scratch, json, mainstay, skip_unless_set, skips_load, succeed};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -14,7 +18,26 @@ fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let out = mainstay(&all);
     let text = std::fs::read_to_string(dir.join("report.json"))
         .unwrap_or_else(|e| panic!("{e}: {}", String::from_utf8_lossy(&out.stderr)));
-    (out.status.code().unwrap(), serde_json::from_str(&text).unwrap())
+    let report: serde_json::Value = serde_json::from_str(&text).unwrap();
+    check_page(&dir.join("report.html"), &report, &String::from_utf8_lossy(&out.stdout));
+    (out.status.code().unwrap(), report)
+}
+
+/// Checks that the output names the page, and that the page has the verdict, each reason and a timeline for each run.
+fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
+    assert!(printed.contains(path.to_str().unwrap()), "{printed}");
+    let page = std::fs::read_to_string(path).unwrap();
+    assert!(page.contains(&format!("drill: {}</title>", report["verdict"].as_str().unwrap())), "{page}");
+    assert!(["<script", "src=", "href=", "url("].iter().all(|remote| !page.contains(remote)), "{page}");
+    let runs = report["runs"].as_array().unwrap();
+    let has_modes = runs.iter().any(|run| run["scenario"] == "modes");
+    assert_eq!(page.matches("<svg").count(), runs.len() + usize::from(has_modes));
+    let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains("acknowledged writes are lost");
+    if runs.iter().any(has_lost) {
+        assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");
+    } else if report["verdict"] == "pass" && !runs.is_empty() {
+        assert_eq!(page.matches("<span class=\"met\">").count(), 2, "{page}");
+    }
 }
 
 fn passes(args: &[&str]) {
@@ -124,6 +147,68 @@ fn the_strategies_of_recovery_are_compared() {
         |row: &serde_json::Value| ["all", "elsewhere", "running_elsewhere"].map(|n| row["copies"][n].as_u64().unwrap());
     assert_eq!(rows.iter().map(copies).collect::<Vec<_>>(), [[4, 1, 0], [5, 2, 0], [5, 2, 1], [4, 3, 2]]);
     assert!(rows.iter().all(|row| row["first_write_s"].is_f64()) && rows[3]["lost_writes"] == 0, "{rows:#?}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
+    if skips_load() {
+        return;
+    }
+    let (code, report) = drill(&["modes", "--rpo-seconds", "60"]);
+    let runs = report["runs"].as_array().unwrap();
+    let reasons = runs.iter().flat_map(|run| run["reasons"].as_array().unwrap());
+    let reasons: Vec<_> = reasons.filter(|why| !why.to_string().contains("of the planned load")).collect();
+    assert!([0, 3].contains(&code) && reasons.is_empty(), "{reasons:?}");
+    let modes: Vec<_> = runs.iter().map(|run| run["mode"].as_str().unwrap()).collect();
+    assert_eq!(modes, ["sync", "semi-sync:1", "quorum", "async, max-lag 100ms", "async"]);
+    assert!(runs[..3].iter().all(|run| run["rpo"]["writes"] == 0), "{report:#}");
+    assert!(runs[3..].iter().any(|run| run["rpo"]["writes"] != 0), "the lines held back nothing: {report:#}");
+    // A busy machine only adds to a latency, so only its lower bound is checked.
+    let median = |run: usize, phase: &str| runs[run]["costs"][phase]["p50_ms"].as_f64().unwrap();
+    assert!(median(0, "latency") >= 20.0 && median(0, "latency_with_slow_replica") >= 100.0, "{:#}", runs[0]);
+    assert!(median(2, "latency_with_slow_replica") >= 20.0, "{:#}", runs[2]);
+    assert!(runs.iter().all(|run| run["rto"]["first_write_s"].as_f64().unwrap() > 0.2), "{report:#}");
+}
+
+/// Returns when each file and directory was last changed.
+fn changes(path: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let inside = std::fs::read_dir(path).into_iter().flatten().flat_map(|entry| changes(&entry.unwrap().path()));
+    inside.chain([(path.to_owned(), path.metadata().unwrap().modified().unwrap())]).collect()
+}
+
+#[tokio::test]
+async fn real_backups_are_measured_against_their_objectives_and_not_changed() {
+    let scratch = Scratch::new();
+    let [key, report, work] = ["key", "report", "work"].map(|name| scratch.join(name).display().to_string());
+    succeed(&["backup", "create-key", &key]);
+    let repository = ["--repository", &scratch.bucket(), "--key-file", &key];
+    let objectives = ["--set", "recovery.rpo=1h", "--set", "recovery.rto=15m"];
+    let mut node = Node::new(&scratch, 1, &[repository, objectives].concat());
+    node.start();
+    node.archived("a").await;
+    assert!(node.run(&["backup", "create"]).status.success());
+    node.archived("b").await;
+    node.stop();
+    let bucket = PathBuf::from(scratch.bucket().trim_start_matches("file://"));
+    let before = changes(&bucket);
+
+    let drill = |more: &[&str], code| json(&[&["drill", "run", "restore", "--dir", &work], more].concat(), &[code]);
+    let passed = drill(&[&repository[..], &["--report", &report]].concat(), 0);
+    let result = &passed["restore"];
+    assert_eq!((result["keys"].as_u64(), result["rpo"]["objective_s"].as_f64()), (Some(2), Some(3600.0)), "{passed:#}");
+    assert_eq!(result["rto"]["objective_s"], 900.0);
+    assert!(result["first_read_s"].as_f64().unwrap() <= result["all_read_s"].as_f64().unwrap(), "{passed:#}");
+
+    let old = format!("{report}/report.json");
+    let slow = drill(&[repository, ["--rto-seconds", "0", "--compare", &old]].concat(), 4);
+    assert_eq!(slow["restore"]["rto"]["is_met"], false, "{slow:#}");
+    let change = &slow["comparison"]["changes"][0];
+    assert_eq!((change["measure"].as_str(), change["is_better"].as_bool()), (Some("verdict"), Some(false)));
+    let locked = drill(&repository[..2], 4);
+    assert!(locked["restore"]["reasons"].to_string().contains("--key-file"), "{locked:#}");
+    assert_eq!(changes(&bucket), before);
+    assert_eq!(std::fs::read_dir(&work).unwrap().count(), 0, "the copy is deleted");
 }
 
 #[test]

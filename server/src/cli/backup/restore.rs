@@ -92,6 +92,9 @@ pub struct RestoreArgs {
     /// Show the plan; restore nothing
     #[arg(long)]
     dry_run: bool,
+    /// Write nothing to the repository, not even a pin; for `drill run restore`
+    #[arg(long, hide = true, conflicts_with = "instant")]
+    read_only: bool,
 }
 
 impl RestoreArgs {
@@ -164,6 +167,9 @@ struct Summary {
     remote_bytes: u64,
     seconds: f64,
     phases: Phases,
+    /// The objectives that the backed-up cluster has stored.
+    rpo_objective_s: Option<f64>,
+    rto_objective_s: Option<f64>,
 }
 
 /// Duration of each phase in seconds.
@@ -213,6 +219,7 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         new_cluster: args.new_cluster.then(new_cluster),
         progress: show_progress(),
         instant: args.instant,
+        read_only: args.read_only,
         ..RestoreOptions::default()
     };
     let existed = args.data.is_dir();
@@ -222,8 +229,7 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
-    let command = start_command(&args, &repository, settings.lock().as_ref());
-    let restored = summarize(&args, locate, &restored, command);
+    let restored = summarize(&args, &repository, locate, &restored, settings.lock().as_ref());
     let mut text = text(&restored);
     if args.new_cluster {
         text.push_str("\nit takes no backups until it gets a --repository of its own");
@@ -340,9 +346,18 @@ fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
     })
 }
 
-fn summarize(args: &RestoreArgs, locate: Duration, r: &Restored, start_command: String) -> Summary {
+fn summarize(
+    args: &RestoreArgs,
+    repository: &Repository,
+    locate: Duration,
+    r: &Restored,
+    settings: Option<&StoredSettings>,
+) -> Summary {
+    let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
     Summary {
-        start_command,
+        start_command: start_command(args, repository, settings),
+        rpo_objective_s: objective("recovery.rpo"),
+        rto_objective_s: objective("recovery.rto"),
         data: args.data.display().to_string(),
         lsn: r.lsn.0,
         commit_ts_us: r.ts.0,

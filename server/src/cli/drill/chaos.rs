@@ -6,17 +6,17 @@ use clap::Args;
 use mainstay_client::StatusResponse;
 use tokio_util::sync::CancellationToken;
 
-use super::DrillArgs;
 use super::bench::{PREFIX, measured_text, start_load, verdict_text};
 use super::signals::{exit, interruptible};
 use super::spinner::Spinner;
+use super::table::Table;
+use super::{DrillArgs, RTO_SECONDS, html, write_report};
 use crate::cli::failure::usage;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::drill::live::chaos::{Chaos, ChaosReport, FaultSummary, Options, can_switch_over, wait_until_ready};
 use crate::drill::live::command::Template;
 use crate::drill::live::rounds;
-use crate::drill::report::write_json;
 use crate::format::{size, time};
 
 /// The default of `--recovery-timeout`.
@@ -63,7 +63,7 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
         max_down: if args.chaos.faults.is_empty() { 0 } else { args.chaos.max_down.unwrap_or(1) },
         pause: args.duration / 2,
         recovery_timeout: args.chaos.recovery_timeout.unwrap_or(RECOVERY_TIMEOUT),
-        rto_seconds: args.rto_seconds,
+        rto_seconds: args.rto_seconds.unwrap_or(RTO_SECONDS),
         seed: args.seed,
     };
     options.check(&wait_until_ready(&client, 0, global.timeout).await?).map_err(|e| usage(e.to_string()))?;
@@ -97,9 +97,13 @@ pub(super) async fn run(global: &Global, args: &DrillArgs) -> anyhow::Result<Exi
     };
     drop(spinner);
     let report = report?;
-    let written = args.report.as_ref().map(|dir| write_json(dir, &report));
-    output::print(global.output, &report, || text(&report))?;
-    written.transpose()?;
+    let mut table = table(&report);
+    let text = format!("{}\n\n{}", table.text(), remarks(&report));
+    table.remarks = remarks(&report).lines().map(str::to_owned).collect();
+    let written =
+        write_report(args.report.as_deref(), &report, || Ok(html::chaos(&report, &table, options.rto_seconds)));
+    output::print(global.output, &report, || text + written.as_deref().unwrap_or_default())?;
+    written?;
     Ok(exit(report.verdict, is_interrupted))
 }
 
@@ -118,18 +122,21 @@ fn question(primary: &StatusResponse, chaos: &Options) -> String {
     format!("This breaks a live cluster {limit}.\n{}\nContinue?", lines.join("\n"))
 }
 
-fn text(report: &ChaosReport) -> String {
-    let head = ["fault", "times", "on primary", "with effect", "longest pause", "re-protected", "lost"];
+fn table(report: &ChaosReport) -> Table {
+    let head = &["fault", "times", "on primary", "with effect", "longest pause", "re-protected", "lost"];
     let row = |k: &FaultSummary| {
         let counts = [k.times, k.on_primary, k.had_effect].map(|n| n.to_string());
         let times = [k.longest_gap_s, k.longest_reprotected_s].map(|s| format!("{s:.2} s"));
         [k.fault.clone()].into_iter().chain(counts).chain(times).chain([k.lost.to_string()]).collect()
     };
-    let table = output::table(&head, report.summary.iter().map(row));
+    Table { head, rows: report.summary.iter().map(row).collect(), remarks: Vec::new() }
+}
+
+fn remarks(report: &ChaosReport) -> String {
     let bound = report
         .loss_rate_at_most
         .filter(|most| *most < 1.0)
         .map(|most| format!("\n  at most {:.1} % of such faults lose data (95 % confidence)", most * 100.0));
     let verdict = verdict_text(report.verdict, &report.reasons);
-    format!("{table}\n\n{}\n{verdict}{}", measured_text(&report.measured), bound.unwrap_or_default())
+    format!("{}\n{verdict}{}", measured_text(&report.measured), bound.unwrap_or_default())
 }

@@ -3,11 +3,12 @@
 pub(super) mod bench;
 mod chaos;
 pub(super) mod demo;
+mod html;
 mod signals;
 mod spinner;
 mod table;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -16,24 +17,32 @@ use clap::builder::PossibleValue;
 use clap::{Args, Subcommand, ValueEnum};
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
+use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
 use super::failure::usage;
 use super::{Global, output};
 use crate::codes::Exit;
-use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, linked, run_scenarios};
+use crate::drill::report::{create_dir, write_file, write_json};
+use crate::drill::scenario::modes;
+use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, comparison, linked, restore, run_scenarios};
 use crate::format::time;
 use chaos::ChaosArgs;
 use signals::signaled;
 use spinner::Spinner;
+
+/// The default objectives of a drill that injects faults.
+const RPO_SECONDS: f64 = 5.0;
+const RTO_SECONDS: f64 = 60.0;
 
 /// Break a scratch cluster and measure RPO and RTO
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   mainstay drill run all --report ./report
-  mainstay drill run primary-crash --mode quorum,sync --repeat 20
+  mainstay drill run modes
+  mainstay drill run restore --repository s3://bucket/prod
   mainstay drill list")]
 pub enum DrillCommand {
     /// Run scenarios; exits with code 0 for pass, 3 for partial, 4 for fail
@@ -43,19 +52,22 @@ pub enum DrillCommand {
     List,
 }
 
-/// Run scenarios on a scratch cluster on this machine, or chaos on your own cluster
+/// Run scenarios on a scratch cluster on this machine, chaos on your own cluster, or a restore of your own backups
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
   mainstay drill run primary-crash
   mainstay drill run primary-crash --mode async --max-lag 100ms --repeat 50
   mainstay drill run partition --mode sync --repeat 5
-  mainstay drill run all --mode quorum --report ./report
+  mainstay drill run all --report ./new --compare ./old/report.json
+  mainstay drill run modes --delay 2ms,60ms
+  mainstay drill run restore --repository s3://bucket/prod --rpo-seconds 10 --rto-seconds 900
   mainstay drill run region-loss --archive-interval-ms 250 --rpo-seconds 1 -o json
   mainstay drill run strategies --repeat 5
   mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo ./crash.sh'
 
 A drill runs in a new directory, which it deletes at the end. Only chaos touches a live cluster, and it asks first.
+restore only reads the repository.
 Exit codes: 0 all runs passed, 3 something could not be checked, 4 a check failed.")]
 pub struct DrillArgs {
     /// Scenario to run
@@ -64,9 +76,13 @@ pub struct DrillArgs {
     /// Replication modes, separated by commas: sync, quorum, semi-sync:K, async
     #[arg(long, default_value = "quorum", value_delimiter = ',', value_name = "MODE")]
     mode: Vec<String>,
-    /// primary-crash in mode async: fail over without an operator, and check this bound for the loss, such as 100ms or 16KiB
+    /// primary-crash in mode async: fail over without an operator, and check this bound for the loss, such as 100ms or 16KiB.
+    /// modes: the bound of async [default: 100ms]
     #[arg(long, value_parser = crate::config::parse_max_lag, value_name = "BOUND")]
     max_lag: Option<MaxLag>,
+    /// modes: round-trip times to the near replica and to the far ones [default: 1ms,20ms]
+    #[arg(long, value_parser = delays, value_name = "NEAR,FAR")]
+    delay: Option<[Duration; 2]>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9), value_name = "N")]
     nodes: u32,
@@ -88,21 +104,24 @@ pub struct DrillArgs {
     /// Number of times each fault is injected. Crashes, pauses and cuts repeat on one cluster, others on a new one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
     repeat: u32,
-    /// Write report.json into this directory
+    /// Write report.html and report.json into this directory
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
+    /// Show what has become better or worse since this earlier report
+    #[arg(long, value_name = "OLD.json")]
+    compare: Option<PathBuf>,
     /// Parent of the scratch directory [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Keep the scratch directory
     #[arg(long)]
     keep: bool,
-    /// Objective for scenarios that may lose data: maximum age of lost acknowledged writes
-    #[arg(long, default_value_t = 5.0, value_parser = seconds, value_name = "SECONDS")]
-    rpo_seconds: f64,
-    /// Objective: maximum time until service is back
-    #[arg(long, default_value_t = 60.0, value_parser = seconds, value_name = "SECONDS")]
-    rto_seconds: f64,
+    /// RPO for scenarios that may lose data: maximum age of lost acknowledged writes [default: 5; restore: recovery.rpo]
+    #[arg(long, value_parser = seconds, value_name = "SECONDS")]
+    rpo_seconds: Option<f64>,
+    /// RTO: maximum time until service is back [default: 60; restore: recovery.rto]
+    #[arg(long, value_parser = seconds, value_name = "SECONDS")]
+    rto_seconds: Option<f64>,
     /// Maximum time before a committed record is archived
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..=600_000), value_name = "MS")]
     archive_interval_ms: u64,
@@ -112,13 +131,31 @@ pub struct DrillArgs {
     /// Options of `chaos`.
     #[command(flatten)]
     chaos: ChaosArgs,
+    /// Options of `restore`.
+    #[command(flatten)]
+    backups: BackupsArgs,
+}
+
+/// Options of `restore`. Their variables are read by hand, so that the other scenarios refuse only the flags.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Options of restore")]
+struct BackupsArgs {
+    /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://… [env: MAINSTAY_REPOSITORY]
+    #[arg(long, value_name = "URL")]
+    repository: Option<String>,
+    /// File with the key of the repository, if it is encrypted [env: MAINSTAY_KEY_FILE]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Timeline, as shown by `backup list` [default: the newest one]
+    #[arg(long, value_name = "ID", value_parser = crate::config::parse_timeline)]
+    timeline: Option<mainstay_engine::TimelineId>,
 }
 
 impl ValueEnum for Choice {
     fn value_variants<'a>() -> &'a [Self] {
         static ALL: LazyLock<Vec<Choice>> = LazyLock::new(|| {
             let linked = linked::FAULTS.map(|fault| Choice::Linked(Some(fault)));
-            let groups = [Choice::Linked(None), Choice::All, Choice::Strategies, Choice::Chaos];
+            let groups = [Choice::Linked(None), Choice::All, Choice::Strategies, Choice::Chaos, Choice::Restore];
             Scenario::ALL.map(Choice::One).into_iter().chain(linked).chain(groups).collect()
         });
         &ALL
@@ -132,9 +169,12 @@ impl ValueEnum for Choice {
                 (name, help)
             }
             Choice::Linked(None) => ("linked", "The three scenarios with linked clusters, one after the other"),
-            Choice::All => ("all", "The first six scenarios, one after the other"),
+            Choice::All => ("all", "The first seven scenarios, one after the other"),
             Choice::Strategies => ("strategies", "Compare four ways to survive a lost region"),
             Choice::Chaos => ("chaos", "Random faults on your own cluster at --endpoints"),
+            Choice::Restore => {
+                ("restore", "A full restore of your own backups at --repository, into a scratch directory")
+            }
         };
         Some(PossibleValue::new(name).help(help))
     }
@@ -164,15 +204,39 @@ fn duration(text: &str) -> Result<Duration, String> {
     parsed.ok_or_else(|| "expected a duration of at least 2 s, such as 10s or 2m".to_owned())
 }
 
+fn delays(text: &str) -> Result<[Duration; 2], String> {
+    let (near, far) = text.split_once(',').ok_or("expected two times, such as 1ms,20ms")?;
+    let [near, far] = [time::parse_duration(near.trim())?, time::parse_duration(far.trim())?];
+    if near > far || far > modes::DELAY_MAX {
+        return Err(format!("expected the near replica first, and at most {:?} for the far ones", modes::DELAY_MAX));
+    }
+    Ok([near, far])
+}
+
 fn seconds(text: &str) -> Result<f64, String> {
     let parsed = text.trim_end_matches('s').parse().ok().filter(|s: &f64| s.is_finite() && *s >= 0.0);
     parsed.ok_or_else(|| "expected a number of seconds, such as 5 or 0.5".to_owned())
 }
 
 impl DrillArgs {
-    fn into_options(self) -> Options {
+    fn restore_options(&self) -> anyhow::Result<restore::Options> {
+        let BackupsArgs { repository, key_file, timeline } = self.backups.clone();
+        let repository = repository.or_else(|| std::env::var("MAINSTAY_REPOSITORY").ok());
+        Ok(restore::Options {
+            repository: repository.ok_or_else(|| usage("restore needs --repository URL"))?,
+            key_file: key_file.or_else(|| std::env::var_os("MAINSTAY_KEY_FILE").map(PathBuf::from)),
+            timeline: timeline.map(|id| id.to_string()),
+            dir: self.dir.clone(),
+            keep: self.keep,
+            rpo_seconds: self.rpo_seconds,
+            rto_seconds: self.rto_seconds,
+        })
+    }
+
+    fn options(&self) -> Options {
         Options {
-            mode: self.mode,
+            mode: self.mode.clone(),
+            delay: self.delay.unwrap_or(modes::DELAY),
             max_lag: self.max_lag,
             nodes: self.nodes,
             clients: self.clients,
@@ -181,37 +245,62 @@ impl DrillArgs {
             records: self.records,
             seed: self.seed,
             repeat: self.repeat,
-            report: self.report,
-            dir: self.dir,
+            report: self.report.clone(),
+            dir: self.dir.clone(),
             keep: self.keep,
-            rpo_seconds: self.rpo_seconds,
-            rto_seconds: self.rto_seconds,
+            rpo_seconds: self.rpo_seconds.unwrap_or(RPO_SECONDS),
+            rto_seconds: self.rto_seconds.unwrap_or(RTO_SECONDS),
             archive_interval_ms: self.archive_interval_ms,
             sabotage: self.sabotage,
         }
     }
 
+    /// Rejects flags that belong to another scenario.
+    fn check_scope(&self) -> anyhow::Result<()> {
+        let (is_chaos, is_restore) = (self.scenario == Choice::Chaos, self.scenario == Choice::Restore);
+        let has_mode = self.mode != ["quorum"];
+        let shapes_cluster = has_mode || self.nodes != 3 || self.sabotage.is_some();
+        let rules = [
+            (is_chaos && shapes_cluster, "chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"),
+            (is_chaos && self.compare.is_some(), "--compare does not apply to chaos, whose faults are random"),
+            (
+                is_restore && (shapes_cluster || self.repeat != 1),
+                "restore restores once, into a single node; leave out --mode, --nodes, --repeat and --sabotage",
+            ),
+            (
+                !is_chaos && self.chaos != ChaosArgs::default(),
+                "--for, --faults and the other options of chaos do not apply to a scratch cluster",
+            ),
+            (
+                !is_restore && self.backups != BackupsArgs::default(),
+                "--repository, --key-file and --timeline need the scenario restore; the others have a scratch bucket",
+            ),
+            (self.scenario == Choice::One(Scenario::Modes) && has_mode, "modes compares all modes; leave out --mode"),
+            (
+                self.delay.is_some() && !self.scenario.scenarios().contains(&Scenario::Modes),
+                "--delay needs the scenario modes",
+            ),
+        ];
+        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, text)| Err(usage(text)))
+    }
+
     /// Rejects flags that would make the run fail later, or prove nothing.
     fn check(&self) -> anyhow::Result<()> {
+        self.check_scope()?;
         let scenarios = self.scenario.scenarios();
-        if self.scenario == Choice::Chaos {
-            if self.sabotage.is_some() || self.mode != ["quorum"] || self.nodes != 3 {
-                return Err(usage("chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"));
-            }
-        } else if self.chaos != ChaosArgs::default() {
-            return Err(usage("--for, --faults and the other options of chaos do not apply to a scratch cluster"));
-        }
         for mode in &self.mode {
             mode.parse::<Mode>().map_err(|e| anyhow::anyhow!("--mode {mode}: {e}"))?;
             if self.nodes == 1 && mode != "async" {
                 bail!("--mode {mode} needs more than one node");
             }
         }
-        if self.max_lag.is_some() && (scenarios != [Scenario::PrimaryCrash] || self.mode != ["async"]) {
-            bail!("--max-lag needs the scenario primary-crash and --mode async");
+        let takes_bound =
+            scenarios == [Scenario::Modes] || (scenarios == [Scenario::PrimaryCrash] && self.mode == ["async"]);
+        if self.max_lag.is_some() && !takes_bound {
+            bail!("--max-lag needs the scenario primary-crash and --mode async, or the scenario modes");
         }
-        if scenarios.contains(&Scenario::Partition) && !CAN_CUT {
-            bail!("partition needs Linux");
+        if let Some(scenario) = scenarios.iter().find(|s| s.needs_proxies() && !CAN_CUT) {
+            bail!("{} needs Linux", scenario.as_str());
         }
         if self.scenario == Choice::Strategies && self.mode.len() > 1 {
             bail!("strategies compares them in one mode; give only one");
@@ -224,8 +313,9 @@ impl DrillArgs {
                 bail!("zone-loss needs a mode that fails over without loss, which async does not");
             }
         }
-        let needs_failover =
-            |s: &&Scenario| s.keeps_cluster() || s.file_system().is_some() || **s == Scenario::ZoneLoss;
+        let needs_failover = |s: &&Scenario| {
+            s.keeps_cluster() || s.file_system().is_some() || matches!(s, Scenario::ZoneLoss | Scenario::Modes)
+        };
         if let Some(scenario) = scenarios.iter().find(needs_failover) {
             let name = scenario.as_str();
             if self.nodes < 3 {
@@ -246,8 +336,13 @@ fn list() -> Vec<[&'static str; 3]> {
         "switchovers and your own commands, on your own cluster",
         "no acknowledged write is lost, no read is stale, and all nodes return",
     ];
+    let restore = [
+        "restore",
+        "none: your own backups are restored into a scratch directory",
+        "the restore meets your RPO and RTO",
+    ];
     let scenarios = Scenario::ALL.map(Scenario::about).map(|s| [s.name, s.fault, s.must_hold]);
-    scenarios.into_iter().chain([chaos]).chain(linked::LIST).collect()
+    scenarios.into_iter().chain([chaos, restore]).chain(linked::LIST).collect()
 }
 
 impl DrillCommand {
@@ -277,21 +372,45 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
         return Ok(Exit::Ok);
     };
     args.check()?;
-    let choice = args.scenario;
-    if choice == Choice::Chaos {
+    // Find a wrong path now, and not after minutes of measuring.
+    let old = args.compare.as_deref().map(comparison::read).transpose()?;
+    args.report.as_deref().map(create_dir).transpose()?;
+    if args.scenario == Choice::Chaos {
         return chaos::run(global, &args).await;
     }
-    let options = args.into_options();
     let spinner = Spinner::new();
     let progress = |text| spinner.line(text);
-    let report = tokio::select! {
-        report = run_scenarios(choice, &options, &progress) => report?,
+    let drill = async {
+        match args.scenario {
+            Choice::Restore => restore::run(&args.restore_options()?, &progress).await,
+            choice => run_scenarios(choice, &args.options(), &progress).await,
+        }
+    };
+    let mut report = tokio::select! {
+        report = drill => report?,
         // Dropping the run kills its nodes. Otherwise they would outlive this process.
         () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
     };
     drop(spinner);
-    output::print(format, &report, || table::text(&report))?;
+    if let Some(old) = old {
+        report.comparison = Some(comparison::compare(&old, &serde_json::to_value(&report)?));
+    }
+    let written = write_report(args.report.as_deref(), &report, || html::drill(&report));
+    output::print(format, &report, || table::text(&report) + written.as_deref().unwrap_or_default())?;
+    written?;
     Ok(report.verdict.exit())
+}
+
+/// Writes the files of a report, if there is a directory for them. Returns the lines that name them.
+fn write_report(
+    dir: Option<&Path>,
+    report: &impl Serialize,
+    page: impl FnOnce() -> anyhow::Result<String>,
+) -> anyhow::Result<String> {
+    let Some(dir) = dir else { return Ok(String::new()) };
+    let json = write_json(dir, report)?;
+    let html = std::path::absolute(write_file(dir, "report.html", page()?.as_bytes())?)?;
+    Ok(format!("\n\nreport: {}\nopen in a browser: {}", json.display(), html.display()))
 }
 
 #[cfg(test)]
@@ -317,7 +436,7 @@ mod tests {
         for scenario in Scenario::ALL {
             assert_eq!(Choice::from_str(scenario.as_str(), false), Ok(Choice::One(scenario)));
         }
-        assert_eq!(Scenario::QUICK, Scenario::ALL[..6]);
+        assert_eq!(Scenario::QUICK, Scenario::ALL[..7]);
         for way in Sabotage::value_variants() {
             assert_eq!(json!(way), way.to_possible_value().unwrap().get_name());
         }
@@ -340,6 +459,14 @@ mod tests {
             &["chaos", "--mode", "async"],
             &["chaos", "--faults", "true"],
             &["chaos", "--heal", "echo {id}"],
+            &["modes", "--mode", "sync"],
+            &["modes", "--nodes", "2"],
+            &["modes", "--delay", "20ms"],
+            &["modes", "--delay", "20ms,1ms"],
+            &["modes", "--delay", "1ms,1s"],
+            &["partition", "--delay", "1ms,20ms"],
+            &["region-loss", "--repository", "file:///r"],
+            &["restore", "--repeat", "2"],
             &["nothing"],
         ] {
             assert!(parse(bad).is_err(), "{bad:?}");

@@ -1,50 +1,68 @@
-//! The report of a drill as text.
+//! The tables and remarks of a drill. The terminal and `report.html` show the same ones.
 
 use crate::cli::output;
+use crate::drill::comparison::Comparison;
 use crate::drill::linked::report::{LinkedReport, Tail};
-use crate::drill::report::{Copies, DrillReport, RunReport};
+use crate::drill::measure::Latency;
+use crate::drill::report::{Copies, DrillReport, ModeCosts, RunReport};
+use crate::drill::restore::{Check, RestoreReport};
 use crate::drill::strategies::Strategy;
+use crate::format::size;
 
 /// The table shows a second interruption if it lasts at least this many seconds.
 const NOTABLE_GAP_S: f64 = 1.0;
+
+/// A table, and the lines below it.
+#[derive(Default)]
+pub(super) struct Table {
+    pub(super) head: &'static [&'static str],
+    pub(super) rows: Vec<Vec<String>>,
+    pub(super) remarks: Vec<String>,
+}
+
+impl Table {
+    pub(super) fn text(&self) -> String {
+        let table = (!self.rows.is_empty()).then(|| output::table(self.head, self.rows.iter().cloned()));
+        table.into_iter().chain(self.remarks.iter().cloned()).collect::<Vec<_>>().join("\n")
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.remarks.is_empty()
+    }
+}
 
 /// Formats a time, which may not have been measured.
 pub(super) fn seconds(s: Option<f64>) -> String {
     s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"))
 }
 
-/// Returns the table and the reasons.
+/// Returns all tables of a report.
 pub(super) fn text(report: &DrillReport) -> String {
-    let mut out: Vec<String> = Vec::new();
-    if !report.linked_runs.is_empty() {
-        out = linked_runs(&report.linked_runs);
+    let restore = report.restore.as_ref().map(|r| {
+        let mut table = restore(r);
+        table.remarks.push(format!("verdict: {}", report.verdict.as_str()));
+        table
+    });
+    let tables = [Some(scenarios(report)), Some(modes(&report.runs)), restore, report.comparison.as_ref().map(changes)];
+    tables.iter().flatten().filter(|table| !table.is_empty()).map(Table::text).collect::<Vec<_>>().join("\n\n")
+}
+
+/// Returns the table of all scenarios but `modes` and `restore`.
+pub(super) fn scenarios(report: &DrillReport) -> Table {
+    let faults: Vec<&RunReport> = report.runs.iter().filter(|r| r.costs.is_none()).collect();
+    let mut table = if !report.linked_runs.is_empty() {
+        linked_runs(&report.linked_runs)
     } else if !report.strategies.is_empty() {
-        out.push(strategies(&report.strategies));
-    } else if !report.runs.is_empty() {
-        out.push(runs(&report.runs));
-    }
+        strategies(&report.strategies)
+    } else {
+        runs(&faults)
+    };
+    let out = &mut table.remarks;
     out.extend(report.skipped.iter().map(|s| format!("{} is skipped: {}", s.scenario, s.why)));
-    for r in &report.runs {
-        if let Some(gap) = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S) {
-            let when = "after service was back, while nodes returned";
-            out.push(format!(
-                "{} {} seed {}: no write was acknowledged for {gap:.2} s {when}",
-                r.scenario, r.mode, r.seed
-            ));
-        }
-        let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
-        for why in r.results.iter().chain(&r.reasons).cloned().chain(sabotage) {
-            out.push(format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed));
-        }
-    }
-    for s in &report.summary {
-        if s.faults < 2 {
-            continue;
-        }
+    out.extend(faults.iter().flat_map(|r| remarks(r)));
+    for s in report.summary.iter().filter(|s| s.faults > 1 && faults.iter().any(|r| r.scenario == s.scenario)) {
+        let (name, mode, faults) = (s.scenario, &s.mode, s.faults);
         if let (Some(median), Some(max)) = (s.first_write_median_s, s.first_write_max_s) {
-            let name = s.scenario;
-            let mode = &s.mode;
-            let faults = s.faults;
             out.push(format!(
                 "{name} {mode}: {faults} faults, first write after {median:.2} s (median), {max:.2} s (maximum)"
             ));
@@ -52,19 +70,25 @@ pub(super) fn text(report: &DrillReport) -> String {
         if let Some(most) = s.loss_rate_at_most.filter(|most| *most < 1.0) {
             let share = most * 100.0;
             out.push(format!(
-                "{} {}: no loss in {} faults, so at most {share:.0} % of such faults lose data (95 % confidence)",
-                s.scenario, s.mode, s.faults
+                "{name} {mode}: no loss in {faults} faults, so at most {share:.0} % of such faults lose data (95 % confidence)"
             ));
         }
     }
-    if let Some(path) = &report.report {
-        out.push(format!("report: {}", path.display()));
-    }
-    out.join("\n")
+    table
 }
 
-fn runs(runs: &[RunReport]) -> String {
-    let head = [
+/// Returns what is unusual about a run, and why it has not passed.
+fn remarks(r: &RunReport) -> Vec<String> {
+    let gap = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S);
+    let gap =
+        gap.map(|s| format!("no write was acknowledged for {s:.2} s after service was back, while nodes returned"));
+    let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
+    let all = gap.into_iter().chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
+    all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
+}
+
+fn runs(runs: &[&RunReport]) -> Table {
+    let head = &[
         "scenario",
         "mode",
         "seed",
@@ -77,7 +101,7 @@ fn runs(runs: &[RunReport]) -> String {
         "re-protected",
         "verdict",
     ];
-    let row = |r: &RunReport| {
+    let row = |r: &&RunReport| {
         vec![
             r.scenario.to_owned(),
             r.mode.clone(),
@@ -92,11 +116,103 @@ fn runs(runs: &[RunReport]) -> String {
             r.verdict.as_str().to_owned(),
         ]
     };
-    output::table(&head, runs.iter().map(row))
+    Table { head, rows: runs.iter().map(row).collect(), remarks: Vec::new() }
 }
 
-/// Returns the lines of a table with a row for each run, and the reasons.
-fn linked_runs(runs: &[LinkedReport]) -> Vec<String> {
+/// Returns the comparison of the replication modes, with a row for each run.
+pub(super) fn modes(runs: &[RunReport]) -> Table {
+    let runs: Vec<(&RunReport, &ModeCosts)> = runs.iter().filter_map(|r| Some((r, r.costs.as_ref()?))).collect();
+    let Some((_, ModeCosts { near_ms, far_ms, slow_ms, held_back_ms, .. })) = runs.first() else {
+        return Table::default();
+    };
+    let head = &["mode", "median", "p99", "slow replica", "lost", "rpo s", "next write", "failover", "verdict"];
+    let ms = |latency: &Option<Latency>, of: fn(&Latency) -> f64| {
+        latency.as_ref().map_or_else(|| "-".to_owned(), |l| format!("{:.1} ms", of(l)))
+    };
+    let row = |(r, costs): &(&RunReport, &ModeCosts)| {
+        vec![
+            r.mode.clone(),
+            ms(&costs.latency, |l| l.p50_ms),
+            ms(&costs.latency, |l| l.p99_ms),
+            ms(&costs.latency_with_slow_replica, |l| l.p50_ms),
+            r.rpo.writes.to_string(),
+            format!("{:.2}", r.rpo.seconds),
+            seconds(r.rto.first_write_s),
+            if costs.needs_operator { "manual" } else { "automatic" }.to_owned(),
+            r.verdict.as_str().to_owned(),
+        ]
+    };
+    let mut notes = vec![
+        format!("Write latency with one replica {near_ms} ms away (round trip), and the rest {far_ms} ms."),
+        format!("SLOW REPLICA is the median while the near one is {slow_ms} ms away."),
+        format!(
+            "In every mode, the lines hold back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
+        ),
+        format!(
+            "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
+        ),
+    ];
+    notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
+    Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
+}
+
+pub(super) const fn met(is_met: Option<bool>) -> &'static str {
+    match is_met {
+        Some(true) => "met",
+        Some(false) => "missed",
+        None => "unknown",
+    }
+}
+
+/// Returns the measurements of a restore of real backups.
+pub(super) fn restore(r: &RestoreReport) -> Table {
+    let checked = |name: &str, c: Check| {
+        let objective = c.objective_s.map_or_else(|| "none".to_owned(), |s| format!("{s} s"));
+        vec![name.to_owned(), seconds(c.measured_s), objective, met(c.is_met).to_owned()]
+    };
+    let time = |name: &str, s| vec![name.to_owned(), seconds(s), String::new(), String::new()];
+    let mut table = Table { head: &["measure", "measured", "objective", "result"], ..Table::default() };
+    if let (Some(url), Some(lsn), Some(at)) = (&r.repository, r.lsn, &r.commit_time) {
+        table.rows = vec![
+            checked("age of the newest write (RPO)", r.rpo),
+            time("files restored", r.restored_s),
+            time("first read", r.first_read_s),
+            checked("first write (RTO)", r.rto),
+            time("all keys read", r.all_read_s),
+        ];
+        let keys = r.keys.map(|n| format!("{n} keys, ")).unwrap_or_default();
+        let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
+        table.remarks.push(format!("{url} at LSN {lsn} ({at}): {keys}{bytes} fetched, {records} records replayed"));
+    }
+    table.remarks.extend(r.kept.iter().map(|dir| format!("kept: {}", dir.display())));
+    table.remarks.extend(r.reasons.iter().cloned());
+    table
+}
+
+/// Returns what has become better or worse.
+pub(super) fn changes(c: &Comparison) -> Table {
+    let rows = c.changes.iter().map(|c| {
+        let change = if c.is_better { "better" } else { "worse" };
+        [c.scenario.as_str(), c.measure, &c.old, &c.new, change].map(str::to_owned).to_vec()
+    });
+    let better = c.changes.iter().filter(|c| c.is_better).count();
+    let mut remarks = vec![format!(
+        "compared with {} of {}: {better} better, {} worse, {} about the same",
+        c.old_version,
+        c.old_begun,
+        c.changes.len() - better,
+        c.unchanged
+    )];
+    if !c.unmatched.is_empty() {
+        remarks.push(format!("in only one of the reports: {}", c.unmatched.join("; ")));
+    }
+    if !c.other_conditions.is_empty() {
+        remarks.push(format!("the drills ran under different conditions: {}", c.other_conditions.join(", ")));
+    }
+    Table { head: &["scenario", "measure", "before", "now", "change"], rows: rows.collect(), remarks }
+}
+
+fn linked_runs(runs: &[LinkedReport]) -> Table {
     let dash = || "-".to_owned();
     let tail = |t: Option<Tail>| t.map_or_else(dash, |t| format!("{:.2} s, {}", t.seconds, t.writes));
     let row = |r: &LinkedReport| {
@@ -114,7 +230,7 @@ fn linked_runs(runs: &[LinkedReport]) -> Vec<String> {
             r.verdict.as_str().to_owned(),
         ]
     };
-    let head = [
+    let head = &[
         "scenario",
         "mode",
         "seed",
@@ -127,16 +243,15 @@ fn linked_runs(runs: &[LinkedReport]) -> Vec<String> {
         "converged",
         "verdict",
     ];
-    let mut out = vec![output::table(&head, runs.iter().map(row))];
-    for r in runs {
-        out.extend(r.reasons.iter().map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)));
-    }
-    out
+    let reasons = runs
+        .iter()
+        .flat_map(|r| r.reasons.iter().map(move |why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)));
+    Table { head, rows: runs.iter().map(row).collect(), remarks: reasons.collect() }
 }
 
-fn strategies(strategies: &[Strategy]) -> String {
+fn strategies(strategies: &[Strategy]) -> Table {
     let head =
-        ["strategy", "runs", "lost", "rpo s", "first write", "sustained", "copies", "elsewhere", "running", "verdict"];
+        &["strategy", "runs", "lost", "rpo s", "first write", "sustained", "copies", "elsewhere", "running", "verdict"];
     let row = |s: &Strategy| {
         let copies = |count: fn(Copies) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
         vec![
@@ -152,9 +267,9 @@ fn strategies(strategies: &[Strategy]) -> String {
             s.verdict.as_str().to_owned(),
         ]
     };
-    format!(
-        "{}\nThe worst run of each. COPIES counts disks and the bucket, ELSEWHERE those outside the lost region, RUNNING the \
-         nodes there.\nAll regions are on this machine. Add the time to decide, to get machines, and to cross your network.",
-        output::table(&head, strategies.iter().map(row))
-    )
+    let remarks = [
+        "The worst run of each. COPIES counts disks and the bucket, ELSEWHERE those outside the lost region, RUNNING the nodes there.",
+        "All regions are on this machine. Add the time to decide, to get machines, and to cross your network.",
+    ];
+    Table { head, rows: strategies.iter().map(row).collect(), remarks: remarks.map(str::to_owned).to_vec() }
 }

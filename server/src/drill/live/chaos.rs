@@ -101,8 +101,8 @@ pub(crate) struct ChaosReport {
     pub(crate) verdict: Verdict,
     pub(crate) reasons: Vec<String>,
     scenario: &'static str,
-    cluster: String,
-    mode: String,
+    pub(crate) cluster: String,
+    pub(crate) mode: String,
     seed: u64,
     /// Upper bound (95 % confidence) of the share of faults that lose data: 3/n. `None` unless the run passed.
     pub(crate) loss_rate_at_most: Option<f64>,

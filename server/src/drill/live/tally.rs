@@ -61,7 +61,7 @@ pub(crate) struct Interruptions {
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Measurements {
     prefix: String,
-    begun: String,
+    pub(crate) begun: String,
     pub(crate) seconds: f64,
     clients: u32,
     pub(crate) writes_per_second: u32,
@@ -81,7 +81,7 @@ pub(crate) struct Measurements {
     pub(crate) stale_reads: u64,
     pub(crate) read_latency: Option<Latency>,
     /// Longest time without an acknowledged write.
-    pub(super) longest_gap_s: f64,
+    pub(crate) longest_gap_s: f64,
     pub(crate) interruptions: Interruptions,
     /// How often writes were acknowledged in a new epoch.
     pub(crate) new_epochs: u64,

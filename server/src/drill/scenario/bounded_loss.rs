@@ -27,10 +27,7 @@ const HOLD_TIME: Duration = Duration::from_millis(250);
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let max_lag = run.options.max_lag.context("this scenario needs --max-lag")?;
     let (mut cluster, client) = run.create_cluster().await?;
-    // A new cluster first has to find out that all its nodes know this mode.
-    let set = || async { client.set_async_mode(max_lag_message(max_lag), LossPolicy::Auto).await.ok() };
-    wait_for("the cluster to accept the bound", STEP_TIMEOUT, set).await?;
-    run.mark(format!("--loss auto --max-lag {max_lag} is in force"));
+    set_bound(run, &client, max_lag).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     for n in 0..run.options.repeat {
         kill(run, &mut cluster, &client, n.is_multiple_of(2)).await?;
@@ -53,6 +50,15 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.compare_replicas(&cluster, &found, lsn).await?;
     run.check_processes(&mut cluster);
     Ok(ReadBack { found, upto: None })
+}
+
+/// Turns on automatic failover with this bound.
+pub(super) async fn set_bound(run: &mut ScenarioRun<'_>, client: &Client, max_lag: MaxLag) -> anyhow::Result<()> {
+    // A new cluster first has to find out that all its nodes know this mode.
+    let set = || async { client.set_async_mode(max_lag_message(max_lag), LossPolicy::Auto).await.ok() };
+    wait_for("the cluster to accept the bound", STEP_TIMEOUT, set).await?;
+    run.mark(format!("--loss auto --max-lag {max_lag} is in force"));
+    Ok(())
 }
 
 /// Kills the primary, and starts it again when another node has taken over.
@@ -113,6 +119,7 @@ pub(super) fn judge(
             MaxLag::Bytes(bound) => bytes <= bound,
         };
         if !is_within {
+            run.keeps_bound = false;
             run.broken
                 .push(format!("epoch {epoch} lost {time:.3?} and {bytes} bytes of writes; the bound is {max_lag}"));
         }

@@ -47,6 +47,7 @@ fn settings() -> Options {
     Options {
         mode: vec!["quorum".to_owned()],
         max_lag: None,
+        delay: crate::drill::scenario::modes::DELAY,
         nodes: 3,
         clients: 4,
         writes_per_second: WRITES_PER_SECOND,

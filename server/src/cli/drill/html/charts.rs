@@ -1,0 +1,135 @@
+//! The charts of `report.html`, as SVG.
+
+use std::collections::BTreeMap;
+
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use crate::drill::measure::SERIES_STEP_US;
+use crate::drill::report::RunReport;
+
+const FONT: (&str, u32) = ("sans-serif", 15);
+const WIDTH: u32 = 860;
+/// Maximum number of steps in a timeline. A longer run is shown in longer steps.
+const STEPS_MAX: usize = 600;
+const GRID: RGBColor = RGBColor(228, 231, 235);
+pub(super) const WRITES: RGBColor = RGBColor(31, 95, 168);
+pub(super) const FAULT: RGBColor = RGBColor(178, 34, 34);
+/// The phases of a recovery. They differ in brightness, so that they can be told apart in a print without colors.
+pub(super) const PHASES: [(&str, RGBColor); 3] = [
+    ("until the first write", RGBColor(240, 160, 155)),
+    ("until service is sustained", RGBColor(250, 205, 140)),
+    ("until all copies have caught up", RGBColor(253, 244, 205)),
+];
+
+/// A mode, with the median of each latency in its runs and its worst loss.
+struct Mode<'a> {
+    name: &'a str,
+    median_ms: f64,
+    slow_ms: f64,
+    lost: f64,
+}
+
+fn by_mode(runs: &[RunReport]) -> Vec<Mode<'_>> {
+    let mut figures: BTreeMap<&str, [Vec<f64>; 3]> = BTreeMap::new();
+    for r in runs {
+        let Some(costs) = &r.costs else { continue };
+        let [median, slow, lost] = figures.entry(&r.mode).or_default();
+        median.extend(costs.latency.as_ref().map(|l| l.p50_ms));
+        slow.extend(costs.latency_with_slow_replica.as_ref().map(|l| l.p50_ms));
+        lost.push(r.rpo.writes as f64);
+    }
+    let modes = figures.into_iter().filter_map(|(name, mut figures)| {
+        figures.iter_mut().for_each(|all| all.sort_by(f64::total_cmp));
+        let [median, slow, lost] = figures;
+        let middle = |all: &[f64]| all.get(all.len() / 2).copied();
+        Some(Mode { name, median_ms: middle(&median)?, slow_ms: middle(&slow)?, lost: *lost.last()? })
+    });
+    let mut modes: Vec<Mode<'_>> = modes.collect();
+    modes.sort_by(|a, b| a.median_ms.total_cmp(&b.median_ms));
+    modes
+}
+
+/// Draws the latency of each mode against its loss.
+pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
+    let modes = by_mode(runs);
+    let latencies = || modes.iter().flat_map(|m| [m.median_ms, m.slow_ms]);
+    let (least, most) = (latencies().fold(1.0, f64::min).max(0.01) / 1.5, latencies().fold(10.0, f64::max) * 1.5);
+    let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.2;
+    let mut svg = String::new();
+    {
+        let area = SVGBackend::with_string(&mut svg, (WIDTH, 340)).into_drawing_area();
+        area.fill(&WHITE)?;
+        let mut chart = ChartBuilder::on(&area);
+        chart.margin(12).x_label_area_size(44).y_label_area_size(56);
+        let mut chart = chart.build_cartesian_2d((least..most).log_scale(), -top / 12.0..top)?;
+        let mut mesh = chart.configure_mesh();
+        mesh.x_desc("median write latency in ms (logarithmic)").y_desc("acknowledged writes lost");
+        mesh.x_label_formatter(&f64::to_string).y_label_formatter(&|n| format!("{n:.0}")).y_labels(6);
+        mesh.label_style(FONT).bold_line_style(GRID).light_line_style(TRANSPARENT).draw()?;
+        chart.draw_series(
+            modes.iter().map(|m| PathElement::new([(m.median_ms, m.lost), (m.slow_ms, m.lost)], WRITES.mix(0.3))),
+        )?;
+        let healthy =
+            chart.draw_series(modes.iter().map(|m| Circle::new((m.median_ms, m.lost), 6, WRITES.filled())))?;
+        healthy.label("healthy replicas").legend(|(x, y)| Circle::new((x + 10, y), 6, WRITES.filled()));
+        let slow =
+            chart.draw_series(modes.iter().map(|m| Circle::new((m.slow_ms, m.lost), 4, FAULT.stroke_width(2))))?;
+        slow.label("the near replica is slow").legend(|(x, y)| Circle::new((x + 10, y), 4, FAULT.stroke_width(2)));
+        for (latency, color) in [(|m| m.median_ms, WRITES), (|m| m.slow_ms, FAULT)] as [(fn(&Mode<'_>) -> f64, _); 2] {
+            // A slow replica gets a label of its own only where it makes a difference.
+            let labeled = modes.iter().filter(|m| color == WRITES || m.slow_ms > 1.5 * m.median_ms);
+            let mut placed: Vec<(i32, i32)> = Vec::new();
+            for mode in labeled {
+                let (x, mut y) = chart.backend_coord(&(latency(mode), mode.lost));
+                while placed.iter().any(|(other_x, other_y)| (other_x - x).abs() < 90 && (other_y - y).abs() < 15) {
+                    y -= 16;
+                }
+                placed.push((x, y));
+                let style = FONT.into_font().color(&color).pos(Pos::new(HPos::Center, VPos::Bottom));
+                area.draw(&Text::new(mode.name, (x, y - 9), style))?;
+            }
+        }
+        let mut legend = chart.configure_series_labels();
+        legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).background_style(WHITE).draw()?;
+        area.present()?;
+    }
+    Ok(svg)
+}
+
+/// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
+pub(super) fn timeline(run: &RunReport) -> anyhow::Result<String> {
+    let mut points = Vec::new();
+    for steps in run.series.chunks(run.series.len().div_ceil(STEPS_MAX).max(1)) {
+        let length_s = steps.len() as f64 * SERIES_STEP_US as f64 / 1e6;
+        let rate = steps.iter().map(|step| step.acked).sum::<u64>() as f64 / length_s;
+        points.extend(steps.first().into_iter().flat_map(|step| [(step.at_s, rate), (step.at_s + length_s, rate)]));
+    }
+    let end = run.timeline.last().map_or(1.0, |event| event.at_s);
+    // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
+    let top = 2.0 * f64::from(run.load.writes_per_second);
+    let mut svg = String::new();
+    {
+        let area = SVGBackend::with_string(&mut svg, (WIDTH, 190)).into_drawing_area();
+        let mut chart = ChartBuilder::on(&area);
+        chart.margin(10).x_label_area_size(40).y_label_area_size(60);
+        let mut chart = chart.build_cartesian_2d(0.0..end, 0.0..top)?;
+        for (fault, rto) in run.faults_at_s.iter().zip(run.clocks()) {
+            let lengths = [rto.first_write_s, run.recovery_s.and(rto.sustained_s), rto.reprotected_s];
+            let phases = lengths.into_iter().zip(PHASES).rev().filter_map(|(length, (_, color))| {
+                Some(Rectangle::new([(*fault, 0.0), ((fault + length?).min(end), top)], color.filled()))
+            });
+            chart.draw_series(phases)?;
+        }
+        let mut mesh = chart.configure_mesh();
+        mesh.x_desc("seconds").y_desc("writes per second").y_labels(5).y_label_formatter(&|n| format!("{n:.0}"));
+        mesh.disable_x_mesh().label_style(FONT).bold_line_style(GRID).light_line_style(TRANSPARENT).draw()?;
+        let line: Vec<_> = points.into_iter().map(|(at, rate)| (at.min(end), rate.min(top))).collect();
+        chart.draw_series([PathElement::new(line, WRITES.stroke_width(2))])?;
+        chart.draw_series(
+            run.faults_at_s.iter().map(|at| PathElement::new([(*at, 0.0), (*at, top)], FAULT.stroke_width(2))),
+        )?;
+        area.present()?;
+    }
+    Ok(svg)
+}

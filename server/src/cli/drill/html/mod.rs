@@ -1,0 +1,232 @@
+//! `report.html`: the result of a drill for people. It is a single file without scripts, so it needs no network and can be
+//! printed. It must not call an objective met that the drill has not checked.
+
+mod charts;
+
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use plotters::style::RGBColor;
+
+use super::table::{self, Table, met, seconds};
+use crate::drill::live::chaos::ChaosReport;
+use crate::drill::report::{DrillReport, RunReport};
+use crate::drill::restore::{Check, RestoreReport};
+use crate::drill::{Allowed, Verdict};
+
+const RPO: &str = "RPO: how much was lost?";
+const RTO: &str = "RTO: how long until service was back?";
+/// Maximum number of events that are listed for a run. `report.json` has all.
+const EVENTS_MAX: usize = 60;
+/// Cells that get the color of their meaning.
+const JUDGMENTS: [&str; 8] = ["pass", "partial", "fail", "met", "missed", "unknown", "better", "worse"];
+
+/// Returns the page of a drill on scratch clusters, or of a restore.
+pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
+    let host = &report.host;
+    let build = if host.debug_build { ", without optimization" } else { "" };
+    let about = format!(
+        "Begun at {} with Mainstay {}{build}, on {} ({}, {} processors): {}.",
+        report.begun, report.version, host.os, host.architecture, host.cpus, host.note
+    );
+    let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
+    let body = html! {
+        @if let Some(restore) = &report.restore { (restored(restore)) }
+        @if !report.runs.is_empty() { (objectives(&report.runs)) }
+        @if let Some(comparison) = &report.comparison {
+            h2 { "Changes since the earlier drill" }
+            (show(&table::changes(comparison)))
+        }
+        @if !modes.is_empty() {
+            section {
+                h2 { "Replication modes: latency against loss" }
+                (PreEscaped(charts::modes(&report.runs)?))
+                (show(&modes))
+            }
+        }
+        @if !scenarios.is_empty() { h2 { "Scenarios" } (show(&scenarios)) }
+        @if !report.runs.is_empty() { (timelines(&report.runs)?) }
+    };
+    Ok(page(report.verdict, &about, &body))
+}
+
+/// Returns the page of `chaos`.
+pub(super) fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> String {
+    let (lost, gap) = (report.measured.counts.lost, report.measured.longest_gap_s);
+    let judge = |is_kept: bool| if is_kept { (report.verdict == Verdict::Pass).then_some(true) } else { Some(false) };
+    let body = html! {
+        .objectives {
+            (card(RPO, &format!("{lost} writes"), "no loss", judge(lost == 0), "Acknowledged writes that were missing."))
+            (card(RTO, &seconds(Some(gap)), &format!("{rto_seconds} s"), judge(gap <= rto_seconds), "The longest time without an acknowledged write."))
+        }
+        h2 { "Faults" }
+        (show(faults))
+    };
+    let about =
+        format!("Begun at {} on the cluster {}, in mode {}.", report.measured.begun, report.cluster, report.mode);
+    page(report.verdict, &about, &body)
+}
+
+fn page(verdict: Verdict, about: &str, body: &Markup) -> String {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { "Mainstay recovery drill: " (verdict.as_str()) }
+                style { (PreEscaped(include_str!("report.css"))) }
+            }
+            body {
+                h1 { "Mainstay recovery drill: " span class=(verdict.as_str()) { (verdict.as_str()) } }
+                p.note { (about) }
+                (body)
+            }
+        }
+    };
+    page.into_string()
+}
+
+fn card(title: &str, measured: &str, objective: &str, is_met: Option<bool>, note: &str) -> Markup {
+    html! {
+        section {
+            h2 { (title) }
+            p.figure { b { (measured) } ", objective " (objective) ": " span class=(met(is_met)) { (met(is_met)) } }
+            p.note { (note) }
+        }
+    }
+}
+
+fn show(table: &Table) -> Markup {
+    html! {
+        @if !table.rows.is_empty() {
+            .scroll { table {
+                thead { tr { @for title in table.head { th { (title) } } } }
+                tbody { @for row in &table.rows {
+                    tr { @for cell in row { td class=[JUDGMENTS.contains(&cell.as_str()).then_some(cell)] { (cell) } } }
+                } }
+            } }
+        }
+        @for remark in &table.remarks { p.note { (remark) } }
+    }
+}
+
+fn restored(report: &RestoreReport) -> Markup {
+    let card = |title, check: Check, note| {
+        let objective = check.objective_s.map_or_else(|| "none".to_owned(), |s| format!("{s} s"));
+        card(title, &seconds(check.measured_s), &objective, check.is_met, note)
+    };
+    html! {
+        .objectives {
+            (card("RPO: how much would be lost?", report.rpo, "The age of the newest write that could be restored."))
+            (card(RTO, report.rto, "From the start of the restore until its node had served a read and a write."))
+        }
+        h2 { "Restore from the repository" }
+        (show(&table::restore(report)))
+        (phases(report.phases.iter().map(|(name, s)| (name.as_str(), *s))))
+    }
+}
+
+/// A run that could not measure everything proves no objective, but it can miss one.
+fn judge(run: &RunReport, is_kept: bool) -> Option<bool> {
+    if is_kept { (run.verdict != Verdict::Partial).then_some(true) } else { Some(false) }
+}
+
+fn meets_rpo(run: &RunReport) -> Option<bool> {
+    let is_within = run.rpo.seconds <= run.objectives.rpo_seconds && run.rpo.after_fault == 0;
+    let may_lose = run.objectives.allowed_loss == Allowed::Tail && run.prefix_rule_holds && run.keeps_bound;
+    judge(run, run.rpo.writes == 0 || (may_lose && is_within))
+}
+
+fn meets_rto(run: &RunReport) -> Option<bool> {
+    let is_within = |s: f64| s <= run.objectives.rto_seconds;
+    judge(run, run.recovery_s.is_some_and(is_within) && run.rto.longest_gap_after_s.is_none_or(is_within))
+}
+
+/// Returns the objectives beside the measurements: first the worst of all runs, then each run.
+fn objectives(runs: &[RunReport]) -> Markup {
+    let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
+        Allowed::Nothing => "no loss".to_owned(),
+        Allowed::Tail => format!("{} s", r.objectives.rpo_seconds),
+    };
+    let loss = |r: &RunReport| match r.rpo.writes {
+        0 => "nothing".to_owned(),
+        writes => format!("{:.2} s ({writes} writes)", r.rpo.seconds),
+    };
+    let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
+    let outage = |r: &RunReport| r.recovery_s.map(|s| s.max(r.rto.longest_gap_after_s.unwrap_or(0.0)));
+    let time = |r: &RunReport| outage(r).map_or_else(|| "not in time".to_owned(), |s| seconds(Some(s)));
+    let worst = |meets: fn(&RunReport) -> Option<bool>, figure: &dyn Fn(&RunReport) -> f64| {
+        let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
+        runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
+    };
+    let note = |r: &RunReport| format!("The worst of {} runs: {}, {}.", runs.len(), r.scenario, r.mode);
+    let row = |r: &RunReport| {
+        let judged = [met(meets_rpo(r)), met(meets_rto(r)), r.verdict.as_str()].map(str::to_owned);
+        let [rpo, rto, verdict] = judged;
+        vec![
+            r.scenario.to_owned(),
+            r.mode.clone(),
+            rpo_objective(r),
+            loss(r),
+            rpo,
+            rto_objective(r),
+            time(r),
+            rto,
+            verdict,
+        ]
+    };
+    let table = Table {
+        head: &["scenario", "mode", "RPO", "lost", "", "RTO", "back after", "", "verdict"],
+        rows: runs.iter().map(row).collect(),
+        remarks: vec![
+            "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
+             Service is back when reads and writes succeed again at 90 % of the earlier rate; after a mistaken delete, at the \
+             first write of the restored node. A run also fails on a wrong value, a stale read, or a node that does not return."
+                .to_owned(),
+        ],
+    };
+    html! {
+        .objectives {
+            @if let Some(r) = worst(meets_rpo, &|r| r.rpo.seconds) {
+                (card(RPO, &loss(r), &rpo_objective(r), meets_rpo(r), &note(r)))
+            }
+            @if let Some(r) = worst(meets_rto, &|r| outage(r).unwrap_or(f64::INFINITY)) {
+                (card(RTO, &time(r), &rto_objective(r), meets_rto(r), &note(r)))
+            }
+        }
+        (show(&table))
+    }
+}
+
+fn phases<'a>(phases: impl Iterator<Item = (&'a str, f64)>) -> Markup {
+    let texts: Vec<_> = phases.map(|(name, s)| format!("{} {s:.2} s", name.replace('_', " "))).collect();
+    html! { @if !texts.is_empty() { p.note { "Steps: " (texts.join(", ")) "." } } }
+}
+
+fn timelines(runs: &[RunReport]) -> anyhow::Result<Markup> {
+    let key =
+        |name: &str, RGBColor(r, g, b)| html! { span.key style=(format!("background: rgb({r},{g},{b})")) {} (name) };
+    Ok(html! {
+        h2 { "Timelines" }
+        p.note {
+            (key("acknowledged writes, up to twice the load", charts::WRITES)) (key("fault", charts::FAULT))
+            @for (name, color) in charts::PHASES { (key(name, color)) }
+        }
+        @for run in runs {
+            section {
+                h3 { (run.scenario) ", " (run.mode) ", seed " (run.seed) ": " span class=(run.verdict.as_str()) { (run.verdict.as_str()) } }
+                p.note {
+                    (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
+                    (run.load.writes_per_second) " writes per second."
+                    @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
+                }
+                @for reason in &run.reasons { p.fail { (reason) } }
+                (PreEscaped(charts::timeline(run)?))
+                (phases(run.rto.phases.iter().map(|(name, s)| (*name, *s))))
+                ul.events {
+                    @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
+                    @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
+                }
+            }
+        }
+    })
+}

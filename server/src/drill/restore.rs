@@ -1,0 +1,256 @@
+//! Measures a restore of the user's own backups: the command that an operator would run, then a node on the result.
+//!
+//! It must never write to the repository, and the node must never reach the live cluster or its links. So the restore
+//! takes no pin, and the copy gets a new cluster ID and no repository.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use mainstay_client::{Client, Scan};
+use serde::{Deserialize, Serialize};
+
+use super::measure::Clock;
+use super::report::DrillReport;
+use super::scratch::{Cluster, ClusterOptions, ScratchDir, run_json, wait_for};
+use super::{Progress, Verdict};
+use crate::archive::IDLE_MAX;
+use crate::format::time::now_us;
+
+/// Maximum wait for the first read, and for each call after it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of keys in one scan. A single scan could outlive its view of a large store.
+const PAGE_KEYS: u64 = 100_000;
+/// The clocks of two machines may differ by this many seconds before the age of a write counts as unknown.
+const CLOCK_SLACK_S: f64 = 1.0;
+
+/// The settings of the drill. Each field is the flag of `mainstay drill run restore` with the same name.
+pub(crate) struct Options {
+    pub(crate) repository: String,
+    pub(crate) key_file: Option<PathBuf>,
+    pub(crate) timeline: Option<String>,
+    pub(crate) dir: Option<PathBuf>,
+    pub(crate) keep: bool,
+    /// Without these, the objectives that the cluster has stored apply.
+    pub(crate) rpo_seconds: Option<f64>,
+    pub(crate) rto_seconds: Option<f64>,
+}
+
+/// An objective and its measurement, in seconds.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct Check {
+    pub(crate) objective_s: Option<f64>,
+    pub(crate) measured_s: Option<f64>,
+    /// `None` if the drill cannot tell.
+    pub(crate) is_met: Option<bool>,
+}
+
+/// The result. Times are in seconds since the start of the restore.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct RestoreReport {
+    /// URL of the repository without credentials, once it could be opened.
+    pub(crate) repository: Option<String>,
+    pub(crate) lsn: Option<u64>,
+    pub(crate) commit_time: Option<String>,
+    pub(crate) fetched_bytes: Option<u64>,
+    pub(crate) replayed_records: Option<u64>,
+    pub(crate) keys: Option<u64>,
+    /// The age of the newest restorable write.
+    pub(crate) rpo: Check,
+    /// The time until the node has served a read and a write.
+    pub(crate) rto: Check,
+    pub(crate) restored_s: Option<f64>,
+    pub(crate) first_read_s: Option<f64>,
+    pub(crate) all_read_s: Option<f64>,
+    pub(crate) phases: BTreeMap<String, f64>,
+    pub(crate) reasons: Vec<String>,
+    pub(crate) kept: Option<PathBuf>,
+}
+
+/// What `mainstay restore -o json` prints.
+#[derive(Deserialize)]
+struct Printed {
+    plan: PrintedPlan,
+    lsn: u64,
+    commit_ts_us: u64,
+    commit_time: String,
+    records: u64,
+    bytes: u64,
+    phases: BTreeMap<String, f64>,
+    rpo_objective_s: Option<f64>,
+    rto_objective_s: Option<f64>,
+}
+
+#[derive(Deserialize)]
+struct PrintedPlan {
+    url: String,
+    problems: Vec<String>,
+}
+
+/// Runs the drill. Dropping the future ends its processes and deletes the copy.
+///
+/// # Errors
+/// Fails if the scratch directory cannot be created. A restore that fails is a result, not an error.
+pub(crate) async fn run(options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
+    let mut report = DrillReport::begin();
+    report.host.note = "the restore and its node ran on this machine";
+    let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
+    let mut result =
+        RestoreReport { kept: options.keep.then(|| scratch.path().to_owned()), ..RestoreReport::default() };
+    result.rpo.objective_s = options.rpo_seconds;
+    result.rto.objective_s = options.rto_seconds;
+    report.verdict = match measure(options, &scratch, &mut result, progress).await {
+        Ok(()) => judge(&mut result),
+        Err(e) => {
+            result.reasons.push(format!("{e:#}"));
+            Verdict::Fail
+        }
+    };
+    report.restore = Some(result);
+    Ok(report)
+}
+
+async fn measure(
+    options: &Options,
+    scratch: &ScratchDir,
+    result: &mut RestoreReport,
+    progress: Progress<'_>,
+) -> anyhow::Result<()> {
+    let clock = Clock::start();
+    let step = |text: &str| {
+        let at_s = clock.us() as f64 / 1e6;
+        progress(format!("restore: {at_s:>6.2} s  {text}"));
+        Some(at_s)
+    };
+    let data = scratch.join("restored");
+    step(&format!("restoring the newest write into {}", data.display()));
+    restore(options, &data, result).await?;
+    result.restored_s = step("restored; starting a node");
+
+    let single = ClusterOptions {
+        name: "node".to_owned(),
+        nodes: 1,
+        mode: None,
+        repository: None,
+        archive_interval_ms: 0,
+        can_cut: false,
+    };
+    let mut cluster = Cluster::new(scratch, &single, Some(data))?;
+    cluster.start().await?;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(CALL_TIMEOUT).connect()?;
+    let canary = format!("mainstay-drill/{}", now_us());
+    let read = || async { client.scan(Scan::all().limit(1)).await.ok()?.next().await.ok() };
+    wait_for("a read at the restored node", CALL_TIMEOUT, read).await?;
+    result.first_read_s = step("the node serves reads");
+    client.put(canary.clone(), "").await.context("the restored node rejects writes")?;
+    result.rto.measured_s = step("the node accepts writes; reading all keys");
+    client.delete(canary).await.context("the restored node rejects writes")?;
+    result.keys = Some(count_keys(&client).await.context("cannot read the restored keys")?);
+    result.all_read_s = step("all keys are read");
+    Ok(())
+}
+
+async fn restore(options: &Options, data: &Path, result: &mut RestoreReport) -> anyhow::Result<()> {
+    let text = |path: &Path| path.to_str().map(str::to_owned).context("the drill needs paths that are valid UTF-8");
+    let data = text(data)?;
+    let key_file = options.key_file.as_deref().map(text).transpose()?;
+    let mut args = vec!["restore", "--to-latest", "--new-cluster", "--read-only", "--data", &data];
+    args.extend(["--repository", &options.repository]);
+    args.extend(key_file.iter().flat_map(|file| ["--key-file", file]));
+    args.extend(options.timeline.iter().flat_map(|id| ["--timeline", id]));
+    let begun_us = now_us();
+    let printed: Printed = serde_json::from_value(run_json(&args).await?.0)?;
+    // The restore has listed the repository by the end of this phase, so the age is never too low.
+    let listed_s = begun_us as f64 / 1e6 + printed.phases.get("locate").copied().unwrap_or(0.0);
+    let age_s = listed_s - printed.commit_ts_us as f64 / 1e6;
+    result.rpo.measured_s = (age_s >= -CLOCK_SLACK_S).then(|| age_s.max(0.0));
+    result.rpo.objective_s = options.rpo_seconds.or(printed.rpo_objective_s);
+    result.rto.objective_s = options.rto_seconds.or(printed.rto_objective_s);
+    result.repository = Some(printed.plan.url);
+    result.lsn = Some(printed.lsn);
+    result.commit_time = Some(printed.commit_time);
+    result.fetched_bytes = Some(printed.bytes);
+    result.replayed_records = Some(printed.records);
+    result.phases = printed.phases;
+    result.reasons = printed.plan.problems.iter().map(|problem| format!("the restore warned: {problem}")).collect();
+    Ok(())
+}
+
+/// Reads all keys and values. Returns their number.
+async fn count_keys(client: &Client) -> anyhow::Result<u64> {
+    let mut keys = 0;
+    let mut last: Option<Vec<u8>> = None;
+    loop {
+        // Each page begins with the last key of the one before, because a longer key may exceed the limit for keys.
+        let mut page = client.scan(Scan::range(last.clone().unwrap_or_default(), []).limit(PAGE_KEYS)).await?;
+        let mut in_page = 0;
+        while let Some(entry) = page.next().await? {
+            in_page += 1;
+            keys += u64::from(last.as_ref() != Some(&entry.key));
+            last = Some(entry.key);
+        }
+        if in_page < PAGE_KEYS {
+            return Ok(keys);
+        }
+    }
+}
+
+/// Compares the measurements with the objectives, and adds the reasons for all that is not met.
+fn judge(result: &mut RestoreReport) -> Verdict {
+    let RestoreReport { rpo, rto, reasons, .. } = result;
+    match (rpo.measured_s, rpo.objective_s) {
+        (None, _) => reasons.push("the newest write lies in the future, so its age is unknown; check the clocks".into()),
+        (_, None) => reasons.push("there is no RPO to check; give --rpo-seconds, or set recovery.rpo".into()),
+        (Some(age), Some(objective)) if age <= objective => rpo.is_met = Some(true),
+        (Some(age), Some(objective)) if age <= objective + IDLE_MAX.as_secs_f64() => reasons.push(format!(
+            "the newest restorable write is {age:.1} s old, and the RPO is {objective} s. But an idle cluster writes only \
+             every {} s, so nothing may be missing; repeat the drill while clients write",
+            IDLE_MAX.as_secs()
+        )),
+        (Some(age), Some(objective)) => {
+            rpo.is_met = Some(false);
+            reasons.push(format!(
+                "the newest restorable write is {age:.1} s old, and the RPO is {objective} s. If the cluster is running, \
+                 see `mainstay status` for its archive"
+            ));
+        }
+    }
+    match rto.measured_s.zip(rto.objective_s) {
+        None => reasons.push("there is no RTO to check; give --rto-seconds, or set recovery.rto".into()),
+        Some((time, objective)) => {
+            rto.is_met = Some(time <= objective);
+            reasons.extend(
+                (time > objective).then(|| format!("service was back after {time:.2} s, and the RTO is {objective} s")),
+            );
+        }
+    }
+    if rpo.is_met == Some(false) || rto.is_met == Some(false) {
+        Verdict::Fail
+    } else if reasons.is_empty() {
+        Verdict::Pass
+    } else {
+        Verdict::Partial
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_measured_and_within_its_objective_passes() {
+        let verdict = |rpo: [Option<f64>; 2], rto: [Option<f64>; 2]| {
+            let check = |[measured_s, objective_s]: [Option<f64>; 2]| Check { objective_s, measured_s, is_met: None };
+            judge(&mut RestoreReport { rpo: check(rpo), rto: check(rto), ..RestoreReport::default() })
+        };
+        let good = [Some(1.0), Some(5.0)];
+        assert_eq!(verdict(good, good), Verdict::Pass);
+        assert_eq!(verdict(good, [Some(5.1), Some(5.0)]), Verdict::Fail);
+        assert_eq!(verdict([Some(35.1), Some(5.0)], good), Verdict::Fail);
+        assert_eq!(verdict([Some(34.9), Some(5.0)], good), Verdict::Partial, "the cluster may be idle");
+        assert_eq!(verdict([None, Some(5.0)], good), Verdict::Partial, "the clocks differ");
+        assert_eq!(verdict([Some(1.0), None], good), Verdict::Partial);
+        assert_eq!(verdict(good, [Some(1.0), None]), Verdict::Partial);
+    }
+}
