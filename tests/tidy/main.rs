@@ -151,10 +151,24 @@ fn invariants_are_named_in_the_code() {
     }
 }
 
+/// Returns the anchor of each heading.
+fn anchors(text: &str) -> Vec<String> {
+    let prose = text.split("```").step_by(2).flat_map(str::lines);
+    let titles = prose.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let is_kept = |c: &char| c.is_alphanumeric() || matches!(c, '-' | '_');
+    titles.map(|title| title.to_lowercase().replace(' ', "-").chars().filter(is_kept).collect()).collect()
+}
+
 fn broken_links(dir: &Path, text: &str) -> Vec<String> {
+    let resolves = |target: &str| match target.split_once('#') {
+        None => dir.join(target).exists(),
+        Some(("", anchor)) => anchors(text).iter().any(|a| a == anchor),
+        Some((file, anchor)) => {
+            std::fs::read_to_string(dir.join(file)).is_ok_and(|page| anchors(&page).iter().any(|a| a == anchor))
+        }
+    };
     let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    let relative = targets.filter(|t| !t.contains("://") && !t.starts_with('#') && !t.is_empty());
-    relative.filter(|t| !dir.join(t.split('#').next().unwrap_or_default()).exists()).map(str::to_owned).collect()
+    targets.filter(|t| !t.contains("://") && !resolves(t)).map(str::to_owned).collect()
 }
 
 #[test]
@@ -166,5 +180,6 @@ fn links_in_documents_resolve() {
         let wrong = broken_links(path.parent().unwrap(), &std::fs::read_to_string(&path).unwrap());
         assert!(wrong.is_empty(), "{}: {wrong:?}", path.display());
     }
-    assert_eq!(broken_links(&root(), "[x](no/such.md)"), ["no/such.md"]);
+    let page = "# `A` b?\n[x](no/such.md) [x](#a-b) [x](#c) [x](README.md#mainstay) [x](README.md#d)";
+    assert_eq!(broken_links(&root(), page), ["no/such.md", "#c", "README.md#d"]);
 }

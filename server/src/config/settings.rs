@@ -158,7 +158,7 @@ settings! {
     /// maximum size of an archive object in bytes; up to four times as much while the archive is behind
     "archive.object_bytes" = "4MiB" => config.archive_object_bytes: u64 = bytes(4 * KIB..=64 * MIB);
 
-    /// when the primary takes a base backup: "every 6h", or a cron expression in UTC such as "0 3 * * *"
+    /// when the cluster takes a base backup: "every 6h", or a cron expression in UTC such as "0 3 * * *"
     "backup.schedule" = "every 24h" => backups.schedule: Schedule = plain();
     /// backups to keep, such as "7d, 30 daily, 12 monthly"; by default, and with "all", nothing is ever deleted
     "backup.keep" => backups.keep: Option<Policy> = unless("all", plain());

@@ -204,6 +204,9 @@ pub(super) struct LedgerReport {
 pub(crate) struct RunReport {
     pub(crate) scenario: &'static str,
     pub(crate) mode: String,
+    /// The bound of mode `async`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) max_lag: Option<String>,
     pub(crate) nodes: u32,
     pub(crate) seed: u64,
     pub(crate) verdict: Verdict,

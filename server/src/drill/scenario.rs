@@ -555,6 +555,7 @@ impl ScenarioRun<'_> {
             findings: compared.findings,
             series: series(&self.work.samples()),
             mode: self.mode_name(),
+            max_lag: self.options.max_lag.map(|bound| bound.to_string()),
             rto: self.rto,
             recoveries: self.recoveries,
             timeline: self.timeline,

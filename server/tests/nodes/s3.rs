@@ -14,7 +14,7 @@ use crate::support::{
 use mainstay_client::{Ack, Client, Write};
 use serde_json::Value;
 
-/// Time limit that `docs/guides/backup.md` promises for a command whose store does not answer.
+/// Time limit that `docs/guides/repository.md` promises for a command whose store does not answer.
 const GIVES_UP_WITHIN: Duration = Duration::from_secs(30);
 const FAST: [&str; 2] = ["--archive-interval-ms", "50"];
 

@@ -54,7 +54,7 @@ fn by_mode(runs: &[RunReport]) -> Vec<Mode<'_>> {
 pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
     let modes = by_mode(runs);
     let latencies = || modes.iter().flat_map(|m| [m.median_ms, m.slow_ms]);
-    let (least, most) = (latencies().fold(1.0, f64::min).max(0.01) / 1.5, latencies().fold(10.0, f64::max) * 1.5);
+    let (least, most) = (latencies().fold(1.0, f64::min).max(0.01) / 2.0, latencies().fold(10.0, f64::max) * 2.0);
     let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.2;
     let mut svg = String::new();
     {
@@ -91,7 +91,7 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
             }
         }
         let mut legend = chart.configure_series_labels();
-        legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).background_style(WHITE).draw()?;
+        legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).draw()?;
         area.present()?;
     }
     Ok(svg)
@@ -100,11 +100,14 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
 /// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
 pub(super) fn timeline(run: &RunReport) -> anyhow::Result<String> {
     let mut points = Vec::new();
-    for steps in run.series.chunks(run.series.len().div_ceil(STEPS_MAX).max(1)) {
+    // Leave out the start of the cluster, before the load.
+    let series: Vec<_> = run.series.iter().skip_while(|step| step.acked == 0).collect();
+    for steps in series.chunks(series.len().div_ceil(STEPS_MAX).max(1)) {
         let length_s = steps.len() as f64 * SERIES_STEP_US as f64 / 1e6;
         let rate = steps.iter().map(|step| step.acked).sum::<u64>() as f64 / length_s;
         points.extend(steps.first().into_iter().flat_map(|step| [(step.at_s, rate), (step.at_s + length_s, rate)]));
     }
+    let start = series.first().map_or(0.0, |step| step.at_s).min(run.faults_at_s.first().copied().unwrap_or(f64::MAX));
     let end = run.timeline.last().map_or(1.0, |event| event.at_s);
     // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
     let top = 2.0 * f64::from(run.load.writes_per_second);
@@ -113,7 +116,7 @@ pub(super) fn timeline(run: &RunReport) -> anyhow::Result<String> {
         let area = SVGBackend::with_string(&mut svg, (WIDTH, 190)).into_drawing_area();
         let mut chart = ChartBuilder::on(&area);
         chart.margin(10).x_label_area_size(40).y_label_area_size(60);
-        let mut chart = chart.build_cartesian_2d(0.0..end, 0.0..top)?;
+        let mut chart = chart.build_cartesian_2d(start..end, 0.0..top)?;
         for (fault, rto) in run.faults_at_s.iter().zip(run.clocks()) {
             let lengths = [rto.first_write_s, run.recovery_s.and(rto.sustained_s), rto.reprotected_s];
             let phases = lengths.into_iter().zip(PHASES).rev().filter_map(|(length, (_, color))| {

@@ -25,7 +25,12 @@ pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
     let build = if host.debug_build { ", without optimization" } else { "" };
     let about = format!(
         "Begun at {} with Mainstay {}{build}, on {} ({}, {} processors): {}.",
-        report.begun, report.version, host.os, host.architecture, host.cpus, host.note
+        to_the_second(&report.begun),
+        report.version,
+        host.os,
+        host.architecture,
+        host.cpus,
+        host.note
     );
     let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
     let body = html! {
@@ -60,9 +65,17 @@ pub(super) fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> S
         h2 { "Faults" }
         (show(faults))
     };
-    let about =
-        format!("Begun at {} on the cluster {}, in mode {}.", report.measured.begun, report.cluster, report.mode);
+    let about = format!(
+        "Begun at {} on the cluster {}, in mode {}.",
+        to_the_second(&report.measured.begun),
+        report.cluster,
+        report.mode
+    );
     page(report.verdict, &about, &body)
+}
+
+fn to_the_second(time: &str) -> String {
+    time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
 }
 
 fn page(verdict: Verdict, about: &str, body: &Markup) -> String {
@@ -145,7 +158,10 @@ fn meets_rto(run: &RunReport) -> Option<bool> {
 fn objectives(runs: &[RunReport]) -> Markup {
     let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
         Allowed::Nothing => "no loss".to_owned(),
-        Allowed::Tail => format!("{} s", r.objectives.rpo_seconds),
+        Allowed::Tail => {
+            let bound = r.max_lag.as_ref().map(|bound| format!(", bound {bound}")).unwrap_or_default();
+            format!("{} s{bound}", r.objectives.rpo_seconds)
+        }
     };
     let loss = |r: &RunReport| match r.rpo.writes {
         0 => "nothing".to_owned(),
