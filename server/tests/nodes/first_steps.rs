@@ -3,10 +3,20 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{BINARY, Scratch, free_port};
+use crate::support::{BINARY, Scratch, free_port, skip};
 
 fn read(page: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
+}
+
+/// Returns the command that runs the example. `cargo test --workspace` builds it, but a run of only these tests does not.
+fn run_example() -> String {
+    let example = Path::new(BINARY).with_file_name("examples/hello");
+    if example.exists() {
+        return format!("'{}'\n", example.display());
+    }
+    skip("the example hello is not built");
+    "mainstay put user/1 Ada\n".to_owned()
 }
 
 /// Returns the commands in the code blocks of a page. One that the page shows with an error must fail.
@@ -14,9 +24,18 @@ fn commands(page: &str) -> String {
     let mut script = String::new();
     for block in page.split("```").skip(1).step_by(2) {
         let mut lines = block.lines().peekable();
-        let prompt = if lines.next() == Some("console") { "$ " } else { "" };
+        let prompt = match lines.next() {
+            Some("console") => "$ ",
+            Some("rust") => {
+                assert!(read("examples/hello.rs").ends_with(&block["rust\n".len()..]), "{block}");
+                continue;
+            }
+            _ => "",
+        };
         while let Some(line) = lines.next() {
-            if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
+            if line.ends_with("--example hello") {
+                script += &run_example();
+            } else if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
                 script += command;
                 script += match lines.peek() {
                     Some(next) if next.starts_with("error: ") => " && exit 1\n",
@@ -53,14 +72,15 @@ fn paste(page: &str) -> String {
 }
 
 #[test]
-fn the_readme_undoes_a_delete() {
+fn the_readme_restores_to_the_moment_before_a_delete() {
     let readme = read("README.md");
-    let printed = paste(readme.split("\n## ").find(|section| section.starts_with("Try it")).unwrap());
-    assert!(printed.contains("put 3 keys") && printed.contains("Grace"), "{printed}");
+    let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..]);
+    assert!(printed.ends_with("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
 }
 
 #[test]
 fn get_started_survives_the_death_of_the_primary() {
     let printed = paste(&read("docs/get-started.md"));
     assert!(printed.contains("user/3\tEdsger") && printed.contains("still here"), "{printed}");
+    assert!(printed.contains("verdict: pass"), "{printed}");
 }
