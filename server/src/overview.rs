@@ -5,6 +5,7 @@
 
 mod bounded_loss;
 pub mod links;
+mod objectives;
 pub mod spares;
 pub mod time;
 mod zones;
@@ -47,6 +48,9 @@ pub struct Overview {
     /// Predicted time to restore everything from the repository. Only known with an objective.
     pub(crate) predicted_restore_ms: Option<u64>,
     pub(crate) sentences: [String; 2],
+    /// The RPO and the RTO compared with their objectives. Empty without a primary or a repository.
+    #[serde(skip)]
+    pub(crate) objectives: Vec<String>,
     #[serde(flatten)]
     pub(crate) zones: zones::Zones,
     /// The links to other clusters, if there are any.
@@ -152,6 +156,7 @@ impl Overview {
             test_restore: test_restore(lead),
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
             sentences: [survival(lead), loss(lead)],
+            objectives: lead.map(objectives::sentences).unwrap_or_default(),
             zones: lead.map(zones::Zones::new).unwrap_or_default(),
             links: lead.and_then(|s| s.links.as_ref()).map(links::Links::new),
             spares: lead.and_then(spares::sentence),

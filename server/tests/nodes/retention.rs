@@ -15,6 +15,9 @@ async fn restore_points_stay_and_the_time_of_a_restore_is_predicted() {
     client.wait_archived().await.unwrap();
     let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
     until("a prediction", status, |s| s["predicted_restore_ms"].as_u64().is_some()).await;
+    let text = async || String::from_utf8(node.run(&["status"]).stdout).unwrap();
+    let shown = until("the verdict", text, |text| text.contains("the objective of 15 min is met.")).await;
+    assert!(shown.lines().nth(2).unwrap().starts_with("RPO: a restore would lose"), "{shown}");
 
     let restore_point = ["backup", "restore-point", "before-migration", "--endpoints", &node.client];
     let point = json(&restore_point, &[0]);

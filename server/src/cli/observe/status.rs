@@ -9,7 +9,7 @@ use crate::format::size;
 pub(in crate::cli) use crate::overview::primary;
 use crate::overview::{Answer, Overview};
 
-/// Show the nodes, and what a failure would lose now
+/// Show the nodes, what a failure would lose now, and the RPO and RTO
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -71,9 +71,9 @@ fn text(r: &Overview) -> String {
     let [survival, loss] = &r.sentences;
     let failover = r.last_failover.iter().chain(&r.earlier_failovers).map(|f| &f.sentence);
     let more: String = r
-        .zones
-        .sentences
+        .objectives
         .iter()
+        .chain(&r.zones.sentences)
         .chain(&r.spares)
         .chain(r.link_sentences())
         .chain(failover)
