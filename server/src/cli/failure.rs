@@ -113,8 +113,8 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
             "choose a target before the gap, or at or after the next base; `mainstay backup list` shows the bases"
         }
         E::AfterArchive { .. } | E::NotArchived { .. } => {
-            "if the cluster is running, try again in a few seconds: `mainstay status` shows how far the archive is; --to-latest \
-             restores the newest data in the repository"
+            "--to-latest restores the newest data in the repository; if the cluster is running, `mainstay status` shows whether \
+             it has writes that are not archived yet"
         }
         E::BeforeWindow { .. } | E::NoBase { .. } => {
             "`mainstay backup list` shows the available backups; --to-latest restores the end of the archive"

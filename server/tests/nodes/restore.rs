@@ -1,9 +1,11 @@
 //! Restores single keys and whole clusters, and checks that backups can be restored.
 
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use crate::support::{
-    Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, refused, replaced, succeed, until,
+    BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, refused, replaced, succeed, until,
 };
 
 fn started(scratch: &Scratch, args: &[&str]) -> Node {
@@ -162,8 +164,23 @@ async fn keys_are_restored_as_they_were_before_a_change() {
     let printed = succeed(&[&restore[..], &["--before", "user/1", "--prefix", "user/"]].concat());
     assert_eq!(read_jsonl(&printed), [("user/1".to_owned(), "Ada".to_owned())].into());
     assert!(!data.exists());
-    let unknown = mainstay(&[&restore[..], &["--before", "nothing"]].concat());
+    let unknown = mainstay(&[&restore[..], &["--before", "nothing", "--no-wait"]].concat());
     check_refusal(&unknown, "an unknown key", 5, &["nothing", "has not changed"]);
+
+    // The archive does not show yet that the cluster has been idle. The next record does.
+    let early = mainstay(&[&restore[..], &["--to-time", "now", "--no-wait"]].concat());
+    check_refusal(&early, "a time after the archive", 1, &["after the end of the archive", "--to-latest"]);
+    let future = mainstay(&[&restore[..], &["--to-time", "2100-01-01"]].concat());
+    check_refusal(&future, "a future time", 1, &["in the future"]);
+    put(&node.client, "user/1", "right");
+    let mut command = Command::new(BINARY);
+    command.args(restore).args(["--to-time", "now", "--prefix", "user/1"]);
+    let mut waiting = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let first_line = BufReader::new(waiting.stderr.take().unwrap()).lines().next().unwrap().unwrap();
+    put(&node.client, "user/1", "too late");
+    let printed = String::from_utf8(waiting.wait_with_output().unwrap().stdout).unwrap();
+    assert!(first_line.contains("waiting up to"), "{first_line}");
+    assert_eq!(read_jsonl(&printed), [("user/1".to_owned(), "right".to_owned())].into());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ pub(super) mod key;
 pub(super) mod restore;
 mod retention;
 mod verify;
+mod wait;
 
 use std::collections::BTreeMap;
 
@@ -24,13 +25,15 @@ use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 
-/// Take, list, verify, keep and delete base backups
+/// Take, list, verify and prune snapshot backups (base backups)
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   mainstay backup create
   mainstay backup list --repository file:///var/backups/mainstay
-  mainstay backup verify --repository file:///var/backups/mainstay")]
+  mainstay backup verify --repository file:///var/backups/mainstay
+
+To restore a backup, see `mainstay restore --help`.")]
 pub enum BackupCommand {
     /// Take a base backup into the repository of the running cluster
     Create(CreateArgs),
@@ -48,7 +51,7 @@ pub enum BackupCommand {
     Prune(PruneArgs),
     /// Create a key file for a new, encrypted repository
     CreateKey(CreateKeyArgs),
-    /// Give an encrypted repository another key; the data is not rewritten
+    /// Change the key of an encrypted repository; the data is not rewritten
     ChangeKey(ChangeKeyArgs),
     /// Stop archiving and taking backups; the repository stays as it is
     Off(OffArgs),
@@ -60,7 +63,7 @@ pub enum BackupCommand {
 Examples:
   mainstay backup create
   mainstay backup create --endpoints db1:7400 -o json
-  mainstay backup create --accept-gap
+  mainstay backup create --accept-gap  # only if the archive has a gap
 
 Only tables that are not yet in the repository are uploaded.
 
@@ -150,7 +153,7 @@ impl RateArgs {
 #[command(after_help = "\
 Examples:
   mainstay backup list
-  mainstay backup list --repository file:///var/backups/mainstay     needs no running node
+  mainstay backup list --repository file:///var/backups/mainstay  # needs no running node
   MAINSTAY_REPOSITORY=s3://bucket/prod mainstay backup list -o json")]
 pub struct ListArgs {
     /// The repository.

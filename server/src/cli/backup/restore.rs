@@ -19,6 +19,7 @@ use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::wait::{Wait, Wanted, archive_end};
 use super::{RateArgs, RepositoryArgs};
 use crate::archive::StoredSettings;
 use crate::cli::Global;
@@ -35,23 +36,27 @@ use crate::service::metadata::Portable;
 /// An upload that comes this long after its last write is unusual.
 const LATE_UPLOAD_MS: i64 = 60_000;
 
-/// Restore a data directory from a repository
+/// Restore a data directory from a repository, as of a point in time
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").required(true).args(["to_latest", "to_time", "to_lsn", "to_restore_point", "before"]))]
 #[command(after_help = "\
 Examples:
   mainstay restore --repository file:///var/backups/mainstay --data ./restored --to-latest
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-time -10m --dry-run
   mainstay restore --repository s3://bucket/prod --data ./restored --to-time 2026-11-23T10:00:00Z
-  mainstay restore --repository s3://bucket/prod --data ./restored --to-time '10 minutes ago' --dry-run
   mainstay restore --repository s3://bucket/prod --data ./restored --to-lsn 1042
-  mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point before-migration
+  mainstay backup restore-point migration  # names a moment for the next example
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point migration
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
-  mainstay restore --repository s3://bucket/prod --data ./restored --before user/17
-  mainstay restore --repository s3://bucket/prod --data ./scratch --to-time -1h --prefix user/ | mainstay import -
-  mainstay server --data ./restored --repository s3://bucket/prod      then start the node
+  mainstay restore --repository s3://bucket/prod --data ./copy --before user/17 --new-cluster
+  mainstay restore --repository s3://bucket/prod --data ./tmp --to-time -1h --prefix user/ | mainstay import -
+
+The command prints how to start the restored node. If the old cluster keeps running, use --new-cluster or --prefix.
 
 The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
-interrupted, run the same command again: it continues with the files that it has verified.")]
+interrupted, run the same command again: it continues with the files that it has verified.
+
+If the target is after the end of the archive and the cluster may be running, the command waits up to 40 s for it.")]
 pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
@@ -75,7 +80,7 @@ pub struct RestoreArgs {
     /// Restore to the moment before the last change of this key in the archive
     #[arg(long, value_name = "KEY")]
     before: Option<String>,
-    /// Print the keys with this prefix as JSON lines for `mainstay import`, and remove the restored data again
+    /// Print the keys with this prefix as JSON Lines for `mainstay import`, then remove the restored data
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["new_cluster", "instant"])]
     prefix: Option<String>,
     /// Timeline, as shown by `backup list`; default: the newest one
@@ -84,7 +89,7 @@ pub struct RestoreArgs {
     /// Give the restored data a new cluster ID; needed if the old cluster keeps running
     #[arg(long)]
     new_cluster: bool,
-    /// Leave the tables in the repository: the node reads them there at once, and fetches them while it runs
+    /// Leave the tables in the repository: the node starts at once, and fetches them while it runs
     #[arg(long)]
     instant: bool,
     #[command(flatten)]
@@ -92,6 +97,9 @@ pub struct RestoreArgs {
     /// Show the plan; restore nothing
     #[arg(long)]
     dry_run: bool,
+    /// Use the archive as it is now, even if a running cluster may be about to add the target
+    #[arg(long)]
+    no_wait: bool,
 }
 
 impl RestoreArgs {
@@ -101,6 +109,33 @@ impl RestoreArgs {
             (None, Some(lsn)) => Target::Lsn(Lsn(lsn)),
             (None, None) => Target::Latest,
         }
+    }
+
+    /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
+    async fn plan_when_archived(&self, repository: &Repository, format: Format) -> anyhow::Result<RestorePlan> {
+        if self.no_wait {
+            return self.plan(repository).await;
+        }
+        let end = || archive_end(repository, self.timeline);
+        if self.before.is_some() {
+            // If the last change is not archived yet, the search would find an older one.
+            let now_us = time::now_us();
+            let wait = Wait::start(Wanted::Changes, end().await?, format);
+            while wait.pause().await && end().await?.is_some_and(|end_us| end_us < now_us) {}
+            return self.plan(repository).await;
+        }
+        let mut planned = self.plan(repository).await;
+        if is_not_archived(&planned) {
+            let wait = Wait::start(self.to_time.map_or(Wanted::Record, Wanted::Time), end().await?, format);
+            while is_not_archived(&planned) && wait.pause().await {
+                planned = self.plan(repository).await;
+            }
+        }
+        if is_not_archived(&planned) && self.to_time.is_some_and(|us| us > time::now_us()) {
+            let next = "that time is in the future; choose an earlier one, or use --to-latest".to_owned();
+            return planned.map_err(|e| Hint { what: e.to_string(), next, exit: Exit::Failed }.into());
+        }
+        planned
     }
 
     async fn plan(&self, repository: &Repository) -> anyhow::Result<RestorePlan> {
@@ -121,6 +156,12 @@ impl RestoreArgs {
         plan.target = format!("before the {what} of {key} at LSN {} ({})", change.lsn, time::utc(change.ts.0));
         Ok(plan)
     }
+}
+
+/// Whether planning failed because the target lies after the end of the archive.
+fn is_not_archived(planned: &anyhow::Result<RestorePlan>) -> bool {
+    use mainstay_backup::Error::{AfterArchive, NotArchived};
+    planned.as_ref().is_err_and(|e| matches!(e.downcast_ref(), Some(AfterArchive { .. } | NotArchived { .. })))
 }
 
 async fn plan_restore_point(repository: &Repository, name: &str) -> anyhow::Result<RestorePlan> {
@@ -183,7 +224,7 @@ fn clock() -> Instant {
 pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
     let started = clock();
     let repository = args.rate.limit(args.repository.open()?);
-    let planned = args.plan(&repository).await;
+    let planned = args.plan_when_archived(&repository, global.output).await;
     if args.to_time.is_some() {
         warn_about_time(&repository, &planned, args.timeline).await;
     }
@@ -228,7 +269,10 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     if args.new_cluster {
         text.push_str("\nit takes no backups until it gets a --repository of its own");
     } else {
-        text.push_str("\nif the old cluster has stopped less than a minute ago, add --take-over, so that the node archives at once");
+        text.push_str(
+            "\nif the old cluster is still running, do not start this node; restore with --new-cluster instead",
+        );
+        text.push_str("\nif it stopped less than a minute ago, add --take-over, so that the node archives at once");
         text.push_str("\nif it has links, newer values return from there; `mainstay undo` repairs all linked clusters");
     }
     output::print(
