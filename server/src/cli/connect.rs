@@ -26,10 +26,10 @@ pub struct TlsArgs {
     /// Use TLS with this certificate (PEM); its key and ca.crt are in the same directory [env: MAINSTAY_TLS_CERT]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options", hide_short_help = true)]
     pub(super) tls_cert: Option<PathBuf>,
-    /// Private key, if it is not beside the certificate [env: MAINSTAY_TLS_KEY]
+    /// Private key, if it is in another directory [env: MAINSTAY_TLS_KEY]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options", hide_short_help = true)]
     pub(super) tls_key: Option<PathBuf>,
-    /// Certificate of the CA, if it is not beside the certificate [env: MAINSTAY_TLS_CA]
+    /// Certificate of the CA, if it is in another directory [env: MAINSTAY_TLS_CA]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options", hide_short_help = true)]
     pub(super) tls_ca: Option<PathBuf>,
 }

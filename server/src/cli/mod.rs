@@ -9,6 +9,8 @@ mod connect;
 mod data;
 mod drill;
 mod failure;
+mod guess;
+mod help;
 mod inspect;
 mod link;
 mod notation;
@@ -38,18 +40,26 @@ use observe::{debug, doctor, events, incident, runbook, status, top};
 pub use output::Format;
 use server::{config, generate};
 
-/// A replicated key-value store that proves what it loses and how fast it recovers.
+/// What Mainstay is, as the first line of the help.
+const ABOUT: &str = concat!(
+    "A key-value store with a write-ahead log, synchronous, semi-synchronous or asynchronous replication, ",
+    "snapshot backups to object storage, and point-in-time restore. It measures its RPO and RTO."
+);
+
+const EXIT_CODES: &str = "\
+Exit codes: 0 done, 1 failed, 2 usage, 3 done with warnings, 4 a check found a problem,
+5 not found, 6 condition not met, 7 outcome unknown, 8 unavailable, 130 interrupted.";
+
+/// The command line.
 #[derive(Debug, Parser)]
 #[command(name = "mainstay", version, propagate_version = true, max_term_width = 110)]
+#[command(about = ABOUT, long_about = format!("{ABOUT}\n\n{EXIT_CODES}"))]
 #[command(after_help = "\
 Examples:
-  mainstay demo                          try a cluster on this machine, and break it
-  mainstay server --data ./data          run one node, no configuration needed")]
-#[command(long_about = "\
-A replicated key-value store that proves what it loses and how fast it recovers
-
-Exit codes: 0 done, 1 failed, 2 usage, 3 done with warnings, 4 a check found a problem,
-5 not found, 6 condition not met, 7 outcome unknown, 8 unavailable, 130 interrupted.")]
+  mainstay demo                  # try a cluster on this machine, and break it
+  mainstay drill run all         # measure RPO and RTO on scratch clusters
+  mainstay server --data ./data  # run one node, no configuration needed
+  mainstay restore --help        # the options and examples of a command")]
 pub struct Cli {
     /// Options that every subcommand accepts.
     #[command(flatten)]
@@ -62,7 +72,7 @@ pub struct Cli {
 /// Options that every subcommand accepts.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// Nodes to ask
+    /// Nodes to connect to
     ///
     /// Client addresses of the cluster's nodes, HOST:PORT, separated by commas. One of them is enough to find the others.
     #[arg(
@@ -87,7 +97,7 @@ pub struct Global {
     /// The certificate.
     #[command(flatten)]
     pub tls: connect::TlsArgs,
-    /// File with the token of a user, if there is no certificate; MAINSTAY_TOKEN can have the token itself
+    /// File with the token of a user, if there is no certificate; or set MAINSTAY_TOKEN to the token
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options", hide_short_help = true)]
     pub token_file: Option<PathBuf>,
 }
@@ -111,19 +121,19 @@ pub enum Command {
     Watch(watch::WatchArgs),
     /// Show when and how keys were changed
     History(history::HistoryArgs),
-    /// Write the values of an earlier moment again
+    /// Revert keys to the values that they had at an earlier moment
     Undo(undo::UndoArgs),
     /// Import records from a JSON Lines or CSV file, or from a running etcd
     Import(import::ImportArgs),
     /// Export keys and values as JSON Lines
     Export(export::ExportArgs),
-    /// Show the nodes, and what a failure would lose now
+    /// Show the nodes, what a failure would lose now, and the RPO and RTO
     Status(status::StatusArgs),
     /// Watch the cluster in the terminal: nodes, load and events
     Top(top::TopArgs),
     /// Show what has happened in the cluster
     Events(events::EventsArgs),
-    /// Print what to do about an alert
+    /// Print the runbook for an alert
     Runbook(runbook::RunbookArgs),
     /// Write a report about an incident
     #[command(subcommand)]
@@ -132,10 +142,10 @@ pub enum Command {
     Scrub(repair::ScrubArgs),
     /// Replace damaged tables with good copies
     Repair(repair::RepairArgs),
-    /// Take, list and verify base backups
+    /// Take, list, verify and prune snapshot backups (base backups)
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Restore a data directory from a repository
+    /// Restore a data directory from a repository, as of a point in time
     Restore(restore::RestoreArgs),
     /// Try a cluster of three nodes on this machine, and break it
     Demo(drill::demo::DemoArgs),
@@ -144,7 +154,7 @@ pub enum Command {
     Drill(drill::DrillCommand),
     /// Measure throughput, latency and lost writes of a running cluster
     Bench(drill::bench::BenchArgs),
-    /// List, add, remove and promote nodes
+    /// List, replace and promote nodes, and choose the replication mode
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Link clusters that all accept writes
@@ -176,15 +186,8 @@ pub enum Command {
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(e) => {
-            if e.use_stderr() && wants_json() {
-                let text = e.render().to_string();
-                return failure::report(&failure::usage(text.trim_start_matches("error: ").trim_end()), Format::Json);
-            }
-            // Ignore a closed pipe: the exit code is the same.
-            let _ = e.print();
-            return ExitCode::from(if e.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() });
-        }
+        // Only help and errors need the layout, so other commands do not pay for it.
+        Err(e) => return explain(&help::command().try_get_matches().err().unwrap_or(e)),
     };
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -198,6 +201,22 @@ pub fn main() -> ExitCode {
         Ok(exit) => ExitCode::from(exit.code()),
         Err(e) => failure::report(&e, format),
     }
+}
+
+/// Prints the help, the version, or what is wrong with the command line.
+fn explain(e: &clap::Error) -> ExitCode {
+    let format = if wants_json() { Format::Json } else { Format::Table };
+    let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+    if let Some(hint) = guess::hint(e, &args) {
+        return failure::report(&hint.into(), format);
+    }
+    if e.use_stderr() && format == Format::Json {
+        let text = e.render().to_string();
+        return failure::report(&failure::usage(text.trim_start_matches("error: ").trim_end()), format);
+    }
+    // Ignore a closed pipe: the exit code is the same.
+    let _ = e.print();
+    ExitCode::from(if e.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() })
 }
 
 /// Whether the command line asks for JSON, although it is invalid.

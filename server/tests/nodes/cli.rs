@@ -108,6 +108,38 @@ fn a_misspelled_flag_or_command_suggests_the_right_one() {
 }
 
 #[test]
+fn commands_of_other_tools_lead_to_the_right_one() {
+    for (typed, right) in [
+        ("set a 1", "put KEY VALUE"),
+        ("DEL a", "delete KEY"),
+        ("GET a", "get"),
+        ("--timeout 1s ls", "scan"),
+        ("version", "--version"),
+        ("backup restore --to-latest", "restore --repository"),
+        ("backup ls", "backup list"),
+        ("snapshot save file.db", "backup create"),
+        ("snapshot restore file.db", "restore --repository"),
+        ("member list", "cluster members"),
+        ("switchover", "cluster switchover"),
+    ] {
+        fails(&typed.split(' ').collect::<Vec<_>>(), 2, &["there is no command", &format!("`mainstay {right}")]);
+    }
+}
+
+#[test]
+fn the_manual_has_the_groups_of_the_help() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md")).unwrap();
+    let help = stdout(&run(&["--help"]));
+    let groups = help.split_once("<COMMAND>\n\n").unwrap().1.split_once("\n\nOptions:").unwrap().0;
+    for (title, commands) in groups.split("\n\n").map(|group| group.split_once(":\n").unwrap()) {
+        let section = page.split("\n## ").find(|section| section.starts_with(title)).expect(title);
+        for name in commands.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
+            assert!(section.contains(&format!("| `{name}")), "section {title} lacks {name}");
+        }
+    }
+}
+
+#[test]
 fn an_unknown_configuration_key_suggests_the_right_one() {
     let file = File::new("m.toml", "[storage]\nmemtabel_bytes = 1\n");
     let says = ["error: unknown key `storage.memtabel_bytes`", "m.toml", "did you mean `storage.memtable_bytes`?"];
@@ -247,6 +279,7 @@ fn errors_are_json_on_request() {
     assert_eq!(down["code"], "UNREACHABLE");
     assert!(down["error"].as_str().unwrap().starts_with("no node answers") && down["next"].is_string(), "{down}");
     assert_eq!(error(&["get", ""], 2)["code"], "USAGE");
+    assert!(error(&["del", "a"], 2)["next"].as_str().unwrap().contains("mainstay delete"));
     let misspelled = error(&["put", "a", "b", "--if-absnt"], 2);
     assert!(misspelled["error"].as_str().unwrap().contains("--if-absent"), "{misspelled}");
 }

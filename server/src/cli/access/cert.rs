@@ -71,9 +71,9 @@ pub struct CreateCaArgs {
 #[command(after_help = "\
 Examples:
   mainstay cert create-node node1
-  mainstay cert create-node node1 --host db1.example.com,10.0.0.1
+  mainstay cert create-node node2 --host db2.example.com,10.0.0.2
 
-The nodes and the clients of a CA accept the certificate at any address. Other programs, such as curl, need --host.")]
+Mainstay nodes and clients that trust the CA accept the certificate at any address. Other programs, such as curl, need --host.")]
 pub struct CreateNodeArgs {
     /// Name of the node, used for the names of the files
     name: String,

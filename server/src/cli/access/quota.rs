@@ -10,10 +10,11 @@ use crate::format::size;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  mainstay user create reports --role read-only
   mainstay user quota reports --requests 500 --bytes 10MiB --in-flight 32
-  mainstay user quota reports --bytes 0      removes this limit and keeps the others
+  mainstay user quota reports --bytes 0  # removes this limit and keeps the others
 
-A request beyond a rate waits for up to a second, and is otherwise refused. `mainstay top` shows who causes the load.")]
+A request over a rate limit waits up to a second, and is then rejected. `mainstay top` shows who causes the load.")]
 pub struct QuotaArgs {
     /// Name of the user
     name: String,
@@ -27,10 +28,10 @@ struct Limits {
     /// Maximum number of requests per second; 0 means no limit
     #[arg(long, value_name = "N")]
     requests: Option<u64>,
-    /// Maximum size of requests and answers per second, such as 10MiB; 0 means no limit
+    /// Maximum bytes of requests and responses per second, such as 10MiB; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = bytes)]
     bytes: Option<u64>,
-    /// Maximum number of requests that are not answered yet; 0 means no limit
+    /// Maximum number of requests in flight; 0 means no limit
     #[arg(long, value_name = "N")]
     in_flight: Option<u64>,
 }

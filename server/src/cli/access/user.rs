@@ -23,7 +23,7 @@ Examples:
   mainstay user list
   mainstay user revoke billing:1f0c6b2a
 
-Users count only on nodes with TLS. Other nodes trust every caller.")]
+Only nodes with TLS authenticate users. Other nodes trust every caller.")]
 pub enum UserCommand {
     /// Create a user, or change one
     Create(CreateArgs),
@@ -39,9 +39,9 @@ Examples:
     Token(TokenArgs),
     /// Revoke a token, or all tokens of a user
     Revoke(RevokeArgs),
-    /// Delete a user and all tokens of the user
+    /// Delete a user and all their tokens
     Delete(DeleteArgs),
-    /// Let the users in again after a restore
+    /// Reactivate the users after a restore
     Confirm(ConfirmArgs),
 }
 
@@ -51,7 +51,7 @@ Examples:
 Examples:
   mainstay user create billing --role read-write --prefix billing/
   mainstay user create prometheus --role monitor
-  mainstay user create billing --role read-only --replace      its tokens stay valid
+  mainstay user create billing --role read-only --replace  # its tokens stay valid
 
 The user needs a token (`mainstay user token NAME`) or a certificate (`mainstay cert create-client NAME`).")]
 pub struct CreateArgs {
@@ -73,7 +73,7 @@ pub struct CreateArgs {
 #[command(after_help = "\
 Examples:
   mainstay user token billing > billing.token
-  mainstay get billing/1 --tls-ca ca.crt --token-file billing.token")]
+  mainstay get billing/1 --tls-ca certs/ca.crt --token-file billing.token")]
 pub struct TokenArgs {
     /// Name of the user
     name: String,
@@ -83,15 +83,15 @@ pub struct TokenArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay user revoke billing:1f0c6b2a      one token; `mainstay user list` shows the IDs
-  mainstay user revoke billing               all tokens of the user")]
+  mainstay user revoke billing:1f0c6b2a  # one token; `mainstay user list` shows the IDs
+  mainstay user revoke billing           # all tokens of the user")]
 pub struct RevokeArgs {
     /// ID of a token, or name of a user
     #[arg(value_name = "NAME|TOKEN-ID")]
     which: String,
 }
 
-/// Delete a user and all tokens of the user
+/// Delete a user and all their tokens
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -103,17 +103,17 @@ pub struct DeleteArgs {
     name: String,
 }
 
-/// Let the users in again after a restore
+/// Reactivate the users after a restore
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay user confirm           lists the suspended users and asks
+  mainstay user confirm  # lists the suspended users and asks
 
 After a restore, and after `mainstay cluster promote --accept-loss`, users and tokens may exist again that you had
 deleted. So the cluster suspends all users until you have looked at the list. Administrators with a certificate are not
 affected.")]
 pub struct ConfirmArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

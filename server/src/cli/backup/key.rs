@@ -45,7 +45,7 @@ pub struct CreateKeyArgs {
     file: PathBuf,
 }
 
-/// Give an encrypted repository another key; the data is not rewritten
+/// Change the key of an encrypted repository; the data is not rewritten
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -44,16 +44,16 @@ pub struct UnpinArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay backup prune --dry-run --repository s3://bucket/prod
-  mainstay backup prune --dry-run --keep '7d, 30 daily, 12 monthly' --repository s3://bucket/prod
+  mainstay backup prune --dry-run --keep '7d, 30 daily, 12 monthly'
+  mainstay backup prune --dry-run  # with the cluster's policy, if backup.keep is set
 
 The primary does the same by itself if backup.keep is set in its configuration. Without --keep, this command
 asks the primary for that setting.")]
 pub struct PruneArgs {
-    /// Show what stays and what goes, and delete nothing
+    /// Show what would be kept and deleted; delete nothing
     #[arg(long)]
     dry_run: bool,
-    /// What to keep: any moment of a recent time, and the last backup of a number of hours, days, weeks, months or years
+    /// What to keep: a window for point-in-time restore, and a number of hourly, daily, weekly, monthly or yearly backups
     #[arg(long, value_name = "POLICY", env = "MAINSTAY__BACKUP__KEEP")]
     keep: Option<Policy>,
     /// The repository.

@@ -23,13 +23,13 @@ Examples:
 Without --repository, this verifies the repository of the running cluster. With --sample, it still checks that
 every object exists, but reads only a random part of the data, a different one each time.
 
-Records that were never archived, because of a full log or a forced promotion, are named but are no error.
+Records that were never archived, because of a full log or a forced promotion, are reported, but are not an error.
 
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
     #[command(flatten)]
     repository: ClusterRepositoryArgs,
-    /// Share of the data to read, such as 10%
+    /// Percentage of the data to read, such as 10%
     #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
     sample: f64,
     #[command(flatten)]

@@ -20,7 +20,7 @@ Examples:
 First make sure that the clocks of the machines are right. A cluster that is behind them is set forward, so
 keys may expire at once. One that is ahead runs 10 % slow until it is right, because its time never goes back.")]
 pub struct CorrectTimeArgs {
-    /// Only say what would happen
+    /// Show what would happen; change nothing
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation

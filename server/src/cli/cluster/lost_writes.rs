@@ -21,13 +21,14 @@ const EXPORT_MAX: usize = 1000;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay cluster lost-writes                          on all nodes
-  mainstay cluster lost-writes --export > lost.jsonl    their keys and values
-  mainstay import lost.jsonl                            write them again
+  mainstay cluster lost-writes                        # on all nodes
+  mainstay cluster lost-writes --export > lost.jsonl  # their keys and values
+  mainstay import lost.jsonl                          # write them again
 
 COMMITTED says what clients were told about these writes:
   never      the outcome was unknown; the client may have repeated the write since
   possibly   in mode async, or after `promote --accept-loss`: the write may have been acknowledged
+
 Check an export before you import it: an import overwrites newer values of the same keys. A line with
 \"delete\":true deletes a key. Atomic writes are not imported atomically.
 

@@ -39,19 +39,19 @@ pub enum ClusterCommand {
     #[command(after_help = "\
 Examples:
   mainstay cluster members
-  mainstay cluster members --endpoints b:7400     one node of the cluster is enough")]
+  mainstay cluster members --endpoints b:7400  # one node of the cluster is enough")]
     Members,
-    /// Change when a write counts as committed
+    /// Change the replication mode: synchronous, quorum, semi-synchronous or asynchronous
     Mode(ModeArgs),
     /// Remove a node; you can switch it off once the command has finished
     Remove(RemoveArgs),
     /// Make a learner or a spare a voter
     AddVoter(AddVoterArgs),
-    /// Give the vote of a node to another one, and remove the first
+    /// Replace a voter with another node, and remove it
     Replace(ReplaceArgs),
-    /// Set how long a voter must be gone before a spare takes its vote
+    /// Set how long a voter must be down before a spare replaces it
     SpareAfter(SpareAfterArgs),
-    /// Move the primary's role to another node without losing a write
+    /// Move the primary role to another node without losing a write
     Switchover(SwitchoverArgs),
     /// Choose the zones in which the primary runs
     PreferZones(prefer_zones::PreferZonesArgs),
@@ -65,7 +65,7 @@ Examples:
     #[command(hide = true)]
     #[command(after_help = "\
 Examples:
-  mainstay status      shows whether a node still copies data")]
+  mainstay status  # shows whether a node still copies data")]
     Reseed(ReseedArgs),
 }
 
@@ -86,25 +86,25 @@ pub struct ReseedArgs {
     wait: Option<String>,
 }
 
-/// Change when a write counts as committed
+/// Change the replication mode: synchronous, quorum, semi-synchronous or asynchronous
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay cluster mode quorum                    on a majority of the nodes
-  mainstay cluster mode sync --min-in-sync 2      on every node that keeps up, and on at least 2
-  mainstay cluster mode semi-sync:1               on the primary and any one replica
-  mainstay cluster mode async                     on the primary; a failover can lose writes
-  mainstay cluster mode async --loss auto --max-lag 5s      fails over by itself, and loses at most 5 s")]
+  mainstay cluster mode quorum                          # on a majority of the nodes
+  mainstay cluster mode sync --min-in-sync 2            # on every node that keeps up, and on at least 2
+  mainstay cluster mode semi-sync:1                     # on the primary and any one replica
+  mainstay cluster mode async                           # on the primary; a failover can lose writes
+  mainstay cluster mode async --loss auto --max-lag 5s  # fails over by itself, and loses at most 5 s")]
 pub struct ModeArgs {
     /// sync, quorum, semi-sync:K or async
     mode: String,
-    /// Mode sync: minimum number of copies of an acknowledged write [default: as it is, at first 1]
+    /// Mode sync: minimum number of copies of an acknowledged write [default: unchanged, initially 1]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
     /// Mode async: limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB
     #[arg(long, value_name = "BOUND", value_parser = parse_max_lag, conflicts_with = "min_in_sync")]
     max_lag: Option<MaxLag>,
-    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: as it is, at first never]
+    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: unchanged, initially never]
     #[arg(long, value_name = "POLICY", value_parser = parse_loss)]
     loss: Option<bool>,
 }
@@ -121,11 +121,11 @@ pub struct RemoveArgs {
     node: u64,
 }
 
-/// Move the primary's role to another node without losing a write
+/// Move the primary role to another node without losing a write
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay cluster switchover            to the most suitable node
+  mainstay cluster switchover  # to the most suitable node
   mainstay cluster switchover --to 3")]
 pub struct SwitchoverArgs {
     /// ID of the next primary [default: the most suitable node]
@@ -137,9 +137,9 @@ pub struct SwitchoverArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay cluster promote --accept-loss                      a missing node may hold committed writes
-  mainstay cluster promote --accept-loss --destroyed 1,3      these nodes never come back
-  mainstay cluster promote --exercise --node standby:7400     practice with a standby; the cluster is not affected
+  mainstay cluster promote --accept-loss                   # a missing node may hold committed writes
+  mainstay cluster promote --accept-loss --destroyed 1,3   # these nodes never come back
+  mainstay cluster promote --exercise --node standby:7400  # practice with a standby; the cluster is not affected
 
 The cluster elects a primary by itself if it can do so without losing writes. Use this command only if too
 many nodes are gone. If you can, start them again instead: then nothing is lost. If a node returns later, it

@@ -11,7 +11,7 @@ use crate::codes::Exit;
 #[command(after_help = "\
 Examples:
   mainstay cluster prefer-zones eu-west-1a,eu-west-1b
-  mainstay cluster prefer-zones --any                     no preference
+  mainstay cluster prefer-zones --any  # no preference
 
 If no node in these zones can lead, another one does, and hands over when one of them has caught up.")]
 pub struct PreferZonesArgs {

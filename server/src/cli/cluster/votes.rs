@@ -28,7 +28,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 Examples:
   mainstay cluster add-voter 4
 
-An even number of voters survives no more failures than the odd number below it.")]
+An even number of voters tolerates no more failures than one voter fewer.")]
 pub struct AddVoterArgs {
     /// ID of the node
     node: u64,
@@ -37,7 +37,7 @@ pub struct AddVoterArgs {
     wait: Duration,
 }
 
-/// Give the vote of a node to another one, and remove the first
+/// Replace a voter with another node, and remove it
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -46,9 +46,9 @@ Examples:
 First start the new node with `mainstay server --join HOST:PORT --part learner`. The old node stays a member
 until the new one has caught up. If the old node is the primary, it hands over to the new one.")]
 pub struct ReplaceArgs {
-    /// ID of the voter that leaves
+    /// ID of the voter to replace
     node: u64,
-    /// ID of the node that takes its vote
+    /// ID of the node that replaces it
     #[arg(long, value_name = "N")]
     with: u64,
     /// Maximum time to wait until the new node has caught up
@@ -56,7 +56,7 @@ pub struct ReplaceArgs {
     wait: Duration,
 }
 
-/// Set how long a voter must be gone before a spare takes its vote
+/// Set how long a voter must be down before a spare replaces it
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -26,10 +26,10 @@ const PART_BYTES: usize = 1 << 20;
 Examples:
   mainstay delete greeting
   mainstay delete lock/job --if-value me
-  mainstay delete --prefix session/ --dry-run     only count the keys
+  mainstay delete --prefix session/ --dry-run  # only count the keys
   mainstay delete --prefix session/ --yes
   mainstay delete --range user/100 user/200 --yes
-  mainstay delete --hex 00ff01                    a binary key")]
+  mainstay delete --hex 00ff01                 # a binary key")]
 pub struct DeleteArgs {
     /// The keys.
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub struct DeleteArgs {
     /// Count the keys; delete nothing
     #[arg(long)]
     dry_run: bool,
-    /// When the delete counts as done
+    /// When the delete is acknowledged
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
     /// The notation.

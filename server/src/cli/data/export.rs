@@ -23,9 +23,9 @@ use crate::service::prefix_end;
 Examples:
   mainstay export > all.jsonl
   mainstay export user/ | zstd > users.jsonl.zst
-  mainstay export --at 1042 > then.jsonl
+  mainstay export --at -5m > then.jsonl
 
-All records are from the same moment. `mainstay import FILE` imports it.")]
+All records are from the same moment. `mainstay import FILE` imports them.")]
 pub struct ExportArgs {
     /// The keys.
     #[command(flatten)]

@@ -21,13 +21,14 @@ use crate::format::time::{self, Moment};
 #[command(after_help = "\
 Examples:
   mainstay get greeting
-  mainstay get photo > photo.jpg          writes exactly the stored bytes
-  mainstay get greeting -o json           with the version; base64 if the value is not UTF-8
-  mainstay get --hex 00ff01               a binary key; the value is printed as hexadecimal, too
-  mainstay get greeting --at 1042         the value at that LSN
+  mainstay get photo > photo.jpg      # writes exactly the stored bytes
+  mainstay get greeting -o json       # with the version; base64 if the value is not UTF-8
+  mainstay get --hex 00ff01           # a binary key; the value is printed as hexadecimal, too
+  lsn=$(mainstay put greeting hi | cut -d' ' -f2)
+  mainstay get greeting --at $lsn     # the value at that LSN, whatever was written later
   mainstay get greeting --at \"5 minutes ago\"
-  mainstay get greeting --stale           from any node; may be slightly out of date
-  mainstay get greeting --max-lag 5s      from any node that is at most 5 seconds behind")]
+  mainstay get greeting --stale       # from any node; may be slightly out of date
+  mainstay get greeting --max-lag 5s  # from any node that is at most 5 seconds behind")]
 pub struct GetArgs {
     /// The key
     key: String,
@@ -51,7 +52,7 @@ pub(in crate::cli) struct ReadArgs {
     /// Read from any node, even if its data is out of date
     #[arg(long)]
     pub(in crate::cli) stale: bool,
-    /// Read from any node that misses no write older than this, such as 5s
+    /// Read from any node that lags by at most this, such as 5s
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, conflicts_with = "stale")]
     pub(in crate::cli) max_lag: Option<Duration>,
 }

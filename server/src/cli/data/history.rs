@@ -18,16 +18,17 @@ use crate::format::time;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  lsn=$(mainstay put config/limits 10 | cut -d' ' -f2)
   mainstay history config/limits
-  mainstay history --prefix user/ --since \"5 minutes ago\"
-  mainstay get config/limits --at 1042        a whole old value, by the LSN of its change
+  mainstay history --prefix config/ --since \"5 minutes ago\"
+  mainstay get config/limits --at $lsn  # a whole old value, by the LSN of its change
 
 The cluster keeps old values for a while, 10 minutes by default (storage.history_window_s).")]
 pub struct HistoryArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
-    /// Leave out older changes
+    /// Show only changes since this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: Option<u64>,
     /// Maximum number of changes; the newest ones are shown

@@ -11,7 +11,7 @@ use crate::codes::Exit;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay incr visits                a missing key counts as 0, so this prints 1
+  mainstay incr visits  # a missing key counts as 0, so this prints 1
   mainstay incr stock/shoes -2")]
 pub struct IncrArgs {
     /// The key

@@ -19,9 +19,10 @@ Examples:
   mainstay put greeting hello
   mainstay put session/42 token --ttl 30m
   mainstay put lock/job me --if-absent
-  mainstay put config/a new --if-version 1042
+  lsn=$(mainstay put config/a old | cut -d' ' -f2)
+  mainstay put config/a new --if-version $lsn  # only if the key has not changed since
   mainstay put photo - < photo.jpg
-  mainstay put --hex 00ff01 cafe          a binary key and value
+  mainstay put --hex 00ff01 cafe               # a binary key and value
   mainstay put order/7 paid --ack archived")]
 pub struct PutArgs {
     /// The key
@@ -35,7 +36,7 @@ pub struct PutArgs {
     /// Conditions for the write.
     #[command(flatten)]
     conditions: ConditionArgs,
-    /// When the write counts as done
+    /// When the write is acknowledged
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
     /// The notation.
@@ -50,7 +51,7 @@ pub(in crate::cli) struct ConditionArgs {
     /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// Write only if the key's version is this LSN
+    /// Write only if the key exists and has this version, as shown by `get -o json`
     #[arg(long, value_name = "LSN")]
     if_version: Option<u64>,
     /// Write only if the key has this value

@@ -19,12 +19,12 @@ use crate::format::json::json_line;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay scan                            all keys
+  mainstay scan                           # all keys
   mainstay scan user/ --limit 10
   mainstay scan --start user/100 --end user/200 --keys-only
-  mainstay scan log/ --reverse --limit 1   the last key
+  mainstay scan log/ --reverse --limit 1  # the last key
   mainstay scan user/ -o json | jq .key
-  mainstay scan --hex 00ff                 keys that start with these bytes")]
+  mainstay scan --hex 00ff                # keys that start with these bytes")]
 pub struct ScanArgs {
     /// The keys.
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub struct ScanArgs {
     /// List in reverse order
     #[arg(long)]
     reverse: bool,
-    /// Leave out the values
+    /// Omit the values
     #[arg(long)]
     keys_only: bool,
     /// Read options.

@@ -28,13 +28,14 @@ const WRITE_BYTES: usize = 1 << 20;
 /// Number of changes to show before asking for a confirmation.
 const SHOWN: u64 = 20;
 
-/// Write the values of an earlier moment again
+/// Revert keys to the values that they had at an earlier moment
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run   show what would change
-  mainstay undo --prefix user/ --to 1042                         as of that LSN
-  mainstay undo config/limits --to 2026-11-23T10:00:00Z
+  lsn=$(mainstay put user/1 Ada | cut -d' ' -f2)
+  mainstay delete user/1
+  mainstay undo user/1 --to $lsn --yes                         # Ada is back
+  mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what would change
 
 Old values are available for a while, 10 minutes by default (storage.history_window_s).
 `mainstay history` shows the changes and their LSNs.")]
@@ -42,13 +43,13 @@ pub struct UndoArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
-    /// The moment whose values to write: an LSN or a time
+    /// The moment to revert to: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
     to: Moment,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for a confirmation
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     /// The notation.

@@ -19,9 +19,9 @@ use crate::format::time;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay watch                           all changes from now on, until Ctrl-C
+  mainstay watch                        # all changes from now on, until Ctrl-C
   mainstay watch user/ -o json
-  mainstay watch --from 1000 --to 1100     past changes")]
+  mainstay watch --from 1000 --to 1100  # past changes")]
 pub struct WatchArgs {
     /// First LSN; by default the next change
     #[arg(long, value_name = "LSN")]

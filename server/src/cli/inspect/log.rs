@@ -26,10 +26,10 @@ use crate::format::{size, time};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay inspect log ./data                      list the segments
-  mainstay inspect log ./data --from 100 --to 120  list these records
+  mainstay inspect log ./data                      # list the segments
+  mainstay inspect log ./data --from 100 --to 120  # list these records
   mainstay inspect log ./data/diverged/FILE.records --records
-  mainstay inspect log ./data --verify             check checksums, LSNs and the hash chain
+  mainstay inspect log ./data --verify             # check checksums, LSNs and the hash chain
   mainstay inspect log ./data --records -o json | jq 'select(.kind == \"epoch start\")'
 
 A crash can leave an unfinished record at the end of the log. --verify reports it as a note, not as damage:

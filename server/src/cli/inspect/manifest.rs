@@ -21,8 +21,8 @@ use crate::format::{size, time};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay inspect manifest ./data              show positions, epochs and tables by level
-  mainstay inspect manifest ./data --edits      list every flush and compaction in order
+  mainstay inspect manifest ./data          # show positions, epochs and tables by level
+  mainstay inspect manifest ./data --edits  # list every flush and compaction in order
   mainstay inspect manifest ./checkpoint --verify
   mainstay inspect manifest ./data -o json | jq '.tables | length'
 

@@ -29,7 +29,7 @@ Examples:
   mainstay inspect manifest ./data
 
 PATH is a data directory, a checkpoint, or a single file. These commands only read, so you can use them
-beside a running server. --verify ends with exit code 4 if it finds damage.")]
+while the node is running. --verify exits with code 4 if it finds damage.")]
 pub enum InspectCommand {
     /// Show segments and records of the log, and records removed after a failover
     Log(log::LogArgs),

@@ -27,11 +27,11 @@ use crate::format::{size, time};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay inspect table ./data                          list all tables
-  mainstay inspect table ./data/tables/ID.table          show properties and sections of a table
+  mainstay inspect table ./data                  # list all tables
+  mainstay inspect table ./data/tables/ID.table  # show properties and sections of a table
   mainstay inspect table ./data/tables/ID.table --blocks
   mainstay inspect table ./data/tables/ID.table --entries --start user/1 --end user/2 --limit 20
-  mainstay inspect table ./data --verify                 check all tables for damage
+  mainstay inspect table ./data --verify         # check all tables for damage
 
 --verify checks every block, index and filter, the order of the entries, and the hash of the whole file.
 Exit code 4 if a table is damaged, 5 if there is no table.")]

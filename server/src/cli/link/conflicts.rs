@@ -19,14 +19,14 @@ const ROWS_MAX: usize = 1000;
 /// Maximum number of characters of a value in the table.
 const VALUE_CHARS_MAX: usize = 40;
 
-/// List the values that lost a conflict, or write one again
+/// List the values that lost a conflict, or restore one
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
 Examples:
   mainstay link conflicts
-  mainstay link conflicts --prefix cart/ -o json      one line for each conflict
+  mainstay link conflicts --prefix cart/ -o json  # one line for each conflict
   mainstay link conflicts take 7f3a21"
 )]
 pub struct ConflictsArgs {
@@ -39,7 +39,7 @@ pub struct ConflictsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Write a value again that lost; exits with code 6 if the key has changed since
+    /// Restore a value that lost a conflict; exits with code 6 if the key has changed since
     #[command(after_help = "\
 Examples:
   mainstay link conflicts take 7f3a21

@@ -27,7 +27,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// How the other cluster knows this one.
 #[derive(Debug, Args)]
 struct Identity {
-    /// Name of this cluster, such as eu [default: its present name, or the start of its ID]
+    /// Name of this cluster, such as eu [default: its current name, or the start of its ID]
     #[arg(long)]
     name: Option<String>,
     /// Where the other cluster reaches this one, separated by commas [default: where the nodes serve clients]
@@ -35,7 +35,7 @@ struct Identity {
     addresses: Vec<String>,
 }
 
-/// Print an invitation, with which one other cluster can join within an hour
+/// Print an invitation that one other cluster can use within an hour
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -48,14 +48,14 @@ pub struct InviteArgs {
     this: Identity,
 }
 
-/// Link this cluster with the one that has printed an invitation
+/// Link this cluster with the one that printed an invitation
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   mainstay link join us.invite --name us
-  mainstay link join us.invite --name us --replace      if this cluster has keys
+  mainstay link join us.invite --name us --replace  # if this cluster has keys
 
-A new cluster gets the data of the other one, and rejects reads and writes until it has all. This continues if you
+A new cluster gets the data of the other one, and rejects reads and writes until it has all of it. This continues if you
 interrupt the command.")]
 pub struct JoinArgs {
     /// The file with the invitation; - reads stdin

@@ -26,16 +26,16 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
-  mainstay link invite --name eu > us.invite      at the cluster with the data
-  mainstay link join us.invite --name us          at the new cluster
+  mainstay link invite --name eu > us.invite  # on the cluster with the data
+  mainstay link join us.invite --name us      # on the new cluster
   mainstay link list
   mainstay link conflicts")]
 pub enum LinkCommand {
-    /// Print an invitation, with which one other cluster can join within an hour
+    /// Print an invitation that one other cluster can use within an hour
     Invite(join::InviteArgs),
-    /// Link this cluster with the one that has printed an invitation
+    /// Link this cluster with the one that printed an invitation
     Join(join::JoinArgs),
-    /// List the links, and what each cluster lacks
+    /// List the links and their lag
     #[command(after_help = "\
 Examples:
   mainstay link list
@@ -45,7 +45,7 @@ Exit code 3 if a link needs attention.")]
     List,
     /// Remove a link from this cluster
     Remove(RemoveArgs),
-    /// List the values that lost a conflict, or write one again
+    /// List the values that lost a conflict, or restore one
     Conflicts(conflicts::ConflictsArgs),
     /// Compare all keys with a linked cluster, and copy what differs
     Compare(CompareArgs),
@@ -57,11 +57,11 @@ Exit code 3 if a link needs attention.")]
 Examples:
   mainstay link remove us
 
-Both clusters keep their data. Run the command at the other cluster, too, if it still exists.")]
+Both clusters keep their data. Run the command on the other cluster, too, if it still exists.")]
 pub struct RemoveArgs {
     /// Name of the other cluster
     name: String,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

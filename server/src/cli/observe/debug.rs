@@ -32,7 +32,7 @@ pub enum DebugCommand {
 #[command(after_help = "\
 Examples:
   mainstay debug bundle problem.json
-  mainstay debug bundle problem.json --endpoints db1:7400,db2:7400,db3:7400
+  mainstay debug bundle cluster.json --endpoints db1:7400,db2:7400,db3:7400
 
 Nodes that do not answer are listed with the error. Read the file before you send it: it contains host names.
 Exit code 3 if a node is missing.")]

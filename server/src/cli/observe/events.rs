@@ -25,7 +25,7 @@ Examples:
 
 Each node keeps its last 1000 events. The times are those of the nodes' clocks. Exit code 3 if a node does not answer.")]
 pub struct EventsArgs {
-    /// Leave out older events: 2h, '10 minutes ago', 2026-11-23T10:00:00Z
+    /// Show only events since this time: 2h, '10 minutes ago', 2026-11-23T10:00:00Z
     #[arg(long, value_name = "TIME", default_value = "24h", allow_hyphen_values = true)]
     #[arg(value_parser = time::parse_since)]
     since: u64,

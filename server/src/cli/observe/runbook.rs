@@ -46,11 +46,11 @@ const PAGES: &[(&str, &str)] = pages![
     "zone-critical",
 ];
 
-/// Print what to do about an alert
+/// Print the runbook for an alert
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay runbook              list the runbooks, and show how to set up your shell
+  mainstay runbook  # list the runbooks, and show how to set up your shell
   mainstay runbook no-primary")]
 pub struct RunbookArgs {
     /// The runbook that the alert names

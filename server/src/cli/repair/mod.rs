@@ -23,9 +23,9 @@ use crate::format::text::{escaped, hex};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay scrub                                    check the node at the default endpoint
-  mainstay scrub --endpoints a:7400,b:7400,c:7400   check three nodes in turn
-  mainstay scrub --node b:7400 --rate 20            at 20 MiB a second
+  mainstay scrub                                   # check the node at the default endpoint
+  mainstay scrub --endpoints a:7400,b:7400,c:7400  # check three nodes in turn
+  mainstay scrub --node b:7400 --rate 20           # at 20 MiB a second
 
 Each node does the same once a day by itself. A scrub reads through the operating system's cache, so it can
 miss damage to data that is still cached.
@@ -45,10 +45,10 @@ pub struct ScrubArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay repair                               repair all tables known to be damaged
-  mainstay repair --node b:7400 --dry-run       only list them
+  mainstay repair                                              # repair all tables known to be damaged
+  mainstay repair --node b:7400 --dry-run                      # only list them
   mainstay repair --from /old-disk/tables/0123….table
-  mainstay repair --data ./data --repository s3://bucket/prod     repair a node that is stopped or does not start
+  mainstay repair --data ./data --repository s3://bucket/prod  # repair a node that is stopped or does not start
 
 A good copy is a file with the same hash, from a base backup in the repository or from --from. The node
 checks it before it replaces the table, and keeps running.
@@ -56,7 +56,7 @@ checks it before it replaces the table, and keeps running.
 Without a good copy, nothing is changed, and the exit code is 1. In a cluster, the node then copies all data
 from another node by itself. For a single node, run `mainstay restore --to-latest` with a new directory.
 
-A node knows only of damage that it has come across. `mainstay scrub` checks all files.")]
+A node knows only about damage that it has encountered. `mainstay scrub` checks all files.")]
 pub struct RepairArgs {
     /// Client address of the node to repair; default: all endpoints
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "data")]

@@ -28,10 +28,12 @@ Examples:
   mainstay server --data ./data
   mainstay server --data ./data --repository file:///var/backups/mainstay
   mainstay server --config /etc/mainstay.toml --node-id 2
-  mainstay server --data ./data --listen 10.0.0.1:7400 --peer-listen 10.0.0.1:7401 --tls-cert certs/node1.crt
+  mainstay server --data ./data --listen 10.0.0.1:7400 --peer-listen 10.0.0.1:7401 \\
+    --tls-cert certs/node1.crt
   mainstay server --data ./n1 --node-id 1 --listen 127.0.0.1:7410 --peer-listen 127.0.0.1:7411 \\
-      --peers 1=127.0.0.1:7411,2=127.0.0.1:7421,3=127.0.0.1:7431
-  mainstay server --data ./n4 --node-id 4 --listen 127.0.0.1:7440 --peer-listen 127.0.0.1:7441 --join 127.0.0.1:7411
+    --peers 1=127.0.0.1:7411,2=127.0.0.1:7421,3=127.0.0.1:7431
+  mainstay server --data ./n4 --node-id 4 --listen 127.0.0.1:7440 --peer-listen 127.0.0.1:7441 \\
+    --join 127.0.0.1:7411
   mainstay server --data ./standby --repository s3://bucket/prod --standby
 
 Every configuration key can also be set with MAINSTAY__SECTION__KEY. Flags override the environment, which

@@ -30,7 +30,7 @@ fn resembled(name: &str) -> Option<&'static str> {
 /// The columns to import from a CSV file.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct Columns {
-    /// CSV: the column with the keys; other columns than this and --value-column are ignored
+    /// CSV: the column with the keys; all columns except this and --value-column are ignored
     #[arg(long, value_name = "NAME", requires = "value_column")]
     key_column: Option<String>,
     /// CSV: the column with the values

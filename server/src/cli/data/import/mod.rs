@@ -76,7 +76,7 @@ pub struct ImportArgs {
     /// Write only keys that do not exist, and delete nothing
     #[arg(long, conflicts_with = "from")]
     if_absent: bool,
-    /// When a batch counts as done
+    /// When a batch is acknowledged
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
     #[command(flatten)]

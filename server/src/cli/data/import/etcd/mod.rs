@@ -40,7 +40,7 @@ pub(super) struct EtcdArgs {
     /// Only create the data directory of a new cluster whose revisions are above those of etcd
     #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "once", "replace"])]
     prepare: Option<PathBuf>,
-    /// End after the copy instead of following the changes
+    /// Exit after the copy instead of following the changes
     #[arg(long, conflicts_with = "file")]
     once: bool,
     /// Accept a cluster that has keys, and delete those that etcd does not have

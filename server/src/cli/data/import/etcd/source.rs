@@ -48,7 +48,7 @@ pub(super) struct SourceArgs {
     /// Private key of that certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// User of etcd; MAINSTAY_ETCD_PASSWORD has the password
+    /// User name for etcd; set MAINSTAY_ETCD_PASSWORD to the password
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     from_user: Option<String>,
 }
