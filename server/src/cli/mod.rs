@@ -150,7 +150,7 @@ pub enum Command {
     /// Try a cluster of three nodes on this machine, and break it
     Demo(drill::demo::DemoArgs),
     /// Break a scratch cluster and measure RPO and RTO
-    #[command(subcommand, after_help = "Examples:\n  mainstay drill run all\n  mainstay drill list")]
+    #[command(subcommand)]
     Drill(drill::DrillCommand),
     /// Measure throughput, latency and lost writes of a running cluster
     Bench(drill::bench::BenchArgs),

@@ -30,7 +30,7 @@ const RECORDS: u64 = 500;
 Examples:
   mainstay bench --endpoints db1:7400,db2:7400,db3:7400
   mainstay bench --for 1h --writes-per-second 200 -o json
-  mainstay bench --writes-per-second 100000 --clients 32     find the highest rate
+  mainstay bench --writes-per-second 100000 --clients 32  # find the highest rate
 
 It writes values of about 500 bytes under a new prefix, reads them back, and deletes them. It touches no other keys.
 Exit codes: 0 nothing was lost, 3 more than 1 % of the calls failed or something could not be checked or deleted,

@@ -29,9 +29,9 @@ const TIME_MAX: Duration = Duration::from_secs(30 * 60);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mainstay demo            kill nodes and delete data with single keys
-  mainstay demo | cat      without a terminal: a short tour that ends by itself
-  mainstay demo -o json    the tour's measurements
+  mainstay demo          # kill nodes and delete data with single keys
+  mainstay demo | cat    # without a terminal: a short tour that ends by itself
+  mainstay demo -o json  # the tour's measurements
 
 The cluster runs in a new directory and is gone when the demo ends. It never touches a live cluster.
 Exit code 4 if an acknowledged write was lost.")]
