@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::Coverage;
-use mainstay_engine::CommitTs;
 use mainstay_proto::v1::admin_client::AdminClient;
-use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member, StatusResponse};
+use mainstay_proto::v1::{ArchiveStatus, DiagnoseRequest, DiagnoseResponse, Member, StatusResponse, TestRestore};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::DAY_US;
+use super::backups::{Backups, Listing};
 use crate::admin::Node;
 use crate::format::size::millis;
 use crate::format::time::now_us;
@@ -27,8 +25,6 @@ use crate::service::{Class, Code, Failure};
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Answers are at most this old, however many browsers ask.
 const VIEW_AGE: Duration = Duration::from_secs(1);
-/// Listing the repository costs requests to the object store.
-const BACKUPS_AGE: Duration = Duration::from_secs(60);
 
 /// A value, and when it was collected.
 type Cached<T> = Mutex<Option<(Instant, Arc<T>)>>;
@@ -39,7 +35,7 @@ pub(super) struct Cluster {
     node: Node,
     others: Channels,
     view: Cached<View>,
-    backups: Cached<Backups>,
+    backups: Listing,
 }
 
 /// What the page shows all the time.
@@ -52,9 +48,37 @@ pub(super) struct View {
     repository: Option<String>,
     /// What is lost if the disk of the primary, or the disks of all nodes, fail now. `None` without a primary.
     loss: Option<[String; 2]>,
+    /// What the primary knows about its archive. `None` without a primary or without a repository.
+    archive: Option<ArchiveView>,
+    /// The objective `link.rpo`, if the cluster has links.
+    link_objective_ms: Option<u64>,
+    /// The repository that this node follows, if it is a standby.
+    standby_of: Option<String>,
     #[serde(flatten)]
     overview: Overview,
     members: Vec<MemberView>,
+}
+
+/// `None` means that a figure is not set or not known.
+#[derive(Debug, Serialize)]
+struct ArchiveView {
+    /// The objectives `recovery.rpo` and `recovery.rto`.
+    rpo_ms: Option<u64>,
+    rto_ms: Option<u64>,
+    /// Commit timestamps of the newest base backup, and of the newest write that can be restored.
+    newest_base_us: Option<u64>,
+    newest_restorable_us: Option<u64>,
+    test_restore: Option<TestView>,
+}
+
+/// The last test restore.
+#[derive(Debug, Serialize)]
+struct TestView {
+    ended_us: u64,
+    took_ms: u64,
+    /// Below 100, only this part of the data was read, and nothing was restored.
+    percent: u64,
+    error: String,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -66,6 +90,12 @@ struct MemberView {
     /// `None` if the node does not answer.
     role: Option<String>,
     version: String,
+    zone: String,
+    /// The URL of the node's console, if the node says so.
+    console: Option<String>,
+    /// Size of the tables and memtables, and of the log. `None` if the node does not answer or has no data.
+    data_bytes: Option<u64>,
+    log_bytes: Option<u64>,
     trouble: String,
     /// Records that the node does not have on its disk yet, and how long the primary has waited for its last answer. `None`
     /// if the primary does not know.
@@ -88,20 +118,10 @@ struct Requests {
     buckets: Histogram,
 }
 
-/// What can be restored.
-#[derive(Debug, Serialize)]
-pub(super) struct Backups {
-    repository: Option<String>,
-    #[serde(flatten)]
-    coverage: Coverage,
-    /// Gaps before this time are not listed.
-    gaps_since_us: u64,
-}
-
 impl Cluster {
     pub(super) fn new(node: Node) -> Self {
         let others = Channels::new(node.tls.clone());
-        Self { node, others, view: Cached::default(), backups: Cached::default() }
+        Self { node, others, view: Cached::default(), backups: Listing::default() }
     }
 
     /// Asks all members. Returns their client addresses and their answers, this node first.
@@ -138,9 +158,23 @@ impl Cluster {
         {
             return Arc::clone(view);
         }
-        let view = Arc::new(View::new(self.ask(u64::MAX).await));
+        let (diagnoses, consoles) = tokio::join!(self.ask(u64::MAX), self.consoles());
+        let mut view = View::new(diagnoses);
+        view.members.iter_mut().for_each(|m| m.console = consoles.get(&m.id).cloned());
+        let view = Arc::new(view);
         *cached = Some((Instant::now(), Arc::clone(&view)));
         view
+    }
+
+    /// Returns the URLs of the members' consoles, so that the page can offer them when this node fails.
+    async fn consoles(&self) -> BTreeMap<u64, String> {
+        let cluster = self.node.service.cluster();
+        let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
+        let members: Vec<_> = members.map(|m| (m.node.0, m.addr.clone())).collect();
+        let asked = members
+            .into_iter()
+            .map(|(id, addr)| async move { Some((id, self.node.addresses.of(&addr).await.url("http")?)) });
+        futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Returns what can be restored.
@@ -148,36 +182,13 @@ impl Cluster {
     /// # Errors
     /// The repository does not answer.
     pub(super) async fn backups(&self) -> Result<Arc<Backups>, Failure> {
-        let mut cached = self.backups.lock().await;
-        let now = Instant::now();
-        if let Some((at, backups)) = &*cached
-            && now - *at < BACKUPS_AGE
-        {
-            return Ok(Arc::clone(backups));
-        }
-        let gaps_since_us = now_us().saturating_sub(DAY_US);
-        let (repository, coverage) = match self.node.archive.repository() {
-            None => (None, Coverage::default()),
-            Some(r) => {
-                // The timeline of this node, and not that of a trial in the same repository.
-                let timeline = self.node.service.timeline().ok();
-                let coverage = match mainstay_backup::coverage_of(&r, timeline, CommitTs(gaps_since_us)).await {
-                    Ok(coverage) => coverage,
-                    // The first base backup creates the repository.
-                    Err(mainstay_backup::Error::NoRepository(_)) if !r.exists() => Coverage::default(),
-                    Err(e) => return Err(Failure::new(Code::Archive, Class::NotExecuted, e.to_string())),
-                };
-                (Some(r.url().to_owned()), coverage)
-            }
-        };
-        let backups = Arc::new(Backups { repository, coverage, gaps_since_us });
-        *cached = Some((now, Arc::clone(&backups)));
-        Ok(backups)
+        let newest_base_us = self.view().await.archive.as_ref().and_then(|a| a.newest_base_us);
+        self.backups.get(&self.node, newest_base_us).await
     }
 
-    /// Looks at the repository again when somebody asks, because it has changed.
-    pub(super) async fn forget_backups(&self) {
-        *self.backups.lock().await = None;
+    /// Lists the repository again at the next request, because it has changed.
+    pub(super) fn forget_backups(&self) {
+        self.backups.forget();
     }
 
     /// Returns a client for the calls that only the primary executes.
@@ -217,8 +228,31 @@ impl View {
             mode: best.mode.clone(),
             repository: best.archive.as_ref().map(|a| a.repository.clone()).filter(|r| !r.is_empty()),
             loss: lead.map(|s| [overview::primary_loss(s), overview::site_loss(s)].map(short)),
+            archive: lead.and_then(|s| s.archive.as_ref()).filter(|a| !a.repository.is_empty()).map(ArchiveView::new),
+            link_objective_ms: lead.map(|s| s.link_rpo_ms).filter(|ms| *ms > 0),
+            standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
             overview: Overview::new(&answers),
             members,
+        }
+    }
+}
+
+impl ArchiveView {
+    fn new(a: &ArchiveStatus) -> Self {
+        let known = |n: u64| (n > 0).then_some(n);
+        let is_usable = a.base_ts_us > 0 && !a.gone && !a.diverged;
+        let test = |t: &TestRestore| TestView {
+            ended_us: t.ended_us,
+            took_ms: t.took_ms,
+            percent: t.percent,
+            error: t.error.clone(),
+        };
+        Self {
+            rpo_ms: known(a.rpo_ms),
+            rto_ms: known(a.rto_ms),
+            newest_base_us: known(a.base_ts_us),
+            newest_restorable_us: is_usable.then(|| a.archived_ts_us.max(a.base_ts_us)),
+            test_restore: a.test_restore.as_ref().map(test),
         }
     }
 }
@@ -237,6 +271,7 @@ impl MemberView {
     fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&StatusResponse>) -> Self {
         let peer = lead.and_then(|l| l.peers.iter().find(|p| p.node_id == m.node_id));
         let status = diagnosis.and_then(|d| d.status.as_ref());
+        let storage = status.and_then(|s| s.storage.as_ref());
         let metrics = diagnosis.map_or("", |d| d.metrics.as_str());
         Self {
             id: m.node_id,
@@ -244,6 +279,10 @@ impl MemberView {
             part: m.part.clone(),
             role: status.map(|s| s.role.clone()),
             version: status.map(|s| s.version.clone()).unwrap_or_default(),
+            zone: m.zone.clone(),
+            console: None,
+            data_bytes: storage.map(|s| s.table_bytes.saturating_add(s.memtable_bytes)),
+            log_bytes: storage.map(|s| s.log_bytes),
             trouble: status.map(|s| s.trouble.clone()).unwrap_or_default(),
             lag_records: peer.map(|p| p.lag_records),
             lag_ms: peer.map(|p| p.lag_ms),

@@ -2,14 +2,28 @@
 "use strict";
 
 const VIEW_INTERVAL = 2000;
+const TREND_INTERVAL = 5000;
 const EVENTS_INTERVAL = 10000;
 const BACKUPS_INTERVAL = 60000;
-const LOAD_SAMPLES = 150;
+// A node that is frozen or cut off keeps its connections open, so only a timeout shows it.
+const VIEW_TIMEOUT = 5000;
+const READ_TIMEOUT = 30000;
 const EVENTS_SHOWN = 100;
 const CALLERS_SHOWN = 10;
+const BASES_SHOWN = 5;
+const KEYS_SHOWN = 20;
+const CHANGES_SHOWN = 50;
+const VALUE_BYTES_SHOWN = 65536;
+const MINUTE_US = 60e6;
 
 const $ = (id) => document.getElementById(id);
-const state = { view: null, answered: 0, load: [], roles: "", backups: null };
+const state = {
+  view: null, answered: 0, roles: "", events: [], backups: null, showsAllBases: false,
+  // The points of the charts, the time between two, and the time under the pointer.
+  points: [], step: 0, pointer: null,
+  // The requests for the pages of keys up to the one that is shown, and the request for the next one.
+  pages: [], nextPage: null,
+};
 
 function element(name, text, className) {
   const e = document.createElement(name);
@@ -17,6 +31,40 @@ function element(name, text, className) {
   if (className) e.className = className;
   return e;
 }
+
+function shape(name, attributes, ...children) {
+  const e = document.createElementNS("http://www.w3.org/2000/svg", name);
+  for (const [key, value] of Object.entries(attributes)) e.setAttribute(key, value);
+  e.append(...children);
+  return e;
+}
+
+// Returns a cell of a table, with a second line if there is a note.
+function cell(content, className = "", note = "") {
+  const td = element("td", undefined, className);
+  td.append(content, ...(note ? [element("span", note, "quiet")] : []));
+  return td;
+}
+
+function row(...cells) {
+  const tr = element("tr");
+  tr.append(...cells);
+  return tr;
+}
+
+function button(text, className, onclick) {
+  return Object.assign(element("button", text, className), { type: "button", onclick });
+}
+
+// Replaces the children of an element only if they differ, so that a selection or the focus survives an update.
+function fill(parent, children) {
+  const old = parent.childNodes;
+  if (old.length !== children.length) return parent.replaceChildren(...children);
+  children.forEach((child, i) => { if (!child.isEqualNode(old[i])) old[i].replaceWith(child); });
+}
+
+const setText = (id, text) => fill($(id), [document.createTextNode(text)]);
+const setRows = (id, rows) => fill($(id).tBodies[0], rows);
 
 class Refused extends Error {}
 // The node does not know whether the request was executed.
@@ -28,22 +76,31 @@ function visible(_key, value) {
   return value.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (c) => `\\u{${c.charCodeAt(0).toString(16)}}`);
 }
 
-async function request(path, method = "GET") {
-  const headers = method === "GET" ? {} : { "mainstay-console": "1" };
+// With `raw`, texts keep their control characters. That is for keys and values, whose exact bytes matter.
+async function request(path, { method = "GET", timeout = READ_TIMEOUT, raw = false } = {}) {
+  const headers = { "mainstay-console": "1" };
   const token = sessionStorage.getItem("token");
   if (token) headers.authorization = `Bearer ${token}`;
-  const response = await fetch(path, { method, headers });
+  const response = await fetch(path, { method, headers, signal: method === "GET" ? AbortSignal.timeout(timeout) : null });
   if (response.status === 401) {
     $("login").hidden = false;
-    $("verdict").hidden = $("content").hidden = true;
-    throw new Refused("this cluster needs a token");
+    $("verdict").hidden = $("content").hidden = $("sections").hidden = true;
+    throw Object.assign(new Refused("this cluster needs a token"), { status: 401 });
   }
   const text = await response.text();
-  if (response.ok) return JSON.parse(text, visible);
+  if (response.ok) return JSON.parse(text, raw ? undefined : visible);
   let message = text;
   try { message = JSON.parse(text, visible).error; } catch { /* The text itself is the message. */ }
-  throw new (response.status === 504 ? Unknown : Refused)(message.trim());
+  throw Object.assign(new (response.status === 504 ? Unknown : Refused)(message.trim()), { status: response.status });
 }
+
+const why = (e) => (e instanceof Refused ? e.message : "this node does not answer");
+
+// Quotes an argument for a shell.
+const quote = (text) => (/^[\w/:.,+@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
+// Names this cluster in a command, so that it cannot reach another one at the default address.
+const endpoints = () => `--endpoints ${quote(state.view.members.filter((m) => m.role).map((m) => m.addr).join())}`;
 
 // Numbers and times
 
@@ -56,10 +113,12 @@ function duration(ms) {
   return `${Math.floor(s / 86400)} days`;
 }
 
-function spell(latency) {
-  if (latency === null) return "–";
-  if (latency === Infinity) return "more than 8 s";
-  return latency < 10 ? `${latency.toFixed(1)} ms` : duration(latency);
+const count = (n, noun) => `${n.toLocaleString()} ${noun}${n === 1 ? "" : "s"}`;
+
+// Formats an objective or the label of an axis, in the largest unit that needs no long fraction.
+function span(ms) {
+  const [per, unit] = [[3600000, "h"], [60000, "min"]].find(([n]) => ms >= n && ms % n === 0) ?? (ms >= 1000 ? [1000, "s"] : [1, "ms"]);
+  return `${Number((ms / per).toFixed(3))} ${unit}`;
 }
 
 function size(bytes) {
@@ -83,48 +142,127 @@ function showVerdict(view) {
   const [survival, loss] = view.sentences;
   const [sentence, details] = survival.split(/ \((?=mode )/);
   const failures = (view.bounded_loss ?? view).survives_node_failures;
-  const level = failures === null ? "bad" : view.attention.length || failures === 0 ? "warning" : "good";
+  const isDown = failures === null && !view.standby_of;
+  const level = isDown ? "bad" : view.attention.length || failures === 0 ? "warning" : "good";
   $("verdict").className = level;
-  const title = sentence.replace(/\.$/, "") + ".";
-  if ($("survival").textContent !== title) $("survival").textContent = title;
-  $("state").textContent = [loss, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence)].join(" ");
-  $("attention").replaceChildren(...view.attention.map((text) => element("li", text)));
+  setText("survival", sentence.replace(/\.$/, "") + ".");
+  setText("state", [loss, ...view.zone_sentences, view.upgrade ?? ""].join(" "));
+  fill($("attention"), view.attention.map((text) => element("li", text)));
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
-  $("cluster").textContent = details ? details.replace(/\)\.?$/, "") : "";
-  $("failures").textContent = view.survives_node_failures ?? "–";
-  const [primary, all] = view.loss ?? ["unknown", "unknown"];
-  $("loss-primary").textContent = primary;
-  $("loss-all").textContent = all;
+  setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
+  $("next").hidden = !isDown;
+  if (isDown) showNextStep(view);
 }
 
-function behind(member) {
-  if (member.role === "primary") return "";
-  if (member.lag_records === null) return "–";
-  if (!member.lag_records && !member.lag_ms) return "0";
-  const records = `${member.lag_records.toLocaleString()} records`;
-  return member.lag_ms ? `${records}, ${duration(member.lag_ms)}` : records;
+// Says what an operator can do for a cluster without a primary.
+function showNextStep({ members, mode }) {
+  const voters = members.filter((m) => ["voter", "witness"].includes(m.part));
+  const gone = voters.filter((m) => !m.role);
+  const names = gone.map((m) => `node ${m.id} (${m.addr})`).join(" and ");
+  const its = gone.length === 1 ? "its" : "their";
+  const hasMajority = gone.length * 2 < voters.length;
+  let step = `Start ${names} again with ${its} data. The cluster then elects a primary by itself.`;
+  if (!voters.length) step = "This node has not joined a cluster yet. Start the other nodes, and check that it reaches their ports for peers.";
+  else if (!gone.length) step = "All voters answer, so an election should end within seconds. If it does not, check that the nodes reach each other on their ports for peers.";
+  else if (hasMajority && mode !== "async") step = `Wait a few seconds for the election. If it does not end, start ${names} again with ${its} data.`;
+  setText("next-step", `${step} “mainstay runbook no-primary” has the details.`);
+  $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length;
+  setText("last-resort", "Only if that data is gone forever, promote a remaining node. This can lose acknowledged writes:");
+  const destroyed = hasMajority ? "" : ` --destroyed ${gone.map((m) => m.id)}`;
+  setText("promote", `mainstay cluster promote --accept-loss${destroyed} ${endpoints()}`);
+}
+
+// Shows what a failure would cost now, each figure beside its objective.
+function showFacts(view) {
+  const { archive, bounded_loss: bound, predicted_restore_ms: predicted } = view;
+  const [primary, all] = view.loss ?? ["unknown", "unknown"];
+  const fact = (id, text, isMissed) => {
+    setText(id, text);
+    $(id).className = isMissed ? "bad-text" : "";
+  };
+  // Only the primary reports the objectives, and only with a repository.
+  const objective = (name, ms) => {
+    if (ms) return `${name} objective: ${span(ms)}`;
+    return archive ? `no ${name} objective` : view.loss ? "no repository" : "";
+  };
+  fact("failures", view.survives_node_failures ?? "–");
+  fact("loss-primary", primary);
+  const limit = bound && (bound.max_lag_ms ? span(bound.max_lag_ms) : size(bound.max_lag_bytes));
+  setText("bound", limit ? `bound: ${limit}` : "of the acknowledged writes");
+  fact("loss-all", all, archive?.rpo_ms && (all === "everything" || view.archive_lag_ms > archive.rpo_ms));
+  setText("rpo", objective("RPO", archive?.rpo_ms));
+  const unpredicted = archive && !archive.rto_ms ? "not measured" : view.loss && !archive ? "–" : "unknown";
+  fact("restore-time", predicted ? duration(predicted) : unpredicted, archive?.rto_ms && predicted > archive.rto_ms);
+  setText("rto", objective("RTO", archive?.rto_ms));
+}
+
+const isLoopback = (host) => /^(127\.[\d.]+|localhost|\[::1\])(:\d+)?$/.test(host);
+
+// Returns a link to the console of a member, or `null` if it has none that this browser could reach.
+function consoleLink(member, text) {
+  if (!/^https?:\/\/[\w.:[\]-]+$/.test(member.console ?? "")) return null;
+  // The loopback address of another machine would lead to this one.
+  if (isLoopback(member.console.split("//")[1]) && !isLoopback(member.addr)) return null;
+  return Object.assign(element("a", text), { href: member.console });
+}
+
+// Says that this node does not answer, and offers the nodes that did.
+function showOffline(error) {
+  const { view } = state;
+  const since = view ? ` The page shows the state of ${duration(Date.now() - state.answered)} ago.` : "";
+  const node = view ? `Node ${view.node}, which serves this page,` : "This node";
+  setText("connection", `${node} ${error instanceof Refused ? `answers: ${error.message}` : "does not answer"}.${since}`);
+  fill($("others"), (view?.members ?? []).filter((m) => m.id !== view.node && m.role).map((m) =>
+    consoleLink(m, `Open the console of node ${m.id}`) ??
+    element("span", `Node ${m.id} (${m.addr}) serves its console ${m.console ? "only on its own machine" : "at an unknown address"}.`)));
+  $("offline").hidden = error.status === 401;
+  document.body.classList.add("stale");
+  if (error.status !== 401) document.title = "(?) Mainstay";
+}
+
+function lagCell({ role, lag_records: records, lag_ms: ms }) {
+  if (role === "primary") return cell("");
+  if (records === null) return cell("–", "number");
+  if (!records && !ms) return cell(role ? "0" : "–", "number");
+  return cell(count(records, "record"), "number", ms ? duration(ms) : "");
 }
 
 function nodeRow(member) {
-  const row = element("tr");
-  const name = element("td", `${member.id}`);
-  name.append(element("span", member.addr, "quiet"));
-  const role = element("td", member.role ?? "does not answer", member.role ? "" : "bad-text");
-  if (["learner", "spare", "joining"].includes(member.part)) role.append(element("span", member.part, "quiet"));
+  const name = `node ${member.id}`;
+  const link = member.role && member.id !== state.view.node ? consoleLink(member, name) : null;
+  const part = ["learner", "spare", "joining"].includes(member.part) ? member.part : "";
+  const role = cell(member.role ?? "does not answer", member.role ? "" : "bad-text", part);
   if (member.trouble) role.append(element("span", member.trouble, "warning-text"));
-  const disk = element("td", "–", "number");
+  const data = member.data_bytes === null ? cell("–", "number") : cell(size(member.data_bytes), "number", `${size(member.log_bytes)} of log`);
+  let disk = cell("–", "number");
   if (member.disk_size_bytes && member.disk_free_bytes !== null) {
     const used = 1 - member.disk_free_bytes / member.disk_size_bytes;
-    disk.textContent = `${Math.ceil(used * 100)} %`;
-    if (used >= 0.9) disk.classList.add("bad-text");
-    disk.append(element("span", `${size(member.disk_free_bytes)} free`, "quiet"));
+    disk = cell(`${Math.ceil(used * 100)} %`, used >= 0.9 ? "number bad-text" : "number", `${size(member.disk_free_bytes)} free`);
   }
-  row.append(name, role, element("td", behind(member), "number"), disk);
-  return row;
+  return row(cell(link ?? name, "", member.addr), role, cell(member.zone || "–"), cell(member.version || "–"), lagCell(member), data, disk);
+}
+
+function linkRow(link) {
+  const known = (ms) => (ms === null ? "unknown" : duration(ms));
+  const note = link.state === "down" ? link.last_error : link.compared_keys === null ? "" : `${count(link.compared_keys, "key")} compared`;
+  const isLate = link.rpo_ms > (state.view.link_objective_ms ?? Infinity);
+  const lacks = link.rpo_records === 0 ? cell("nothing", "number")
+    : cell(known(link.rpo_ms), isLate ? "number bad-text" : "number", link.rpo_records ? count(link.rpo_records, "write") : "");
+  const conflicts = cell(link.conflicts.toLocaleString(), link.conflicts ? "number warning-text" : "number");
+  if (link.conflicts) conflicts.title = "“mainstay link conflicts” lists them";
+  return row(cell(link.name, "", link.addresses.join(", ")), cell(link.state, link.state === "down" ? "bad-text" : "", note),
+    lacks, cell(known(link.behind_ms), "number"), cell(link.copied.toLocaleString(), "number"), conflicts);
+}
+
+function showLinks({ links, link_objective_ms: objective }) {
+  $("links-section").hidden = !links?.links.length;
+  if (!links) return;
+  setText("links-note", `of cluster ${links.name}${objective ? `; RPO objective: ${span(objective)}` : ""}`);
+  setRows("links", links.links.map(linkRow));
 }
 
 function showNodes(members) {
-  $("nodes").tBodies[0].replaceChildren(...members.map(nodeRow));
+  setRows("nodes", members.map(nodeRow));
   const targets = members.filter((m) => m.role === "replica" && m.part === "voter").map((m) => `${m.id}`);
   $("switchover").hidden = !targets.length || !members.some((m) => m.role === "primary");
   // An open list must not change while somebody chooses.
@@ -133,42 +271,144 @@ function showNodes(members) {
   }
 }
 
-// The load is the difference between two views, so it starts when the page is opened.
+// Charts
 
-function measure(kind, view, before) {
-  let count = 0;
-  const buckets = new Map();
-  for (const member of view.members) {
-    const [now, old] = [member[kind], before.members.find((m) => m.id === member.id)?.[kind]];
-    // After a restart, a node counts from 0 again.
-    if (!old || !old.buckets.length || now.count < old.count) continue;
-    count += now.count - old.count;
-    now.buckets.forEach(([bound, n], i) => buckets.set(bound, (buckets.get(bound) ?? 0) + n - old.buckets[i][1]));
-  }
-  const seconds = (view.time_us - before.time_us) / 1e6;
-  const within = [...buckets].find(([, n]) => n >= count * 0.99);
-  return { rate: count / seconds, latency: count ? (within ? within[0] * 1000 : Infinity) : null };
+const rate = (n) => `${n.toLocaleString([], { maximumFractionDigits: n < 10 ? 1 : 0 })} per second`;
+const compact = (n) => n.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+const latency = (ms) => `≤ ${ms < 10 ? `${(Math.ceil(ms * 10) / 10).toFixed(1)} ms` : duration(Math.ceil(ms))}`;
+
+// Describes the charts. A series has a name, a color, and a function that returns its value at a point, if that is known.
+function charts() {
+  const load = (kind) => [{ name: "", color: 0, at: (p) => p[kind]?.per_second }];
+  const percentiles = (kind) => [["median", "p50_us"], ["p99", "p99_us"]]
+    .map(([name, field], color) => ({ name, color, at: (p) => (p[kind]?.[field] ?? NaN) / 1000 }));
+  const replicas = [...new Set(state.points.flatMap((p) => Object.keys(p.replica_lag_ms)))].sort((a, b) => a - b);
+  const lags = replicas.map((id, i) => ({ name: `node ${id}`, color: i % 4, at: (p) => p.replica_lag_ms[id] }));
+  const archive = [{ name: "", color: 0, at: (p) => p.archive_lag_ms }];
+  const { view } = state;
+  const hasNoArchive = view.standby_of || (view.loss && !view.archive);
+  return [
+    { id: "writes", series: load("writes"), format: rate, tick: compact, least: 10 },
+    { id: "latency", series: percentiles("writes"), format: latency, tick: span, least: 1, none: (p) => p.writes && "no writes" },
+    { id: "lag", series: lags, format: duration, tick: span, least: 10, none: () => view.members.length === 1 && !view.standby_of && "no replicas" },
+    { id: "reads", series: load("reads"), format: rate, tick: compact, least: 10 },
+    { id: "read-latency", series: percentiles("reads"), format: latency, tick: span, least: 1, none: (p) => p.reads && "no reads" },
+    { id: "archive", series: archive, format: duration, tick: span, least: 1000, objective: view.archive?.rpo_ms, none: () => hasNoArchive && "no archive" },
+  ];
 }
 
-function chart(svg, values) {
-  const known = values.filter((v) => v !== null && Number.isFinite(v));
-  const max = Math.max(1e-9, ...known) * 1.1;
-  svg.setAttribute("viewBox", `0 0 ${LOAD_SAMPLES - 1} 100`);
-  svg.setAttribute("preserveAspectRatio", "none");
-  const lines = [[]];
-  values.forEach((value, i) => {
-    if (value === null || !Number.isFinite(value)) return lines.push([]);
-    lines.at(-1).push(`${LOAD_SAMPLES - values.length + i},${(100 - (value / max) * 98).toFixed(1)}`);
+// Returns the changes of the primary. An event has the exact time, but is gone with its node. The points remain.
+function failovers() {
+  const all = state.events.filter((e) => e.event === "took_over").map((e) => ({ at: e.time_us, node: e.nodes[0], text: e.text }));
+  const led = state.points.filter((p) => p.primary !== null);
+  led.slice(1).forEach((p, i) => {
+    const isKnown = all.some((f) => f.node === p.primary && f.at > led[i].time_us - state.step && f.at < p.time_us + state.step);
+    if (p.epoch > led[i].epoch && !isKnown) all.push({ at: p.time_us, node: p.primary, text: `node ${p.primary} became the primary` });
   });
-  svg.replaceChildren(...lines.filter((l) => l.length).map((points) => {
-    const line = document.createElementNS("http://www.w3.org/2000/svg", "polyline");
-    line.setAttribute("points", points.length > 1 ? points.join(" ") : `${points[0]} ${points[0]}`);
-    return line;
+  return all.sort((a, b) => a.at - b.at);
+}
+
+// Returns a round number from `max` up, whose half is round, too.
+function axisEnd(max) {
+  const power = 10 ** Math.floor(Math.log10(max));
+  return [1, 2, 4, 6, 8, 10].map((n) => n * power).find((end) => end >= max);
+}
+
+// Splits a series where it is unknown, so that no line crosses a gap.
+function stretches(series) {
+  const all = [];
+  let last = -Infinity;
+  for (const point of state.points.filter((p) => Number.isFinite(series.at(p)))) {
+    if (point.time_us - last > state.step) all.push([]);
+    all.at(-1).push(point);
+    last = point.time_us;
+  }
+  return all;
+}
+
+function timeAxis(from, to, x, bottom) {
+  const minutes = [1, 2, 5, 10, 15, 30].find((n) => x(from + n * MINUTE_US) - x(from) >= 52) ?? 30;
+  const ticks = [];
+  for (let at = Math.ceil(from / minutes / MINUTE_US) * minutes * MINUTE_US; at <= to; at += minutes * MINUTE_US) {
+    const label = new Date(at / 1000).toLocaleTimeString([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit" });
+    ticks.push(shape("line", { x1: x(at), x2: x(at), y1: bottom, y2: bottom + 4 }),
+      shape("text", { x: x(at), y: bottom + 16, "text-anchor": "middle" }, label));
+  }
+  return ticks;
+}
+
+function drawChart(chart, [from, to], marks) {
+  const svg = $(`${chart.id}-chart`).querySelector("svg");
+  const { width, height } = svg.getBoundingClientRect();
+  const [left, right, top, bottom] = [46, width - 16, 14, height - 20];
+  if (right <= left) return;
+  const end = axisEnd(Math.max(chart.least, ...chart.series.flatMap((s) => state.points.map(s.at).filter(Number.isFinite))));
+  const x = (us) => left + ((us - from) / (to - from)) * (right - left);
+  const y = (value) => bottom - (value / end) * (bottom - top);
+  const level = (value) => shape("line", { x1: left, x2: right, y1: y(value), y2: y(value) });
+  const upright = (us, more = {}) => shape("line", { x1: x(us), x2: x(us), y1: top - 2, y2: bottom, ...more });
+  const grid = [0, end / 2, end].flatMap((value) =>
+    [level(value), shape("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, value ? chart.tick(value) : "0")]);
+  const lines = chart.series.flatMap((series) => stretches(series).map((stretch) => {
+    const points = [stretch[0], ...stretch].map((p) => `${x(p.time_us).toFixed(1)},${y(series.at(p)).toFixed(1)}`).join(" ");
+    return shape("polyline", { points, class: `series-${series.color}${stretch.length > 1 ? "" : " dot"}` });
   }));
+  const changes = marks.map((mark, i) => {
+    // Of two labels that would overlap, the later one stays.
+    const hasRoom = !marks[i + 1] || x(marks[i + 1].at) - x(mark.at) > 56;
+    const label = shape("text", { x: Math.min(x(mark.at), width - 28), y: top - 5, "text-anchor": "middle" }, hasRoom ? `→ node ${mark.node}` : "");
+    return shape("g", { class: "failover" }, shape("title", {}, `${time(mark.at)}: ${mark.text}`), upright(mark.at), label);
+  });
+  const objective = chart.objective && chart.objective <= end
+    ? [shape("g", { class: "objective" }, level(chart.objective), shape("text", { x: left + 2, y: y(chart.objective) - 3 }, "RPO objective"))] : [];
+  const pointer = state.pointer === null ? [] : [upright(state.pointer, { class: "pointer" })];
+  fill(svg, [...grid, ...timeAxis(from, to, x, bottom), ...objective, ...lines, ...changes, ...pointer]);
+  const point = (us) => {
+    if (us === state.pointer) return;
+    state.pointer = us;
+    showCharts();
+  };
+  svg.onpointerleave = () => point(null);
+  svg.onpointermove = (event) => {
+    const part = Math.min(1, Math.max(0, (event.clientX - svg.getBoundingClientRect().left - left) / (right - left)));
+    point(Math.round((from + part * (to - from)) / state.step) * state.step);
+  };
+}
+
+function showCharts() {
+  if (!state.view || !state.step) return;
+  const newest = state.points.at(-1);
+  const isCurrent = newest?.time_us > state.view.time_us - 4 * state.step;
+  const to = Math.max(state.view.time_us, newest?.time_us ?? 0);
+  const from = Math.max(to - 60 * MINUTE_US, Math.min(to - 2 * MINUTE_US, state.points[0]?.time_us ?? to));
+  state.points = state.points.filter((p) => p.time_us >= from);
+  const shown = state.pointer === null ? isCurrent && newest : state.points.find((p) => p.time_us === state.pointer);
+  setText("span", state.pointer === null ? `last ${Math.round((to - from) / MINUTE_US)} minutes` : `at ${time(state.pointer)}`);
+  const marks = failovers().filter((f) => f.at >= from && f.at <= to);
+  for (const chart of charts()) {
+    drawChart(chart, [from, to], marks);
+    const known = chart.series.filter((s) => shown && Number.isFinite(s.at(shown)));
+    const values = known.map((s) => element("span", `${s.name} ${chart.format(s.at(shown))}`.trim(), `series-${s.color}`));
+    const none = element("span", (shown && chart.none?.(shown)) || "unknown");
+    fill($(`${chart.id}-chart`).querySelector("span"), values.length ? values : [none]);
+  }
+  const recent = state.points.slice(-3);
+  const silent = state.view.members.filter((m) => m.role && recent.length === 3 && !recent.some((p) => p.nodes.includes(m.id)));
+  $("unreported").hidden = !silent.length;
+  setText("unreported", `The charts lack the samples of ${silent.map((m) => `node ${m.id}`).join(" and ")}. ` +
+    "A node that has just started or runs an older release has none.");
+}
+
+function showTrend({ points, step_us: step }) {
+  const all = new Map([...state.points, ...points].map((p) => [p.time_us, p]));
+  state.points = [...all.values()].sort((a, b) => a.time_us - b.time_us);
+  state.step = step;
+  showCharts();
 }
 
 // Lists the callers with the largest share of the requests and of the bytes.
 function showCallers(view, before) {
+  if (!before || view.time_us <= before.time_us) return;
   const seconds = (view.time_us - before.time_us) / 1e6;
   const rates = new Map();
   for (const member of view.members) {
@@ -188,96 +428,250 @@ function showCallers(view, before) {
   const busiest = [...rates].sort(([, a], [, b]) => share(b) - share(a)).slice(0, CALLERS_SHOWN);
   const number = (n, className = "") => element("td", Math.ceil(n).toLocaleString(), `number ${n ? className : ""}`);
   $("callers").hidden = !busiest.length;
-  $("callers").tBodies[0].replaceChildren(...busiest.map(([name, rate]) => {
-    const row = element("tr");
-    row.append(element("td", name), number(rate.requests), element("td", size(rate.bytes), "number"),
-      number(rate.delayed, "warning-text"), number(rate.refused, "bad-text"));
-    return row;
-  }));
-}
-
-function showLoad(view, before) {
-  if (!before || view.time_us <= before.time_us) return;
-  showCallers(view, before);
-  state.load.push({ writes: measure("writes", view, before), reads: measure("reads", view, before) });
-  state.load = state.load.slice(-LOAD_SAMPLES);
-  for (const kind of ["writes", "reads"]) {
-    const { rate, latency } = state.load.at(-1)[kind];
-    $(`${kind}-rate`).textContent = `${Math.round(rate).toLocaleString()} per second`;
-    $(`${kind}-latency`).textContent = spell(latency);
-    chart($(`${kind}-chart`), state.load.map((s) => s[kind].rate));
-    chart($(`${kind}-latency-chart`), state.load.map((s) => s[kind].latency));
-  }
+  setRows("callers", busiest.map(([name, used]) => row(cell(name), number(used.requests), cell(size(used.bytes), "number"),
+    number(used.delayed, "warning-text"), number(used.refused, "bad-text"))));
 }
 
 // Backups
 
-function showBackups(backups) {
-  state.backups = backups;
-  const { bases, window_us: range, gaps, repository } = backups;
-  $("backup-actions").hidden = !repository;
-  // SVG elements have no property for this attribute.
-  $("archive").toggleAttribute("hidden", !range);
-  $("window").textContent = range ? duration(Date.now() - range[0] / 1000) : "none";
-  $("window-from").textContent = range ? `since ${time(range[0])}` : "nothing can be restored";
-  if (!repository) {
-    $("backups").textContent = "No repository is configured. Start the nodes with --repository to back up every write.";
-    return;
-  }
-  const count = `${bases.length} base backup${bases.length === 1 ? "" : "s"}`;
-  $("backups").textContent = range
-    ? `${count} in ${repository}, the newest from ${time(bases.at(-1).ts)}. ${gaps.length ? "" : "The archive has no gaps in the last 24 hours."}`
-    : `There is no base backup in ${repository} yet.`;
-  $("gaps").replaceChildren(...gaps.map((g) =>
+// Returns the first and the last moment that can be restored. The primary knows a newer end than the last listing.
+function restoreWindow() {
+  const range = state.backups?.window_us;
+  return range ? [range[0], Math.max(range[1], state.view.archive?.newest_restorable_us ?? 0)] : null;
+}
+
+function testRestore(archive) {
+  if (!archive) return "";
+  const test = archive.test_restore;
+  if (!test) return "The primary knows of no test restore yet.";
+  if (test.error) return `The last test restore failed ${ago(test.ended_us)}: ${test.error}`;
+  if (test.percent >= 100) return `The last test restore succeeded ${ago(test.ended_us)}, in ${duration(test.took_ms)}.`;
+  return `The last test read ${test.percent} % of the data ${ago(test.ended_us)}, in ${duration(test.took_ms)}, and found no damage.`;
+}
+
+// Returns the summary of the backups, and the two lines of the restore window if there is none.
+function describeBackups(view, backups) {
+  if (view.standby_of && !backups?.repository) return [`This standby follows ${view.standby_of}, and takes no backups.`, "–", ""];
+  if (!backups) return ["Reading the repository…", "unknown", ""];
+  if (backups.error) return [`The repository cannot be read: ${backups.error}`, "unknown", "repository not read"];
+  const { repository, bases, gaps } = backups;
+  if (!repository && view.repository) return [`This node does not use ${view.repository}. The console of the primary lists the backups.`, "unknown", ""];
+  if (!repository && !view.loss) return ["This node knows no repository.", "unknown", ""];
+  const nothing = ["none", "nothing can be restored"];
+  if (!repository) return ["No repository is configured. Start the nodes with --repository to back up every write.", ...nothing];
+  if (!backups.window_us) return [`There is no base backup in ${repository} yet.`, ...nothing];
+  const whole = gaps.length ? "" : " The archive has no gaps in the last 24 hours.";
+  return [`${count(bases.length, "base backup")} in ${repository}.${whole}`];
+}
+
+function showBackups() {
+  const { view, backups } = state;
+  if (!view) return;
+  const range = restoreWindow();
+  const [summary, length, since] = describeBackups(view, backups);
+  setText("backups", summary);
+  setText("window", range ? duration((range[1] - range[0]) / 1000) : length);
+  setText("window-from", range ? `since ${time(range[0])}` : since);
+  setText("test-restore", testRestore(view.archive));
+  $("test-restore").className = view.archive?.test_restore?.error ? "bad-text" : "";
+  $("backup-actions").hidden = !view.archive && !range;
+  $("backup").hidden = !view.archive;
+  $("restorable").hidden = $("restore-form").hidden = !range;
+  if (!range) return;
+  const { bases, gaps, restore_points: points } = backups;
+  fill($("gaps"), gaps.map((g) =>
     element("li", `Gap: no restore is possible to a moment between ${time(g.from)} and ${time(g.to)}.`, "bad-text")));
-  if (range) drawArchive(range, bases, gaps);
+  const names = (base) => Object.keys(points ?? {}).filter((name) => points[name] === base.id).map((name) => `restore point ${name}`);
+  setRows("bases", bases.slice(state.showsAllBases ? 0 : -BASES_SHOWN).reverse().map((base) =>
+    row(cell(base.id, "", names(base).join(", ")), cell(time(base.ts)), cell(`${base.lsn}`, "number"), cell(size(base.bytes), "number"))));
+  $("all-bases").hidden = bases.length <= BASES_SHOWN;
+  setText("all-bases", state.showsAllBases ? "Show fewer" : `Show all ${bases.length}`);
+  drawArchive(range, bases, gaps);
+}
+
+function localTime(us) {
+  const at = new Date(us / 1000);
+  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
 }
 
 function drawArchive([from, to], bases, gaps) {
   const x = (us) => Math.min(1000, Math.max(0, ((us - from) / Math.max(1, to - from)) * 1000));
   const box = (start, end, className) => {
-    const r = document.createElementNS("http://www.w3.org/2000/svg", "rect");
     const width = Math.max(3, end - start);
-    const all = { x: Math.min(start, 1000 - width), y: 0, width, height: 10, class: className };
-    for (const [name, value] of Object.entries(all)) r.setAttribute(name, value);
-    return r;
+    return shape("rect", { x: Math.min(start, 1000 - width), y: 0, width, height: 10, class: className });
   };
   $("archive").setAttribute("viewBox", "0 0 1000 10");
   $("archive").setAttribute("preserveAspectRatio", "none");
-  $("archive").replaceChildren(box(0, 1000, "kept"), ...bases.map((b) => box(x(b.ts), x(b.ts), "base")),
-    ...gaps.map((g) => box(x(g.from), x(g.to), "gap")));
-  const local = (us) => new Date(us / 1000 - new Date().getTimezoneOffset() * 60000).toISOString().slice(0, 19);
-  [$("moment").min, $("moment").max] = [local(from), local(to)];
-  if (!$("moment").value) $("moment").value = local(to);
+  fill($("archive"), [box(0, 1000, "kept"), ...bases.map((b) => box(x(b.ts), x(b.ts), "base")),
+    ...gaps.map((g) => box(x(g.from), x(g.to), "gap"))]);
+  setText("archive-from", `restorable from ${time(from)}`);
+  setText("archive-to", `to ${time(to)}`);
+  if (!$("moment").value && document.activeElement !== $("moment")) $("moment").value = localTime(to);
 }
 
 function showCommand() {
-  const at = new Date($("moment").value);
-  const [from, to] = state.backups.window_us ?? [0, 0];
-  if (Number.isNaN(at.getTime()) || at < from / 1000 - 1000 || at > to / 1000 + 1000) {
-    return tell(`Choose a moment between ${time(from)} and ${time(to)}.`);
-  }
-  const quoted = state.backups.repository.replaceAll("'", "'\\''");
-  const moment = at.toISOString().replace(".000", "");
-  $("command-text").textContent =
-    `mainstay restore --repository '${quoted}' --data ./restored --to-time ${moment} --new-cluster`;
+  const chosen = new Date($("moment").value).getTime() * 1000;
+  const [from, to] = restoreWindow();
+  $("command").hidden = true;
+  if (!(chosen > from - 1e6 && chosen < to + 1e6)) return tell(`Choose a moment between ${time(from)} and ${time(to)}.`);
+  // The field has whole seconds, and the window does not.
+  const us = Math.min(to, Math.max(from, chosen));
+  const gap = state.backups.gaps.find((g) => us > g.from && us < g.to);
+  if (gap) return tell(`The archive has a gap there. Choose a moment before ${time(gap.from)} or after ${time(gap.to)}.`);
+  const fraction = us % 1e6 ? `.${`${us % 1e6}`.padStart(6, "0")}` : "";
+  const moment = `${new Date(us / 1000).toISOString().slice(0, 19)}${fraction}Z`;
+  setText("command-text", `mainstay restore --repository ${quote(state.backups.repository)} --data ./restored --to-time ${moment} --new-cluster`);
   $("command").hidden = false;
+}
+
+// Keys. The page reads them only when the user asks, and with the user's own rights.
+
+const hex = (byte) => byte.toString(16).padStart(2, "0");
+const encode = (bytes) => Array.from(bytes, (byte) => `%${hex(byte)}`).join("");
+
+// Returns the bytes of a key or a value, which a node sends as text or as base64.
+function bytesOf(item, name) {
+  if (name in item) return new TextEncoder().encode(item[name]);
+  return Uint8Array.from(atob(item[`${name}_base64`]), (c) => c.charCodeAt(0));
+}
+
+// Returns the text in some bytes, or `null` if they are not UTF-8. If they were cut, the last character may be incomplete.
+function textOf(bytes, isCut = false) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isCut });
+  } catch {
+    return null;
+  }
+}
+
+// Returns bytes for people. Escapes what is invisible, and what could change the text around it.
+function readable(bytes, { isCut = false, keepsLines = false } = {}) {
+  const escape = (c) => (keepsLines && "\n\t".includes(c) ? c : c === "\n" ? "\\n" : `\\u{${c.codePointAt(0).toString(16)}}`);
+  const text = textOf(bytes, isCut)?.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, escape) ??
+    Array.from(bytes, (b) => (b >= 32 && b < 127 && b !== 92 ? String.fromCharCode(b) : `\\x${hex(b)}`)).join("");
+  return isCut ? `${text}…` : text;
+}
+
+function undoCommand({ bytes, isPrefix }, lsn) {
+  const text = textOf(bytes);
+  // Other characters may not survive a clipboard and a terminal, and shells disagree about a quoted backslash.
+  const isPlain = text !== null && /^[\p{L}\p{N}\p{P}\p{S} ]*$/u.test(text) && !text.includes("\\");
+  const word = isPlain ? quote(text) : Array.from(bytes, hex).join("");
+  const keys = isPrefix ? `--prefix=${word}` : isPlain && text.startsWith("-") ? `-- ${word}` : word;
+  return `mainstay undo ${endpoints()} --to ${lsn}${isPlain ? "" : " --hex"} ${keys}`;
+}
+
+// Scans with the newest data if the cluster has a primary, and otherwise with the data of this node.
+async function scan(query) {
+  const isStale = !state.view.loss && !/(^|&)stale=/.test(query);
+  const page = await request(`v1/scan?${query}${isStale ? "&stale=true" : ""}`, { raw: true });
+  return { ...page, note: isStale || /(^|&)stale=/.test(query) ? " This is the data of this node, which may be old." : "" };
+}
+
+// Returns a function that tells whether no later call has been made, so that a slow response cannot replace a newer one.
+const turns = {};
+function takeTurn(name) {
+  const turn = (turns[name] = {});
+  return () => turns[name] === turn;
+}
+
+const keyButton = (bytes) => button(readable(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
+
+async function showKeys(pages) {
+  const isNewest = takeTurn("keys");
+  const page = await scan(pages.at(-1)).catch((error) => ({ error, entries: [] }));
+  if (!isNewest()) return;
+  state.pages = pages;
+  state.nextPage = page.next_page?.split("?")[1];
+  const found = page.entries.length ? `As of LSN ${page.lsn}.` : pages.length > 1 ? "There are no more keys." : "No key has this prefix.";
+  setText("keys-note", page.error ? `The keys cannot be read: ${why(page.error)}` : found + page.note);
+  $("keys").tBodies[0].replaceChildren(...page.entries.map((entry) =>
+    row(cell(keyButton(bytesOf(entry, "key"))), cell(`${entry.version}`, "number"))));
+  $("listing").hidden = false;
+  $("keys").hidden = !page.entries.length;
+  $("pages").hidden = pages.length === 1 && !state.nextPage;
+  $("previous-keys").disabled = pages.length === 1;
+  $("next-keys").disabled = !state.nextPage;
+}
+
+async function showValue(key, isNewest) {
+  // A scan, because a browser would treat the key `..` in a path as a directory.
+  const page = await scan(`prefix=${encode(key)}&end=${encode(key)}%00`).catch((error) => ({ error }));
+  if (!isNewest()) return;
+  if (page.error) return setText("value-note", `The value cannot be read: ${why(page.error)}`);
+  const [entry] = page.entries;
+  if (!entry) return setText("value-note", `The key does not exist now.${page.note}`);
+  const value = bytesOf(entry, "value");
+  const isCut = value.length > VALUE_BYTES_SHOWN;
+  const expiry = entry.expiry_us ? `, expires at ${time(entry.expiry_us)}` : "";
+  setText("value-note", `Version ${entry.version}, ${size(value.length)}${expiry}.${isCut ? ` The first ${size(VALUE_BYTES_SHOWN)} are shown.` : ""}${page.note}`);
+  setText("value", readable(value.subarray(0, VALUE_BYTES_SHOWN), { isCut, keepsLines: true }));
+  $("value").hidden = !value.length;
+}
+
+function changeRow(keys, change, completeSince) {
+  const what = cell(keys.isPrefix ? keyButton(bytesOf(change, "key")) : "");
+  if (change.change === "delete") {
+    what.append(element("span", "deleted", "bad-text"));
+  } else {
+    const value = bytesOf(change, "value");
+    what.append(value.length ? element("span", readable(value, { isCut: value.length < change.value_bytes }), "bytes") : element("span", "empty value", "quiet"));
+  }
+  const undo = button("Undo from here", "link", () => {
+    for (const other of $("history").tBodies[0].rows) other.className = other === tr ? "chosen" : "";
+    const whose = keys.isPrefix ? "all these keys back to their values" : "the key back to its value";
+    setText("undo-note", `This command sets ${whose} just before LSN ${change.lsn}. It asks before it writes.`);
+    setText("undo-text", undoCommand(keys, change.lsn - 1));
+    $("undo").hidden = false;
+    $("undo").scrollIntoView({ block: "nearest" });
+  });
+  // The moment before the change must still be in the history.
+  const canUndo = change.lsn > 1 && Number.isSafeInteger(change.lsn) && (completeSince === null || change.time_us > completeSince);
+  const tr = row(cell(change.time_us ? time(change.time_us) : "earlier"), cell(`${change.lsn}`, "number"), what, cell(canUndo ? undo : ""));
+  return tr;
+}
+
+async function showHistory(keys, isNewest) {
+  const query = `${keys.isPrefix ? "prefix" : "key"}=${encode(keys.bytes)}&limit=${CHANGES_SHOWN}`;
+  const found = await request(`v1/history?${query}`, { raw: true }).catch((error) => ({ error }));
+  if (!isNewest()) return;
+  const isOld = state.view.members.some((m) => m.role === "primary" && m.id !== state.view.node) && found.error?.status === 404;
+  if (found.error) return setText("history-note", `The history cannot be read: ${isOld ? "the primary runs an older release; use “mainstay history”" : why(found.error)}`);
+  const { changes, more, complete_since_us: since } = found;
+  $("history").tBodies[0].replaceChildren(...changes.map((change) => changeRow(keys, change, since)));
+  $("history").hidden = !changes.length;
+  const limit = more ? "“mainstay history” lists older changes." : since ? `Changes before ${time(since)} may be missing. A restore reaches further back.` : "";
+  setText("history-note", `${changes.length ? "" : "No changes were found. "}${limit}`);
+}
+
+// Shows the value and the history of a key, or the changes of all keys with a prefix.
+function showDetail(keys) {
+  const isNewest = takeTurn("detail");
+  const name = readable(keys.bytes);
+  setText("detail-title", keys.isPrefix ? `Changes of ${name ? `keys that start with ${name}` : "all keys"}` : name);
+  setText("value-note", "");
+  setText("value", "");
+  setRows("history", []);
+  setText("history-note", "Reading…");
+  $("value").hidden = $("undo").hidden = $("history").hidden = true;
+  $("detail").hidden = false;
+  $("detail-title").scrollIntoView({ block: "nearest" });
+  if (!keys.isPrefix) showValue(keys.bytes, isNewest);
+  if (state.view.loss) showHistory(keys, isNewest);
+  else setText("history-note", "Only a primary serves the history.");
 }
 
 // Events
 
 function showEvents({ events }) {
+  state.events = events;
   const failover = events.findLast((e) => e.event === "took_over");
   $("failover").textContent = failover ? `≤ ${duration(failover.interrupted_ms)}` : "–";
   $("failover-when").textContent = failover ? `without writes, ${ago(failover.time_us)}` : "none measured";
   $("no-events").hidden = events.length > 0;
-  $("events").tBodies[0].replaceChildren(...events.slice(-EVENTS_SHOWN).reverse().map((e) => {
-    const row = element("tr");
-    const when = element("td", time(e.time_us));
-    when.title = new Date(e.time_us / 1000).toISOString();
-    const className = { info: "", warning: "warning-text", error: "bad-text" }[e.level];
-    row.append(when, element("td", e.nodes.join(", "), "quiet"), element("td", e.text, className));
-    return row;
+  setRows("events", events.slice(-EVENTS_SHOWN).reverse().map((e) => {
+    const when = Object.assign(cell(time(e.time_us)), { title: new Date(e.time_us / 1000).toISOString() });
+    return row(when, cell(e.nodes.join(", "), "quiet"), cell(e.text, { warning: "warning-text", error: "bad-text" }[e.level]));
   }));
 }
 
@@ -303,17 +697,17 @@ function ask(question, yes) {
   });
 }
 
-async function act(button, path, started, done) {
-  button.disabled = true;
+async function act(trigger, path, started, done) {
+  trigger.disabled = true;
   tell(started);
   try {
-    tell(done(await request(path, "POST")));
+    tell(done(await request(path, { method: "POST" })));
   } catch (e) {
     const look = "Look at the events before you try again.";
     if (e instanceof Unknown) tell(`It is not known whether this was done: ${e.message}. ${look}`);
     else tell(e instanceof Refused ? `Not done: ${e.message}` : `The node did not answer. ${look}`);
   }
-  button.disabled = false;
+  trigger.disabled = false;
   await Promise.all([update(), updateEvents(), updateBackups()]);
 }
 
@@ -326,6 +720,27 @@ $("switch").onclick = async () => {
 $("backup").onclick = () =>
   act($("backup"), "v1/backups", "Taking a backup…", (r) => `The backup contains all writes up to LSN ${r.lsn}.`);
 $("restore").onclick = showCommand;
+$("archive").onclick = (event) => {
+  const [[from, to], { left, width }] = [restoreWindow(), $("archive").getBoundingClientRect()];
+  $("moment").value = localTime(from + ((event.clientX - left) / width) * (to - from));
+  showCommand();
+};
+$("all-bases").onclick = () => {
+  state.showsAllBases = !state.showsAllBases;
+  showBackups();
+};
+const prefix = () => new TextEncoder().encode($("prefix").value);
+$("find").onsubmit = (event) => {
+  event.preventDefault();
+  $("detail").hidden = true;
+  showKeys([`prefix=${encode(prefix())}&keys_only=true&limit=${KEYS_SHOWN}`]);
+};
+$("next-keys").onclick = () => showKeys([...state.pages, state.nextPage]);
+$("previous-keys").onclick = () => showKeys(state.pages.slice(0, -1));
+$("list-changes").onclick = () => {
+  $("listing").hidden = true;
+  showDetail({ bytes: prefix(), isPrefix: true });
+};
 $("login").onsubmit = (event) => {
   event.preventDefault();
   sessionStorage.setItem("token", $("token").value.trim());
@@ -337,43 +752,64 @@ $("login").onsubmit = (event) => {
 // Updates
 
 async function update() {
+  let view;
   try {
-    const view = await request("v1/cluster");
-    showVerdict(view);
-    showNodes(view.members);
-    showLoad(view, state.view);
-    state.view = view;
-    state.answered = Date.now();
-    $("content").hidden = false;
-    document.body.classList.remove("stale");
-    $("connection").textContent = "";
-    const roles = view.members.map((m) => m.role).join();
-    if (roles !== state.roles) updateEvents();
-    state.roles = roles;
+    view = await request("v1/cluster", { timeout: VIEW_TIMEOUT });
   } catch (e) {
-    document.body.classList.add("stale");
-    const since = state.answered ? `; this is the state of ${duration(Date.now() - state.answered)} ago` : "";
-    $("connection").textContent = e instanceof Refused ? e.message : `This node does not answer${since}`;
+    return showOffline(e);
   }
+  const before = state.view;
+  const wasOffline = !$("offline").hidden;
+  state.view = view;
+  state.answered = Date.now();
+  $("verdict").hidden = $("content").hidden = $("sections").hidden = false;
+  $("offline").hidden = $("login").hidden = true;
+  document.body.classList.remove("stale");
+  showVerdict(view);
+  showFacts(view);
+  showNodes(view.members);
+  showLinks(view);
+  showCallers(view, before);
+  showBackups();
+  showCharts();
+  const roles = view.members.map((m) => m.role).join();
+  if (roles !== state.roles) updateEvents();
+  state.roles = roles;
+  if (wasOffline) updateTrend("1h");
+  const hasNewBase = before && view.archive?.newest_base_us !== before.archive?.newest_base_us;
+  if (wasOffline || hasNewBase) updateBackups();
 }
 
 // These keep what they show if the node does not answer. `update` says so.
 const updateEvents = () => request("v1/events").then(showEvents, () => {});
-const updateBackups = () => request("v1/backups").then(showBackups, (e) => {
-  if (e instanceof Refused) $("backups").textContent = `The repository cannot be read: ${e.message}`;
-});
-const updateAll = () => Promise.all([update(), updateEvents(), updateBackups()]);
+const updateTrend = (since) => request(`v1/trend?since=${since}`).then(showTrend, () => {});
+async function updateBackups() {
+  const isNewest = takeTurn("backups");
+  const backups = await request("v1/backups").catch((e) => (e instanceof Refused && e.status !== 401 ? { error: e.message } : state.backups));
+  if (!isNewest()) return;
+  state.backups = backups;
+  showBackups();
+}
+const updateAll = () => Promise.all([update(), updateTrend("1h"), updateEvents(), updateBackups()]);
 
 function repeat(work, interval) {
   const next = async () => {
-    if (!document.hidden) await work();
-    setTimeout(next, interval);
+    try {
+      // Each request without a valid token would be an entry in the audit log.
+      if (!document.hidden && $("login").hidden) await work();
+    } finally {
+      setTimeout(next, interval);
+    }
   };
   setTimeout(next, interval);
 }
 
 updateAll();
 repeat(update, VIEW_INTERVAL);
+repeat(() => updateTrend("30s"), TREND_INTERVAL);
+// The node may have copied older samples from other nodes since.
+repeat(() => updateTrend("1h"), 12 * TREND_INTERVAL);
 repeat(updateEvents, EVENTS_INTERVAL);
 repeat(updateBackups, BACKUPS_INTERVAL);
+window.addEventListener("resize", showCharts);
 document.addEventListener("visibilitychange", () => { if (!document.hidden) updateAll(); });

@@ -1,10 +1,12 @@
 //! The console: a page that shows the whole cluster, and the JSON that it reads.
 //!
-//! Every node can show the cluster, because it asks the other members over their peer ports. The page is part of the
+//! Every node can show the cluster, because it asks the other members over their ports for clients. The page is part of the
 //! binary and loads nothing from elsewhere.
 
+mod backups;
 mod cluster;
 mod health;
+mod trend;
 
 use std::sync::Arc;
 
@@ -26,6 +28,7 @@ use crate::protocols::http::query::Query;
 use crate::protocols::http::same_site::only_console;
 use crate::service::{Class, Code, Failure};
 use cluster::Cluster;
+pub(crate) use trend::Trend;
 
 /// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -49,7 +52,7 @@ async fn metrics(State(node): State<Node>) -> Response {
 }
 
 /// Returns the page and its requests.
-pub(crate) fn router(node: Node) -> Router {
+pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
     let file = |kind: &'static str, text: &'static str| {
         get(move || async move {
             let headers = [
@@ -63,6 +66,7 @@ pub(crate) fn router(node: Node) -> Router {
     };
     Router::new()
         .route("/v1/cluster", get(cluster))
+        .route("/v1/trend", get(last_hour).with_state(trend))
         .route("/v1/events", get(events))
         .route("/v1/backups", get(backups).post(create_backup))
         .route("/v1/switchover", post(switch_over))
@@ -84,6 +88,17 @@ fn json(body: &impl Serialize) -> Response {
 
 async fn cluster(State(cluster): State<Arc<Cluster>>) -> Response {
     json(&*cluster.view().await)
+}
+
+/// Returns the load and the lag of the cluster, by default for the last hour.
+async fn last_hour(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Failure> {
+    #[derive(Serialize)]
+    struct Points {
+        step_us: u64,
+        points: Vec<trend::Point>,
+    }
+    let since = Query::new(&uri, &["since"])?.moment("since")?;
+    Ok(json(&Points { step_us: trend::STEP_US, points: trend.points(since.unwrap_or(0)) }))
 }
 
 /// Returns the events of all reachable nodes, by default those of the last 24 hours.
@@ -123,7 +138,7 @@ async fn create_backup(State(cluster): State<Arc<Cluster>>) -> Result<Response, 
     while let Some(message) = progress.message().await.map_err(failed)? {
         last = Some(message);
     }
-    cluster.forget_backups().await;
+    cluster.forget_backups();
     let last = last.filter(|m| !m.base_id.is_empty());
     let last = last.ok_or_else(|| {
         Failure::new(Code::Archive, Class::Indeterminate, "the node ended the backup without confirming it")

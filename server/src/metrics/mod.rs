@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mainstay_engine::log::SyncLatency;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::Driver;
 use prometheus_client::encoding::{EncodeLabelSet, LabelSetEncoder, prometheus_text};
@@ -107,6 +108,11 @@ impl Metrics {
             count.inc();
             duration.record(took);
         }
+    }
+
+    /// Returns the durations of all successful requests of a kind since the start of the node.
+    pub(crate) fn durations(&self, request: Request) -> SyncLatency {
+        self.succeeded.get(request as usize).map(|(_, timer)| timer.read()).unwrap_or_default()
     }
 
     /// Measures how long a record takes to each stage of its commit, until `end` is canceled. Follows a few records a

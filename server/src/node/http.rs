@@ -13,7 +13,7 @@ use axum::serve::IncomingStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::Gate;
-use crate::console;
+use crate::console::{self, Trend};
 use crate::net::{AcceptedStream, Connection, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::forward::Forwarder;
@@ -66,10 +66,10 @@ impl Connected<IncomingStream<'_, Listener>> for Connection {
 }
 
 /// Returns everything that the port serves, with the checks of its callers.
-pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate) -> Router {
+pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate, trend: Arc<Trend>) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
-    let guarded = http::router(forwarder).merge(console::router(node.clone()));
+    let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));
     // Programs may use any name of the node for monitoring, because it shows no keys and changes nothing.
     console::monitoring(node.clone())
         .merge(guarded.layer(from_fn_with_state(node, same_site::check)))

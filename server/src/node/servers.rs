@@ -26,6 +26,7 @@ use super::ports::{Listeners, PORTS};
 use crate::access::{Accounts, Gate};
 use crate::admin::Node;
 use crate::config::Config;
+use crate::console::Trend;
 use crate::net::{AddressBook, Listener, MESSAGE_BYTES_MAX, connections_max, trace};
 use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
@@ -53,6 +54,7 @@ pub(super) struct Servers {
     client_connections: usize,
     limits: Limits,
     web: Router,
+    trend: Arc<Trend>,
     etcd: Etcd,
     etcd_services: Router,
     copy_rate: u64,
@@ -68,7 +70,8 @@ impl Servers {
         let client_connections = connections_max(reserved, config.memory_limit);
         let limits = Limits::new(service.arrivals(), client_connections, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));
-        let web = http::router(&forwarder, gate.clone());
+        let trend = Trend::new(node.clone());
+        let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
         let etcd = Etcd::new(node.clone(), gate.clone(), forwarder, config.memory_limit, end.clone());
         Self {
@@ -83,6 +86,7 @@ impl Servers {
             client_connections,
             limits,
             web,
+            trend,
             etcd,
         }
     }
@@ -124,6 +128,7 @@ impl Servers {
         let routes = routes
             .into_axum_router()
             .merge(forward::router(node.clone(), routers))
+            .merge(self.trend.router())
             .layer(from_fn_with_state(self.gate.clone(), guard::check))
             .layer(from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check));
         let serving = serve(for_clients().add_routes(routes.into()), listener, end.clone());
@@ -140,7 +145,9 @@ impl Servers {
     }
 
     pub(super) fn http(&self, listener: Listener) -> Serving {
-        Ok(http::serve(self.web.clone(), listener, self.end.clone()).boxed())
+        let serving = http::serve(self.web.clone(), listener, self.end.clone());
+        let recording = Arc::clone(&self.trend).record(self.end.clone());
+        Ok(futures::future::join(serving, recording).map(drop).boxed())
     }
 
     pub(super) fn etcd(&self, listener: Listener) -> Serving {

@@ -17,6 +17,7 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Status;
 
+use super::http::same_site::CONSOLE_HEADER;
 use super::native::status;
 use crate::access::{Action, Caller, Gate, Login, unauthenticated};
 use crate::format::text::unbase64;
@@ -24,8 +25,18 @@ use crate::net::Connection;
 use crate::service::{Code, Failure};
 
 /// The HTTP paths that an entry can contain. What follows the last one is a key.
-const PATHS: [&str; 8] =
-    ["/metrics", "/v1/cluster", "/v1/events", "/v1/backups", "/v1/switchover", "/v1/scan", "/v1/batch", "/v1/kv/"];
+const PATHS: [&str; 10] = [
+    "/metrics",
+    "/v1/cluster",
+    "/v1/trend",
+    "/v1/events",
+    "/v1/backups",
+    "/v1/switchover",
+    "/v1/scan",
+    "/v1/history",
+    "/v1/batch",
+    "/v1/kv/",
+];
 
 /// The paths of all gRPC calls.
 static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
@@ -63,7 +74,7 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         "/mainstay.v1.Links/ListLinks" => Action::Observe,
         // The page itself contains no data. It asks for a token if the requests below need one.
         "/" | "/console.css" | "/console.js" if reads => return None,
-        "/v1/cluster" | "/v1/events" | "/v1/backups" if reads => Action::Observe,
+        "/v1/cluster" | "/v1/trend" | "/v1/events" | "/v1/backups" if reads => Action::Observe,
         "/v1/backups" => Action::Backup,
         "/metrics" | "/mainstay.v1.Admin/Status" | "/mainstay.v1.Admin/Diagnose" => Action::Observe,
         "/mainstay.v1.Kv/Get" | "/mainstay.v1.Kv/Scan" | "/mainstay.v1.Kv/Watch" | "/mainstay.v1.Kv/History" => {
@@ -72,7 +83,7 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         // The handler accepts only nodes, and then checks the request in it like any other.
         super::forward::PATH => Action::Observe,
         // The handlers also check the keys.
-        "/v1/scan" => Action::Read,
+        "/v1/scan" | "/v1/history" => Action::Read,
         "/v1/batch" => Action::Write,
         _ if path.starts_with("/v1/kv/") => {
             if reads {
@@ -109,6 +120,8 @@ pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -
     let caller = match gate.enter(login, connection, route, action) {
         Ok(caller) => caller,
         Err(failure) if is_grpc => return status(failure).into_http(),
+        // The console has its own form for a token.
+        Err(failure) if request.headers().contains_key(CONSOLE_HEADER) => return failure.into_response(),
         Err(failure) => return refuse(&failure),
     };
     request.extensions_mut().insert(caller.clone());

@@ -182,6 +182,9 @@ async fn roles_and_prefixes_limit_every_way_in() {
     {
         assert_eq!(http(&place, path, Some(token)).await, code, "{path}");
     }
+    for (query, code) in [("key=app/1", 200), ("prefix=app/", 200), ("key=secret", 403), ("prefix=", 403), ("", 400)] {
+        assert_eq!(http(&place, &format!("/v1/history?{query}"), Some(token)).await, code, "{query}");
+    }
     assert_eq!(place.admin.get("secret").await.unwrap().unwrap().value, b"2");
 
     let monitor = place.user("prometheus", "monitor", &[]).await;
@@ -194,6 +197,9 @@ async fn roles_and_prefixes_limit_every_way_in() {
         ("/metrics", None, 401),
         ("/metrics", Some("wrong"), 401),
         ("/metrics", Some(token), 200),
+        ("/v1/trend", None, 401),
+        ("/v1/trend", Some(token), 200),
+        ("/v1/history?key=app/1", Some(token), 403),
         ("/no-such-page", None, 401),
         ("/no-such-page", Some(token), 403),
     ] {

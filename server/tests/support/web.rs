@@ -164,7 +164,7 @@ impl Browser {
 
     /// Waits until the text of an element contains `expected`.
     pub async fn until_text(&self, selector: &str, expected: &str) -> String {
-        let read = || async { self.value(&format!("document.querySelector('{selector}').textContent")) };
+        let read = || async { self.value(&format!("document.querySelector('{selector}')?.textContent")) };
         let what = format!("{expected:?} in {selector}");
         let text = until(&what, read, |text| text.as_str().is_some_and(|t| t.contains(expected))).await;
         text.as_str().unwrap().to_owned()

@@ -3,6 +3,7 @@
 mod batch;
 pub(crate) mod failure;
 mod forward;
+mod history;
 mod kv;
 pub(crate) mod query;
 pub(crate) mod same_site;
@@ -27,6 +28,7 @@ pub(crate) fn router(forwarder: &Arc<Forwarder>) -> Router {
     Router::new()
         .route("/v1/kv/{*key}", get(kv::read).put(kv::put).delete(kv::delete).post(kv::increment))
         .route(scan::PATH, get(scan::scan))
+        .route("/v1/history", get(history::history))
         .route("/v1/batch", post(batch::batch))
         .route_layer(axum::middleware::from_fn(super::metered::http))
         .route_layer(from_fn_with_state(Arc::clone(forwarder), forward::to_primary))

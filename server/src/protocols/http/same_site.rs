@@ -16,8 +16,8 @@ use super::failure::refuse;
 use crate::admin::Node;
 use crate::service::Code;
 
-/// The header that the console sends with each change.
-const CONSOLE_HEADER: &str = "mainstay-console";
+/// The header that the console sends with each request. A change needs it.
+pub(crate) const CONSOLE_HEADER: &str = "mainstay-console";
 /// Endings of names that nobody can register on the internet.
 const PRIVATE_ENDINGS: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
 

@@ -112,7 +112,7 @@ fn entry(entry: &Entry, keys_only: bool) -> Value {
 }
 
 /// Returns a field with text, or with base64 if the bytes are not text. JSON needs six bytes for a control character.
-fn field(name: &str, bytes: &[u8]) -> (String, Value) {
+pub(super) fn field(name: &str, bytes: &[u8]) -> (String, Value) {
     match str::from_utf8(bytes) {
         Ok(text) if bytes.iter().all(|b| *b >= b' ' || b.is_ascii_whitespace()) => (name.to_owned(), text.into()),
         _ => (format!("{name}_base64"), base64(bytes).into()),

@@ -1,0 +1,56 @@
+//! `GET /v1/history`: the changes of a key, or of all keys with a prefix, from new to old.
+
+use axum::Extension;
+use axum::extract::{ConnectInfo, State};
+use axum::http::Uri;
+use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::response::{IntoResponse, Response};
+use mainstay_engine::CommitTs;
+use serde_json::{Map, Value, json};
+
+use super::query::Query;
+use super::scan::field;
+use crate::access::{Action, Caller, Keys};
+use crate::admin::Node;
+use crate::net::Connection;
+use crate::service::{Class, Code, Failure, KeyChange, prefix_end};
+
+/// Default and maximum number of changes in a response.
+const CHANGES: u32 = 100;
+const CHANGES_MAX: u32 = 1000;
+
+pub(super) async fn history(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    ConnectInfo(connection): ConnectInfo<Connection>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    let query = Query::new(&uri, &["key", "prefix", "limit"])?;
+    let (start, end) = match (query.bytes("key"), query.bytes("prefix")) {
+        (Some(key), None) => (key, [key, &[0]].concat()),
+        (None, Some(prefix)) => (prefix, prefix_end(prefix)),
+        _ => return Err(Failure::bad("the history needs either key or prefix; an empty prefix means all keys")),
+    };
+    let limit = query.number("limit")?.unwrap_or(CHANGES);
+    if !(1..=CHANGES_MAX).contains(&limit) {
+        return Err(Failure::new(Code::Limit, Class::NeverRetry, format!("limit must be between 1 and {CHANGES_MAX}")));
+    }
+    caller.authorize(Action::Read, [Keys::Range(start, &end)])?;
+    let found = node.service.history(start, &end, CommitTs(0), limit).await?;
+    let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
+    answer["changes"] = found.changes.iter().map(change).collect();
+    let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, node.service.answers().send(format!("{answer}\n").into(), &connection)).into_response())
+}
+
+fn change(c: &KeyChange) -> Value {
+    let kind = if c.value.is_some() { "put" } else { "delete" };
+    let mut fields = Map::from_iter([field("key", &c.key)]);
+    fields.insert("lsn".to_owned(), c.lsn.0.into());
+    fields.insert("time_us".to_owned(), c.ts.map(|ts| ts.0).into());
+    fields.insert("change".to_owned(), kind.into());
+    if let Some(value) = &c.value {
+        fields.extend([field("value", value), ("value_bytes".to_owned(), c.value_bytes.into())]);
+    }
+    fields.into()
+}
