@@ -144,9 +144,10 @@ function showVerdict(view) {
   const failures = (view.bounded_loss ?? view).survives_node_failures;
   const isDown = failures === null && !view.standby_of;
   const level = isDown ? "bad" : view.attention.length || failures === 0 ? "warning" : "good";
-  $("verdict").className = level;
+  // A standby cannot vouch for the cluster that it follows.
+  $("verdict").className = view.standby_of && level === "good" ? "" : level;
   setText("survival", sentence.replace(/\.$/, "") + ".");
-  setText("state", [loss, ...view.zone_sentences, view.upgrade ?? ""].join(" "));
+  setText("state", [loss, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
   fill($("attention"), view.attention.map((text) => element("li", text)));
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
@@ -161,12 +162,12 @@ function showNextStep({ members, mode }) {
   const names = gone.map((m) => `node ${m.id} (${m.addr})`).join(" and ");
   const its = gone.length === 1 ? "its" : "their";
   const hasMajority = gone.length * 2 < voters.length;
-  let step = `Start ${names} again with ${its} data. The cluster then elects a primary by itself.`;
+  let step = `Start ${names} again with ${its} data. The cluster then elects a primary by itself. If ${gone.length === 1 ? "it runs" : "they run"} already, check the network.`;
   if (!voters.length) step = "This node has not joined a cluster yet. Start the other nodes, and check that it reaches their ports for peers.";
   else if (!gone.length) step = "All voters answer, so an election should end within seconds. If it does not, check that the nodes reach each other on their ports for peers.";
   else if (hasMajority && mode !== "async") step = `Wait a few seconds for the election. If it does not end, start ${names} again with ${its} data.`;
   setText("next-step", `${step} “mainstay runbook no-primary” has the details.`);
-  $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length;
+  $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length || (hasMajority && mode === "quorum");
   setText("last-resort", "Only if that data is gone forever, promote a remaining node. This can lose acknowledged writes:");
   const destroyed = hasMajority ? "" : ` --destroyed ${gone.map((m) => m.id)}`;
   setText("promote", `mainstay cluster promote --accept-loss${destroyed} ${endpoints()}`);
@@ -175,7 +176,7 @@ function showNextStep({ members, mode }) {
 // Shows what a failure would cost now, each figure beside its objective.
 function showFacts(view) {
   const { archive, bounded_loss: bound, predicted_restore_ms: predicted } = view;
-  const [primary, all] = view.loss ?? ["unknown", "unknown"];
+  const [primary, all] = view.loss?.map((text) => text.replace(/^the /, "")) ?? ["unknown", "unknown"];
   const fact = (id, text, isMissed) => {
     setText(id, text);
     $(id).className = isMissed ? "bad-text" : "";
@@ -188,7 +189,7 @@ function showFacts(view) {
   fact("failures", view.survives_node_failures ?? "–");
   fact("loss-primary", primary);
   const limit = bound && (bound.max_lag_ms ? span(bound.max_lag_ms) : size(bound.max_lag_bytes));
-  setText("bound", limit ? `bound: ${limit}` : "of the acknowledged writes");
+  setText("bound", limit ? `bound: ${limit}` : "of acknowledged writes");
   fact("loss-all", all, archive?.rpo_ms && (all === "everything" || view.archive_lag_ms > archive.rpo_ms));
   setText("rpo", objective("RPO", archive?.rpo_ms));
   const unpredicted = archive && !archive.rto_ms ? "not measured" : view.loss && !archive ? "–" : "unknown";
@@ -283,17 +284,17 @@ function charts() {
   const percentiles = (kind) => [["median", "p50_us"], ["p99", "p99_us"]]
     .map(([name, field], color) => ({ name, color, at: (p) => (p[kind]?.[field] ?? NaN) / 1000 }));
   const replicas = [...new Set(state.points.flatMap((p) => Object.keys(p.replica_lag_ms)))].sort((a, b) => a - b);
-  const lags = replicas.map((id, i) => ({ name: `node ${id}`, color: i % 4, at: (p) => p.replica_lag_ms[id] }));
+  const lags = replicas.map((id, i) => ({ name: `node ${id}:`, color: i % 4, at: (p) => p.replica_lag_ms[id] }));
   const archive = [{ name: "", color: 0, at: (p) => p.archive_lag_ms }];
   const { view } = state;
-  const hasNoArchive = view.standby_of || (view.loss && !view.archive);
+  const whyNoArchive = view.standby_of ? "a standby does not archive" : view.loss && !view.archive && "no repository";
   return [
     { id: "writes", series: load("writes"), format: rate, tick: compact, least: 10 },
     { id: "latency", series: percentiles("writes"), format: latency, tick: span, least: 1, none: (p) => p.writes && "no writes" },
     { id: "lag", series: lags, format: duration, tick: span, least: 10, none: () => view.members.length === 1 && !view.standby_of && "no replicas" },
     { id: "reads", series: load("reads"), format: rate, tick: compact, least: 10 },
     { id: "read-latency", series: percentiles("reads"), format: latency, tick: span, least: 1, none: (p) => p.reads && "no reads" },
-    { id: "archive", series: archive, format: duration, tick: span, least: 1000, objective: view.archive?.rpo_ms, none: () => hasNoArchive && "no archive" },
+    { id: "archive", series: archive, format: duration, tick: span, least: 1000, objective: view.archive?.rpo_ms, none: () => whyNoArchive },
   ];
 }
 
@@ -340,7 +341,7 @@ function timeAxis(from, to, x, bottom) {
 function drawChart(chart, [from, to], marks) {
   const svg = $(`${chart.id}-chart`).querySelector("svg");
   const { width, height } = svg.getBoundingClientRect();
-  const [left, right, top, bottom] = [46, width - 16, 14, height - 20];
+  const [left, right, top, bottom] = [50, width - 16, 14, height - 20];
   if (right <= left) return;
   const end = axisEnd(Math.max(chart.least, ...chart.series.flatMap((s) => state.points.map(s.at).filter(Number.isFinite))));
   const x = (us) => left + ((us - from) / (to - from)) * (right - left);
@@ -451,7 +452,6 @@ function testRestore(archive) {
 
 // Returns the summary of the backups, and the two lines of the restore window if there is none.
 function describeBackups(view, backups) {
-  if (view.standby_of && !backups?.repository) return [`This standby follows ${view.standby_of}, and takes no backups.`, "–", ""];
   if (!backups) return ["Reading the repository…", "unknown", ""];
   if (backups.error) return [`The repository cannot be read: ${backups.error}`, "unknown", "repository not read"];
   const { repository, bases, gaps } = backups;
@@ -461,7 +461,7 @@ function describeBackups(view, backups) {
   if (!repository) return ["No repository is configured. Start the nodes with --repository to back up every write.", ...nothing];
   if (!backups.window_us) return [`There is no base backup in ${repository} yet.`, ...nothing];
   const whole = gaps.length ? "" : " The archive has no gaps in the last 24 hours.";
-  return [`${count(bases.length, "base backup")} in ${repository}.${whole}`];
+  return [`${count(bases.length, "base backup")} in ${repository}.${backups.isOld ? " The repository is slow to answer, so this list may be old." : whole}`];
 }
 
 function showBackups() {
@@ -761,6 +761,8 @@ async function update() {
   const before = state.view;
   const wasOffline = !$("offline").hidden;
   state.view = view;
+  // Another cluster may have got this address.
+  if (before?.cluster && before.cluster !== view.cluster) state.points = [];
   state.answered = Date.now();
   $("verdict").hidden = $("content").hidden = $("sections").hidden = false;
   $("offline").hidden = $("login").hidden = true;
@@ -785,7 +787,11 @@ const updateEvents = () => request("v1/events").then(showEvents, () => {});
 const updateTrend = (since) => request(`v1/trend?since=${since}`).then(showTrend, () => {});
 async function updateBackups() {
   const isNewest = takeTurn("backups");
-  const backups = await request("v1/backups").catch((e) => (e instanceof Refused && e.status !== 401 ? { error: e.message } : state.backups));
+  const backups = await request("v1/backups").catch((e) => {
+    if (!(e instanceof Refused) || e.status === 401) return state.backups;
+    // The node is still listing the repository.
+    return e.status === 503 && state.backups?.window_us ? { ...state.backups, isOld: true } : { error: e.message };
+  });
   if (!isNewest()) return;
   state.backups = backups;
   showBackups();
@@ -811,5 +817,7 @@ repeat(() => updateTrend("30s"), TREND_INTERVAL);
 repeat(() => updateTrend("1h"), 12 * TREND_INTERVAL);
 repeat(updateEvents, EVENTS_INTERVAL);
 repeat(updateBackups, BACKUPS_INTERVAL);
+// The node keeps failures for a while, too, so this costs no request to the repository.
+repeat(() => (state.backups?.error || state.backups?.isOld) && updateBackups(), EVENTS_INTERVAL);
 window.addEventListener("resize", showCharts);
 document.addEventListener("visibilitychange", () => { if (!document.hidden) updateAll(); });
