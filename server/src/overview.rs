@@ -47,6 +47,9 @@ pub struct Overview {
     pub(crate) test_restore: Option<String>,
     /// Predicted time to restore everything from the repository. Only known with an objective.
     pub(crate) predicted_restore_ms: Option<u64>,
+    /// The objectives `recovery.rpo` and `recovery.rto`, if they are set.
+    rpo_objective_ms: Option<u64>,
+    rto_objective_ms: Option<u64>,
     pub(crate) sentences: [String; 2],
     /// The RPO and the RTO compared with their objectives. Empty without a primary or a repository.
     #[serde(skip)]
@@ -155,6 +158,8 @@ impl Overview {
             test_restore_ok: archive.and_then(|a| a.test_restore.as_ref()).map(|t| t.error.is_empty()),
             test_restore: test_restore(lead),
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
+            rpo_objective_ms: archive.map(|a| a.rpo_ms).filter(|ms| *ms > 0),
+            rto_objective_ms: archive.map(|a| a.rto_ms).filter(|ms| *ms > 0),
             sentences: [survival(lead), loss(lead)],
             objectives: lead.map(objectives::sentences).unwrap_or_default(),
             zones: lead.map(zones::Zones::new).unwrap_or_default(),

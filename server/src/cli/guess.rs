@@ -50,6 +50,8 @@ const ADVICE: &[(&str, &str)] = &[
     ("config set", "`mainstay server --set SECTION.KEY=VALUE` starts a node with a setting"),
     ("completion", "`mainstay generate completions SHELL` prints the completions"),
     ("drill ls", "`mainstay drill list` lists the scenarios"),
+    ("drill modes", "`mainstay drill run modes` compares the replication modes"),
+    ("drill restore", "`mainstay drill run restore --repository URL` times a restore of your backups"),
     ("drill all", "`mainstay drill run all` runs the main scenarios"),
 ];
 const STATUS: &str = "`mainstay status` shows the nodes and what needs attention";

@@ -78,11 +78,12 @@ pub(crate) struct Change {
     pub(crate) is_better: bool,
 }
 
-/// Reads an earlier report.
+/// Reads an earlier report, given as its file or its directory.
 ///
 /// # Errors
 /// Fails if the file is not a report that can be compared.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Value> {
+    let path = if path.is_dir() { &path.join("report.json") } else { path };
     let name = path.display();
     let mut text = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut text));
@@ -102,7 +103,7 @@ fn scenarios(report: &Value) -> BTreeMap<String, Vec<&Value>> {
     for run in ["runs", "linked_runs"].into_iter().filter_map(|list| report.get(list)?.as_array()).flatten() {
         out.entry(format!("{} {}", text(run, "scenario"), text(run, "mode"))).or_default().push(run);
     }
-    out.extend(report.get("restore").map(|run| ("restore".to_owned(), vec![run])));
+    out.extend(report.get("restore").filter(|run| run.is_object()).map(|run| ("restore".to_owned(), vec![run])));
     out
 }
 

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use mainstay_backup::{Key, Repository};
 use mainstay_client::{Client, Scan};
 use serde::{Deserialize, Serialize};
 
@@ -49,8 +50,11 @@ pub(crate) struct Check {
 /// The result. Times are in seconds since the start of the restore.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RestoreReport {
-    /// URL of the repository without credentials, once it could be opened.
-    pub(crate) repository: Option<String>,
+    /// URL of the repository without credentials.
+    pub(crate) repository: String,
+    pub(crate) timeline: Option<String>,
+    /// By how much the cluster's time was ahead of the repository's, if that is significant. The age includes it.
+    pub(crate) time_ahead_s: Option<f64>,
     pub(crate) lsn: Option<u64>,
     pub(crate) commit_time: Option<String>,
     pub(crate) fetched_bytes: Option<u64>,
@@ -80,30 +84,43 @@ struct Printed {
     phases: BTreeMap<String, f64>,
     rpo_objective_s: Option<f64>,
     rto_objective_s: Option<f64>,
+    time_offset_us: Option<i64>,
 }
 
 #[derive(Deserialize)]
 struct PrintedPlan {
-    url: String,
+    timeline: String,
     problems: Vec<String>,
 }
 
 /// Runs the drill. Dropping the future ends its processes and deletes the copy.
 ///
 /// # Errors
-/// Fails if the scratch directory cannot be created. A restore that fails is a result, not an error.
+/// Fails if the URL, the key file or the scratch directory cannot be used. A restore that fails is a result, not an error.
 pub(crate) async fn run(options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
     report.host.note = "the restore and its node ran on this machine";
-    let scratch = ScratchDir::new(&options.dir.clone().unwrap_or_else(std::env::temp_dir), options.keep)?;
-    let mut result =
-        RestoreReport { kept: options.keep.then(|| scratch.path().to_owned()), ..RestoreReport::default() };
+    let key = options.key_file.as_deref().map(Key::read).transpose()?;
+    let repository = Repository::open_with(&options.repository, key)?.url().to_owned();
+    let parent = std::path::absolute(options.dir.clone().unwrap_or_else(std::env::temp_dir))?;
+    let directory = url::Url::parse(&options.repository)
+        .ok()
+        .filter(|url| url.scheme() == "file")
+        .and_then(|url| url.to_file_path().ok());
+    ensure!(!directory.is_some_and(|dir| parent.starts_with(dir)), "--dir must be outside the repository");
+    let scratch = ScratchDir::new(&parent, options.keep)?;
+    let kept = options.keep.then(|| scratch.path().to_owned());
+    let mut result = RestoreReport { repository, kept, ..RestoreReport::default() };
     result.rpo.objective_s = options.rpo_seconds;
     result.rto.objective_s = options.rto_seconds;
     report.verdict = match measure(options, &scratch, &mut result, progress).await {
         Ok(()) => judge(&mut result),
         Err(e) => {
             result.reasons.push(format!("{e:#}"));
+            result.reasons.push(format!(
+                "the copy was in {}; if that disk is too small, choose another with --dir",
+                parent.display()
+            ));
             Verdict::Fail
         }
     };
@@ -163,11 +180,13 @@ async fn restore(options: &Options, data: &Path, result: &mut RestoreReport) -> 
     let printed: Printed = serde_json::from_value(run_json(&args).await?.0)?;
     // The restore has listed the repository by the end of this phase, so the age is never too low.
     let listed_s = begun_us as f64 / 1e6 + printed.phases.get("locate").copied().unwrap_or(0.0);
-    let age_s = listed_s - printed.commit_ts_us as f64 / 1e6;
+    // A cluster whose time is ahead would make an old write look new.
+    result.time_ahead_s = printed.time_offset_us.map(|us| us as f64 / 1e6).filter(|s| *s > CLOCK_SLACK_S);
+    let age_s = listed_s - printed.commit_ts_us as f64 / 1e6 + result.time_ahead_s.unwrap_or(0.0);
     result.rpo.measured_s = (age_s >= -CLOCK_SLACK_S).then(|| age_s.max(0.0));
     result.rpo.objective_s = options.rpo_seconds.or(printed.rpo_objective_s);
     result.rto.objective_s = options.rto_seconds.or(printed.rto_objective_s);
-    result.repository = Some(printed.plan.url);
+    result.timeline = Some(printed.plan.timeline);
     result.lsn = Some(printed.lsn);
     result.commit_time = Some(printed.commit_time);
     result.fetched_bytes = Some(printed.bytes);
@@ -205,7 +224,7 @@ fn judge(result: &mut RestoreReport) -> Verdict {
         (Some(age), Some(objective)) if age <= objective => rpo.is_met = Some(true),
         (Some(age), Some(objective)) if age <= objective + IDLE_MAX.as_secs_f64() => reasons.push(format!(
             "the newest restorable write is {age:.1} s old, and the RPO is {objective} s. But an idle cluster writes only \
-             every {} s, so nothing may be missing; repeat the drill while clients write",
+             every {} s, so it is possible that nothing is missing; repeat the drill while clients write",
             IDLE_MAX.as_secs()
         )),
         (Some(age), Some(objective)) => {

@@ -148,7 +148,7 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
     let out = out.with_context(|| format!("cannot run `mainstay {name}`"))?;
     let warned = out.status.code() == Some(EXIT_WARNINGS);
     if !out.status.success() && !warned {
-        bail!("`mainstay {name}` ended with {}: {}", out.status, failure(&String::from_utf8_lossy(&out.stderr)));
+        bail!("`mainstay {name}` has failed ({}): {}", out.status, failure(&String::from_utf8_lossy(&out.stderr)));
     }
     let printed = serde_json::from_slice(&out.stdout).with_context(|| format!("`mainstay {name}` printed no JSON"))?;
     Ok((printed, warned))

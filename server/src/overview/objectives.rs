@@ -34,6 +34,7 @@ fn rto(loss: Loss, archive: &ArchiveStatus) -> Figure {
         _ if archive.test_restore.as_ref().is_some_and(|test| !test.error.is_empty()) => {
             unknown("the last test restore failed")
         }
+        _ if !archive.last_error.is_empty() => unknown("the repository is failing"),
         (_, 0) => unknown("the time of a restore is not measured"),
         // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
         (_, ms @ ..1_000) => ("a restore would take about 1 s or less".to_owned(), Some(ms)),
@@ -88,6 +89,7 @@ mod tests {
         verdicts(with(|a| a.predicted_rto_ms = 0), ["is met.", "cannot be checked."]);
         verdicts(with(|a| a.gone = true), ["is NOT met."; 2]);
         verdicts(with(|a| a.diverged = true), ["cannot be checked."; 2]);
+        verdicts(with(|a| a.last_error = "timeout".into()), ["is met.", "cannot be checked."]);
         let failed = TestRestore { error: "damaged".into(), ..TestRestore::default() };
         verdicts(with(|a| a.test_restore = Some(failed)), ["is met.", "cannot be checked."]);
         let without = with(|a| a.rto_ms = 0);

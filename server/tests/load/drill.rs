@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::support::{Node, Scratch, json, mainstay, skip_unless_set, skips_load, succeed};
+use crate::support::{Node, Scratch, json, mainstay, skip_unless_set, skips_load, succeed, wrong_clock};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -30,8 +30,9 @@ fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
     assert!(page.contains(&format!("drill: {}</title>", report["verdict"].as_str().unwrap())), "{page}");
     assert!(["<script", "src=", "href=", "url("].iter().all(|remote| !page.contains(remote)), "{page}");
     let runs = report["runs"].as_array().unwrap();
+    let linked = report["linked_runs"].as_array().map_or(0, Vec::len);
     let has_modes = runs.iter().any(|run| run["scenario"] == "modes");
-    assert_eq!(page.matches("<svg").count(), runs.len() + usize::from(has_modes));
+    assert_eq!(page.matches("<svg").count(), runs.len() + linked + usize::from(has_modes));
     let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains("acknowledged writes are lost");
     if runs.iter().any(has_lost) {
         assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");
@@ -164,6 +165,8 @@ fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
     assert_eq!(modes, ["sync", "semi-sync:1", "quorum", "async, max-lag 100ms", "async"]);
     assert!(runs[..3].iter().all(|run| run["rpo"]["writes"] == 0), "{report:#}");
     assert!(runs[3..].iter().any(|run| run["rpo"]["writes"] != 0), "the lines held back nothing: {report:#}");
+    let spans_time = |run: &serde_json::Value| run["rpo"]["writes"].as_u64() < Some(2) || run["rpo"]["seconds"] != 0.0;
+    assert!(runs.iter().all(spans_time), "{report:#}");
     // A busy machine only adds to a latency, so only its lower bound is checked.
     let median = |run: usize, phase: &str| runs[run]["costs"][phase]["p50_ms"].as_f64().unwrap();
     assert!(median(0, "latency") >= 20.0 && median(0, "latency_with_slow_replica") >= 100.0, "{:#}", runs[0]);
@@ -263,4 +266,22 @@ fn a_gap_in_the_archive_fails_the_drill() {
     let reasons = ["the archive lacks", "was archived before the fault, but the restore ended at"];
     // A short interval, so that there are log objects to delete.
     fails(&["region-loss", "--sabotage", "drop-archive-object", "--archive-interval-ms", "100"], &reasons);
+}
+
+#[tokio::test]
+async fn a_cluster_whose_time_is_ahead_does_not_make_its_backups_look_new() {
+    let Some(clock) = wrong_clock("+1h") else { return };
+    let scratch = Scratch::new();
+    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.env.extend(clock);
+    node.start();
+    assert!(node.run(&["backup", "create"]).status.success());
+    node.archived("a").await;
+    node.stop();
+    // An hour later, the last write has the timestamp of the present.
+    let mut drill = std::process::Command::new(crate::support::BINARY);
+    drill.args(["drill", "run", "restore", "--repository", &scratch.bucket(), "--rpo-seconds", "1800"]);
+    let out = drill.envs(wrong_clock("+1h").unwrap()).env("NO_FAKE_STAT", "1").output().unwrap();
+    let says = String::from_utf8_lossy(&out.stdout);
+    assert!(out.status.code() == Some(4) && says.contains("ahead of the repository's clock"), "{out:?}");
 }

@@ -164,6 +164,8 @@ async fn keys_are_restored_as_they_were_before_a_change() {
     let printed = succeed(&[&restore[..], &["--before", "user/1", "--prefix", "user/"]].concat());
     assert_eq!(read_jsonl(&printed), [("user/1".to_owned(), "Ada".to_owned())].into());
     assert!(!data.exists());
+    let unsure = mainstay(&[&restore[..], &["--before", "user/1", "--dry-run"]].concat());
+    assert!(String::from_utf8_lossy(&unsure.stderr).contains("a later change of the key is not found"), "{unsure:?}");
     let unknown = mainstay(&[&restore[..], &["--before", "nothing", "--no-wait"]].concat());
     check_refusal(&unknown, "an unknown key", 5, &["nothing", "has not changed"]);
 

@@ -56,7 +56,8 @@ The command prints how to start the restored node. If the old cluster keeps runn
 The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
 interrupted, run the same command again: it continues with the files that it has verified.
 
-If the target is after the end of the archive and the cluster may be running, the command waits up to 40 s for it.")]
+If the target is after the end of the archive and the cluster may be running, the command waits for it: up to
+40 s for a time, 10 s for an LSN, and 3 s for newer changes with --before.")]
 pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
@@ -125,6 +126,12 @@ impl RestoreArgs {
             let now_us = time::now_us();
             let wait = Wait::start(Wanted::Changes, end().await?, format);
             while wait.pause().await && end().await?.is_some_and(|end_us| end_us < now_us) {}
+            if let Some(end_us) = end().await?.filter(|end_us| *end_us < now_us && format == Format::Table) {
+                output::eprint(format!(
+                    "warning: the archive ends at {}, so a later change of the key is not found; check the time of the target",
+                    time::utc(end_us)
+                ));
+            }
             return self.plan(repository).await;
         }
         let mut planned = self.plan(repository).await;
@@ -189,6 +196,9 @@ struct RestoreReport<'a> {
     estimated_download_seconds: Option<f64>,
     #[serde(flatten)]
     restored: Option<Summary>,
+    /// By how much the cluster's time was ahead of the repository's at the end of the archive. Only with `--read-only`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_offset_us: Option<i64>,
 }
 
 #[derive(Serialize)]
@@ -238,7 +248,12 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     let exit = if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
     if args.dry_run {
         let estimate = plan.estimate(&repository).await?;
-        let outcome = RestoreReport { plan: &plan, estimated_download_seconds: Some(estimate.seconds), restored: None };
+        let outcome = RestoreReport {
+            plan: &plan,
+            estimated_download_seconds: Some(estimate.seconds),
+            restored: None,
+            time_offset_us: None,
+        };
         output::print(global.output, &outcome, || {
             let time = size::millis((estimate.seconds * 1000.0) as u64);
             let rate = estimate.download_rate as u64;
@@ -271,6 +286,8 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         return Ok(exit);
     }
     let restored = summarize(&args, &repository, locate, &restored, settings.lock().as_ref());
+    let time_offset_us =
+        if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
     let mut text = text(&restored);
     if args.new_cluster {
         text.push_str("\nit takes no backups until it gets a --repository of its own");
@@ -283,7 +300,7 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     }
     output::print(
         global.output,
-        &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored) },
+        &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored), time_offset_us },
         || text,
     )?;
     Ok(exit)

@@ -62,14 +62,14 @@ impl Wait {
     /// Starts the wait, and says so. It is over at once if the archive is too old for a running cluster.
     pub(super) fn start(wanted: Wanted, end_us: Option<u64>, format: Format) -> Self {
         let patience = end_us.map_or(Duration::ZERO, |end_us| patience(wanted, end_us, time::now_us()));
-        if let Some(end_us) = end_us.filter(|_| !patience.is_zero() && format == Format::Table) {
+        if !patience.is_zero() && format == Format::Table {
             let what = match wanted {
                 Wanted::Time(_) => "a record after the target (an idle cluster writes one every 30 s)",
                 Wanted::Record => "the target",
                 Wanted::Changes => "newer changes",
             };
             let seconds = patience.as_millis().div_ceil(1000);
-            output::eprint(format!("the archive ends at {}; waiting up to {seconds} s for {what}", time::utc(end_us)));
+            output::eprint(format!("waiting up to {seconds} s until the cluster has archived {what}"));
         }
         Self { deadline: Instant::now() + patience }
     }

@@ -36,6 +36,10 @@ pub(super) fn seconds(s: Option<f64>) -> String {
     s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"))
 }
 
+pub(super) fn to_the_second(time: &str) -> String {
+    time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
+}
+
 /// Returns all tables of a report.
 pub(super) fn text(report: &DrillReport) -> String {
     let restore = report.restore.as_ref().map(|r| {
@@ -146,7 +150,7 @@ pub(super) fn modes(runs: &[RunReport]) -> Table {
         format!("Write latency with one replica {near_ms} ms away (round trip), and the rest {far_ms} ms."),
         format!("SLOW REPLICA is the median while the near one is {slow_ms} ms away."),
         format!(
-            "In every mode, the lines hold back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
+            "In every mode, the network holds back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
         ),
         format!(
             "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
@@ -171,8 +175,9 @@ pub(super) fn restore(r: &RestoreReport) -> Table {
         vec![name.to_owned(), seconds(c.measured_s), objective, met(c.is_met).to_owned()]
     };
     let time = |name: &str, s| vec![name.to_owned(), seconds(s), String::new(), String::new()];
-    let mut table = Table { head: &["measure", "measured", "objective", "result"], ..Table::default() };
-    if let (Some(url), Some(lsn), Some(at)) = (&r.repository, r.lsn, &r.commit_time) {
+    let remarks = vec![format!("repository: {}", r.repository)];
+    let mut table = Table { head: &["measure", "measured", "objective", "result"], rows: Vec::new(), remarks };
+    if let (Some(timeline), Some(lsn), Some(at)) = (&r.timeline, r.lsn, &r.commit_time) {
         table.rows = vec![
             checked("age of the newest write (RPO)", r.rpo),
             time("files restored", r.restored_s),
@@ -180,10 +185,14 @@ pub(super) fn restore(r: &RestoreReport) -> Table {
             checked("first write (RTO)", r.rto),
             time("all keys read", r.all_read_s),
         ];
-        let keys = r.keys.map(|n| format!("{n} keys, ")).unwrap_or_default();
+        let keys = r.keys.map(|n| format!("keys: {n}, ")).unwrap_or_default();
         let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
-        table.remarks.push(format!("{url} at LSN {lsn} ({at}): {keys}{bytes} fetched, {records} records replayed"));
+        table.remarks.push(format!("restored timeline {timeline} to LSN {lsn} ({at})"));
+        table.remarks.push(format!("{keys}fetched: {bytes}, replayed records: {records}"));
     }
+    let ahead =
+        |s| format!("the cluster's time was {s:.1} s ahead of the repository's clock, so the age includes that");
+    table.remarks.extend(r.time_ahead_s.map(ahead));
     table.remarks.extend(r.kept.iter().map(|dir| format!("kept: {}", dir.display())));
     table.remarks.extend(r.reasons.iter().cloned());
     table
@@ -199,7 +208,7 @@ pub(super) fn changes(c: &Comparison) -> Table {
     let mut remarks = vec![format!(
         "compared with {} of {}: {better} better, {} worse, {} about the same",
         c.old_version,
-        c.old_begun,
+        to_the_second(&c.old_begun),
         c.changes.len() - better,
         c.unchanged
     )];
@@ -246,7 +255,9 @@ fn linked_runs(runs: &[LinkedReport]) -> Table {
     let reasons = runs
         .iter()
         .flat_map(|r| r.reasons.iter().map(move |why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)));
-    Table { head, rows: runs.iter().map(row).collect(), remarks: reasons.collect() }
+    let meaning = "PROMISED is what status said that the other cluster would miss, in seconds and writes. MISSED is what it did miss, \
+                   and in parentheses the writes after that status. LOST counts the writes that neither cluster has at the end.";
+    Table { head, rows: runs.iter().map(row).collect(), remarks: reasons.chain([meaning.to_owned()]).collect() }
 }
 
 fn strategies(strategies: &[Strategy]) -> Table {

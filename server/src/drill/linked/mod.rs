@@ -81,6 +81,11 @@ pub(super) async fn run_all(
         ensure!(options.sabotage.is_none_or(|way| way == Sabotage::LoseAcked), "only --sabotage lose-acked works here");
         for (mode, n) in options.mode.iter().flat_map(|mode| (0..options.repeat).map(move |n| (mode, n))) {
             let report = LinkedReport::new(LIST[*fault as usize][0], mode, options.seed.wrapping_add(n.into()));
+            let report = LinkedReport {
+                rto_seconds: options.rto_seconds,
+                writes_per_second: options.writes_per_second,
+                ..report
+            };
             let what = format!("drill {} {mode} failed before the fault", report.scenario);
             reports.push(Box::pin(run_once(options, *fault, report, progress)).await.context(what)?);
         }
@@ -198,6 +203,7 @@ impl<'a> LinkedRun<'a> {
     /// Injects the fault and measures what `us` misses. Returns the writes that may be lost forever.
     async fn break_eu(&mut self, fault: Fault) -> anyhow::Result<BTreeSet<u64>> {
         let eu = &self.clients[0];
+        self.report.fault_at_s = Some(self.clock.us() as f64 / 1e6);
         if fault == Fault::Cut {
             self.network.cut(Some(CUT));
             self.mark("the line between the regions is cut");
@@ -255,7 +261,9 @@ impl<'a> LinkedRun<'a> {
         }
         let has_all = |both: &[Data; 2]| due.iter().all(|a| both.iter().all(|data| a.is_in(data)));
         self.wait_for_data("both clusters to have all writes", has_all).await?;
-        self.report.converged_s = Some((self.mark("both clusters have all writes") - begun_us) as f64 / 1e6);
+        let converged_us = self.mark("both clusters have all writes");
+        self.report.converged_s = Some((converged_us - begun_us) as f64 / 1e6);
+        self.report.converged_at_s = Some(converged_us as f64 / 1e6);
         Ok(())
     }
 

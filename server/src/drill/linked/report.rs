@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::writes::{Attempt, Reply};
 use crate::drill::Verdict;
+use crate::drill::measure::{Sample, SampleKind, Step, series};
 
 /// The last writes of a cluster.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -34,6 +35,12 @@ pub(crate) struct LinkedReport {
     pub(crate) first_write_s: Option<f64>,
     /// Time from the end of the fault until both clusters have all earlier writes.
     pub(crate) converged_s: Option<f64>,
+    pub(crate) rto_seconds: f64,
+    pub(crate) writes_per_second: u32,
+    /// When the fault began, and when both clusters had all earlier writes, on the drill's clock.
+    pub(crate) fault_at_s: Option<f64>,
+    pub(crate) converged_at_s: Option<f64>,
+    pub(crate) series: Vec<Step>,
 }
 
 impl LinkedReport {
@@ -53,6 +60,11 @@ impl LinkedReport {
             conflicts: 0,
             first_write_s: None,
             converged_s: None,
+            rto_seconds: 0.0,
+            writes_per_second: 0,
+            fault_at_s: None,
+            converged_at_s: None,
+            series: Vec::new(),
         }
     }
 
@@ -74,6 +86,13 @@ impl LinkedReport {
         let count = |reply| attempts.iter().filter(|a| a.reply == reply).count();
         self.acked = count(Reply::Acked);
         self.unknown = count(Reply::Unknown);
+        let sample = |a: &Attempt| {
+            let (at, epoch) = (a.replied_us, (a.reply == Reply::Acked).then_some(0));
+            Sample { kind: SampleKind::Write, intended_us: at, sent_us: at, done_us: at, ledger_us: 0, epoch }
+        };
+        let replied: Vec<_> = attempts.iter().map(sample).collect();
+        // The ledger of linked clusters has no latencies.
+        self.series = series(&replied).into_iter().map(|step| Step { p99_ms: None, ..step }).collect();
         self.verdict = if self.reasons.is_empty() { Verdict::Pass } else { Verdict::Fail };
         if self.verdict == Verdict::Pass && self.acked == 0 {
             self.verdict = Verdict::Partial;

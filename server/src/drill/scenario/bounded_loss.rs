@@ -132,7 +132,9 @@ pub(super) fn judge(
         if attempts.iter().filter(is_later).any(|a| is_visible(a, found)) {
             run.broken.push(format!("epoch {epoch} lost LSN {first}, but not a later write"));
         }
-        rpo.seconds = rpo.seconds.max(time.as_secs_f64());
+        // `time` is too short by the latency of a write, so report the time between the acknowledgements.
+        let acks_us = || lost.iter().map(|a| a.replied_us);
+        rpo.seconds = rpo.seconds.max((acks_us().max()? - acks_us().min()?) as f64 / 1e6);
         rpo.bytes += bytes;
         rpo.last_lost_lsn = lsns().max();
         most_bytes = most_bytes.max(bytes);

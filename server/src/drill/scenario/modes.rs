@@ -50,8 +50,8 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let epoch = run.make_primary(&client, PRIMARY).await?;
     let load = measure_latency(run, &cluster, &network).await?;
 
-    let held_us = run.fault("the lines hold back the data of the primary").await?;
-    run.rto.basis = "from the moment when the lines hold back the data";
+    let held_us = run.fault("the network holds back the data of the primary").await?;
+    run.rto.basis = "from the moment when the network holds back the data";
     network.cut(Some(Cut { site: PRIMARY, direction: Direction::From }));
     tokio::time::sleep(HOLD_TIME).await;
     let primary = cluster.node(PRIMARY)?;

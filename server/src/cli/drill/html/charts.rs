@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::drill::measure::SERIES_STEP_US;
+use crate::drill::measure::{SERIES_STEP_US, Step};
 use crate::drill::report::RunReport;
 
 const FONT: (&str, u32) = ("sans-serif", 15);
@@ -50,12 +51,35 @@ fn by_mode(runs: &[RunReport]) -> Vec<Mode<'_>> {
     modes
 }
 
+/// Writes each name above its point. A name that would cover another one moves up, and gets a line to its point.
+fn label<'a>(
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
+    points: impl Iterator<Item = (&'a str, (i32, i32), RGBColor)>,
+) -> anyhow::Result<()> {
+    let mut placed: Vec<(i32, i32, i32)> = Vec::new();
+    for (name, (x, y), color) in points {
+        let half_width = 4 * i32::try_from(name.len())? + 2;
+        let mut bottom = y - 9;
+        while placed.iter().any(|(at, other, half)| (at - x).abs() < half + half_width && (other - bottom).abs() < 15) {
+            bottom -= 16;
+        }
+        placed.push((x, bottom, half_width));
+        area.draw(&PathElement::new([(x, y - 7), (x, bottom + 2)], color.mix(0.35)))?;
+        let style = FONT.into_font().color(&color).pos(Pos::new(HPos::Center, VPos::Bottom));
+        area.draw(&Text::new(name, (x, bottom), style))?;
+    }
+    Ok(())
+}
+
 /// Draws the latency of each mode against its loss.
 pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
     let modes = by_mode(runs);
     let latencies = || modes.iter().flat_map(|m| [m.median_ms, m.slow_ms]);
-    let (least, most) = (latencies().fold(1.0, f64::min).max(0.01) / 2.0, latencies().fold(10.0, f64::max) * 2.0);
-    let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.2;
+    // The axis has its labels at the powers of ten, so it begins below one.
+    let power = |exponent: f64| 10f64.powf(exponent);
+    let least = power(latencies().fold(1e3, f64::min).max(0.01).log10().floor()) / 1.5;
+    let most = latencies().fold(least * 15.0, f64::max) * 2.0;
+    let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.3;
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH, 340)).into_drawing_area();
@@ -76,20 +100,10 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
         let slow =
             chart.draw_series(modes.iter().map(|m| Circle::new((m.slow_ms, m.lost), 4, FAULT.stroke_width(2))))?;
         slow.label("the near replica is slow").legend(|(x, y)| Circle::new((x + 10, y), 4, FAULT.stroke_width(2)));
-        for (latency, color) in [(|m| m.median_ms, WRITES), (|m| m.slow_ms, FAULT)] as [(fn(&Mode<'_>) -> f64, _); 2] {
-            // A slow replica gets a label of its own only where it makes a difference.
-            let labeled = modes.iter().filter(|m| color == WRITES || m.slow_ms > 1.5 * m.median_ms);
-            let mut placed: Vec<(i32, i32)> = Vec::new();
-            for mode in labeled {
-                let (x, mut y) = chart.backend_coord(&(latency(mode), mode.lost));
-                while placed.iter().any(|(other_x, other_y)| (other_x - x).abs() < 90 && (other_y - y).abs() < 15) {
-                    y -= 16;
-                }
-                placed.push((x, y));
-                let style = FONT.into_font().color(&color).pos(Pos::new(HPos::Center, VPos::Bottom));
-                area.draw(&Text::new(mode.name, (x, y - 9), style))?;
-            }
-        }
+        // A slow replica gets a label of its own only where it makes a difference.
+        let slow = modes.iter().filter(|m| m.slow_ms > 1.5 * m.median_ms).map(|m| (m.name, (m.slow_ms, m.lost), FAULT));
+        let points = modes.iter().map(|m| (m.name, (m.median_ms, m.lost), WRITES)).chain(slow);
+        label(&area, points.map(|(name, point, color)| (name, chart.backend_coord(&point), color)))?;
         let mut legend = chart.configure_series_labels();
         legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).draw()?;
         area.present()?;
@@ -98,28 +112,32 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
 }
 
 /// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
-pub(super) fn timeline(run: &RunReport) -> anyhow::Result<String> {
+/// A fault has its time, and the length of each of the [`PHASES`] since then.
+pub(super) fn timeline(
+    series: &[Step],
+    end: f64,
+    writes_per_second: u32,
+    faults: &[(f64, [Option<f64>; 3])],
+) -> anyhow::Result<String> {
     let mut points = Vec::new();
     // Leave out the start of the cluster, before the load.
-    let series: Vec<_> = run.series.iter().skip_while(|step| step.acked == 0).collect();
+    let series: Vec<_> = series.iter().skip_while(|step| step.acked == 0).collect();
     for steps in series.chunks(series.len().div_ceil(STEPS_MAX).max(1)) {
         let length_s = steps.len() as f64 * SERIES_STEP_US as f64 / 1e6;
         let rate = steps.iter().map(|step| step.acked).sum::<u64>() as f64 / length_s;
         points.extend(steps.first().into_iter().flat_map(|step| [(step.at_s, rate), (step.at_s + length_s, rate)]));
     }
-    let start = series.first().map_or(0.0, |step| step.at_s).min(run.faults_at_s.first().copied().unwrap_or(f64::MAX));
-    let end = run.timeline.last().map_or(1.0, |event| event.at_s);
+    let start = faults.iter().fold(series.first().map_or(0.0, |step| step.at_s), |start, (at, _)| at.min(start));
     // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
-    let top = 2.0 * f64::from(run.load.writes_per_second);
+    let top = 2.0 * f64::from(writes_per_second);
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH, 190)).into_drawing_area();
         let mut chart = ChartBuilder::on(&area);
         chart.margin(10).x_label_area_size(40).y_label_area_size(60);
         let mut chart = chart.build_cartesian_2d(start..end, 0.0..top)?;
-        for (fault, rto) in run.faults_at_s.iter().zip(run.clocks()) {
-            let lengths = [rto.first_write_s, run.recovery_s.and(rto.sustained_s), rto.reprotected_s];
-            let phases = lengths.into_iter().zip(PHASES).rev().filter_map(|(length, (_, color))| {
+        for (fault, lengths) in faults {
+            let phases = lengths.iter().copied().zip(PHASES).rev().filter_map(|(length, (_, color))| {
                 Some(Rectangle::new([(*fault, 0.0), ((fault + length?).min(end), top)], color.filled()))
             });
             chart.draw_series(phases)?;
@@ -130,7 +148,7 @@ pub(super) fn timeline(run: &RunReport) -> anyhow::Result<String> {
         let line: Vec<_> = points.into_iter().map(|(at, rate)| (at.min(end), rate.min(top))).collect();
         chart.draw_series([PathElement::new(line, WRITES.stroke_width(2))])?;
         chart.draw_series(
-            run.faults_at_s.iter().map(|at| PathElement::new([(*at, 0.0), (*at, top)], FAULT.stroke_width(2))),
+            faults.iter().map(|(at, _)| PathElement::new([(*at, 0.0), (*at, top)], FAULT.stroke_width(2))),
         )?;
         area.present()?;
     }

@@ -6,7 +6,8 @@ mod charts;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use plotters::style::RGBColor;
 
-use super::table::{self, Table, met, seconds};
+use super::table::{self, Table, met, seconds, to_the_second};
+use crate::drill::linked::report::{LinkedReport, Tail};
 use crate::drill::live::chaos::ChaosReport;
 use crate::drill::report::{DrillReport, RunReport};
 use crate::drill::restore::{Check, RestoreReport};
@@ -36,6 +37,7 @@ pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
     let body = html! {
         @if let Some(restore) = &report.restore { (restored(restore)) }
         @if !report.runs.is_empty() { (objectives(&report.runs)) }
+        @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) }
         @if let Some(comparison) = &report.comparison {
             h2 { "Changes since the earlier drill" }
             (show(&table::changes(comparison)))
@@ -48,7 +50,9 @@ pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
             }
         }
         @if !scenarios.is_empty() { h2 { "Scenarios" } (show(&scenarios)) }
-        @if !report.runs.is_empty() { (timelines(&report.runs)?) }
+        @if !report.runs.is_empty() || !report.linked_runs.is_empty() { (legend()) }
+        @for run in &report.runs { (timeline(run)?) }
+        @for run in &report.linked_runs { (linked_timeline(run)?) }
     };
     Ok(page(report.verdict, &about, &body))
 }
@@ -72,10 +76,6 @@ pub(super) fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> S
         report.mode
     );
     page(report.verdict, &about, &body)
-}
-
-fn to_the_second(time: &str) -> String {
-    time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
 }
 
 fn page(verdict: Verdict, about: &str, body: &Markup) -> String {
@@ -124,8 +124,13 @@ fn show(table: &Table) -> Markup {
 
 fn restored(report: &RestoreReport) -> Markup {
     let card = |title, check: Check, note| {
-        let objective = check.objective_s.map_or_else(|| "none".to_owned(), |s| format!("{s} s"));
-        card(title, &seconds(check.measured_s), &objective, check.is_met, note)
+        // The stored objectives are in the backups, so a failed restore does not know them.
+        let has_failed = report.lsn.is_none();
+        let objective = check
+            .objective_s
+            .map_or_else(|| if has_failed { "not known" } else { "none" }.to_owned(), |s| format!("{s} s"));
+        let measured = if has_failed { "the restore failed".to_owned() } else { seconds(check.measured_s) };
+        card(title, &measured, &objective, if has_failed { Some(false) } else { check.is_met }, note)
     };
     html! {
         .objectives {
@@ -165,6 +170,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
     };
     let loss = |r: &RunReport| match r.rpo.writes {
         0 => "nothing".to_owned(),
+        1 => "1 write".to_owned(),
         writes => format!("{:.2} s ({writes} writes)", r.rpo.seconds),
     };
     let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
@@ -174,7 +180,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
         let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
         runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
     };
-    let note = |r: &RunReport| format!("The worst of {} runs: {}, {}.", runs.len(), r.scenario, r.mode);
+    let note = |r: &RunReport| format!("The worst run: {}, {}.", r.scenario, r.mode);
     let row = |r: &RunReport| {
         let judged = [met(meets_rpo(r)), met(meets_rto(r)), r.verdict.as_str()].map(str::to_owned);
         let [rpo, rto, verdict] = judged;
@@ -218,30 +224,77 @@ fn phases<'a>(phases: impl Iterator<Item = (&'a str, f64)>) -> Markup {
     html! { @if !texts.is_empty() { p.note { "Steps: " (texts.join(", ")) "." } } }
 }
 
-fn timelines(runs: &[RunReport]) -> anyhow::Result<Markup> {
+fn legend() -> Markup {
     let key =
         |name: &str, RGBColor(r, g, b)| html! { span.key style=(format!("background: rgb({r},{g},{b})")) {} (name) };
-    Ok(html! {
+    html! {
         h2 { "Timelines" }
-        p.note {
+        p.note.legend {
             (key("acknowledged writes, up to twice the load", charts::WRITES)) (key("fault", charts::FAULT))
             @for (name, color) in charts::PHASES { (key(name, color)) }
         }
-        @for run in runs {
-            section {
-                h3 { (run.scenario) ", " (run.mode) ", seed " (run.seed) ": " span class=(run.verdict.as_str()) { (run.verdict.as_str()) } }
-                p.note {
-                    (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
-                    (run.load.writes_per_second) " writes per second."
-                    @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
-                }
-                @for reason in &run.reasons { p.fail { (reason) } }
-                (PreEscaped(charts::timeline(run)?))
-                (phases(run.rto.phases.iter().map(|(name, s)| (*name, *s))))
-                ul.events {
-                    @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
-                    @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
-                }
+    }
+}
+
+fn heading(scenario: &str, mode: &str, seed: u64, verdict: Verdict) -> Markup {
+    html! { h3 { (scenario) ", " (mode) ", seed " (seed) ": " span class=(verdict.as_str()) { (verdict.as_str()) } } }
+}
+
+/// Returns the objectives of linked clusters. Their RPO is what `status` has promised.
+fn linked_objectives(runs: &[LinkedReport]) -> Markup {
+    let tail =
+        |t: Option<Tail>| t.map_or_else(|| "-".to_owned(), |t| format!("{:.2} s ({} writes)", t.seconds, t.writes));
+    let worst = |figure: fn(&LinkedReport) -> f64| {
+        runs.iter().max_by(|a, b| a.verdict.cmp(&b.verdict).then(figure(a).total_cmp(&figure(b))))
+    };
+    // The reasons of a failed run say what it has missed.
+    let is_met = |r: &LinkedReport| (r.verdict == Verdict::Pass).then_some(true);
+    html! {
+        .objectives {
+            @if let Some(r) = worst(|r| r.missed.map_or(0.0, |t| t.seconds)) {
+                @let note = format!("The worst run: {}. The objective is what status had promised.", r.scenario);
+                (card("RPO: how much did the other region miss?", &tail(r.missed), &tail(r.promised), is_met(r), &note))
+            }
+            @if let Some(r) = worst(|r| r.first_write_s.unwrap_or(0.0)).filter(|r| r.first_write_s.is_some()) {
+                @let note = format!("The worst run: {}. Until a client of the lost region had written to the other one.", r.scenario);
+                @let is_met = is_met(r).and(r.first_write_s.map(|s| s <= r.rto_seconds));
+                (card(RTO, &seconds(r.first_write_s), &format!("{} s", r.rto_seconds), is_met, &note))
+            }
+        }
+    }
+}
+
+fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
+    let fault = run.fault_at_s.map(|at| (at, [run.first_write_s, None, run.converged_at_s.map(|end| end - at)]));
+    let end = run.series.last().map_or(0.0, |step| step.at_s).max(run.converged_at_s.or(run.fault_at_s).unwrap_or(0.0))
+        + 0.25;
+    Ok(html! {
+        section {
+            (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            p.note { "The writes of both regions together." }
+            (PreEscaped(charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?))
+        }
+    })
+}
+
+fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
+    let lengths = run.clocks().into_iter().map(|rto| [rto.first_write_s, rto.sustained_s, rto.reprotected_s]);
+    let faults: Vec<_> = run.faults_at_s.iter().copied().zip(lengths).collect();
+    let end = run.timeline.last().map_or(1.0, |event| event.at_s);
+    Ok(html! {
+        section {
+            (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            p.note {
+                (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
+                (run.load.writes_per_second) " writes per second."
+                @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
+            }
+            @for reason in &run.reasons { p.fail { (reason) } }
+            (PreEscaped(charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?))
+            (phases(run.rto.phases.iter().map(|(name, s)| (*name, *s))))
+            ul.events {
+                @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
+                @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
             }
         }
     })
