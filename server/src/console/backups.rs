@@ -99,6 +99,11 @@ async fn list(node: &Node) -> Listed {
         Ok(coverage) => backups.coverage = coverage,
         // The first base backup creates the repository.
         Err(mainstay_backup::Error::NoRepository(_)) if !r.exists() => return Ok(Arc::new(backups)),
+        Err(mainstay_backup::Error::UnknownTimeline { .. }) => {
+            return Err(failed(
+                "it has nothing of this cluster's new timeline yet; `mainstay backup list` shows the older backups",
+            ));
+        }
         Err(e) => return Err(failed(e)),
     }
     let points = r.restore_points().await.ok();

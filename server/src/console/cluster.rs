@@ -270,6 +270,8 @@ fn short(loss: Loss) -> String {
 impl MemberView {
     fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&StatusResponse>) -> Self {
         let peer = lead.and_then(|l| l.peers.iter().find(|p| p.node_id == m.node_id));
+        // The primary does not know the log of a node that has never answered it.
+        let peer = peer.filter(|p| p.connected || p.durable_lsn > 0);
         let status = diagnosis.and_then(|d| d.status.as_ref());
         let storage = status.and_then(|s| s.storage.as_ref());
         let metrics = diagnosis.map_or("", |d| d.metrics.as_str());

@@ -83,6 +83,7 @@ async function request(path, { method = "GET", timeout = READ_TIMEOUT, raw = fal
   if (token) headers.authorization = `Bearer ${token}`;
   const response = await fetch(path, { method, headers, signal: method === "GET" ? AbortSignal.timeout(timeout) : null });
   if (response.status === 401) {
+    forgetKeys();
     $("login").hidden = false;
     $("verdict").hidden = $("content").hidden = $("sections").hidden = true;
     throw Object.assign(new Refused("this cluster needs a token"), { status: 401 });
@@ -158,17 +159,21 @@ function showVerdict(view) {
 // Says what an operator can do for a cluster without a primary.
 function showNextStep({ members, mode }) {
   const voters = members.filter((m) => ["voter", "witness"].includes(m.part));
-  const gone = voters.filter((m) => !m.role);
-  const names = gone.map((m) => `node ${m.id} (${m.addr})`).join(" and ");
-  const its = gone.length === 1 ? "its" : "their";
+  const down = voters.filter((m) => !m.role);
+  // A voter that is joining again has lost its data, and cannot vote.
+  const gone = voters.filter((m) => !m.role || m.role === "joining");
+  const left = members.filter((m) => m.role && m.role !== "joining" && m.part !== "witness");
+  const names = down.map((m) => `node ${m.id} (${m.addr})`).join(" or ");
   const hasMajority = gone.length * 2 < voters.length;
-  let step = `Start ${names} again with ${its} data. The cluster then elects a primary by itself. If ${gone.length === 1 ? "it runs" : "they run"} already, check the network.`;
-  if (!voters.length) step = "This node has not joined a cluster yet. Start the other nodes, and check that it reaches their ports for peers.";
+  let step = `Start ${names} again with its data${down.length > 1 ? ": as many of them as you can, because not all may be needed" : ""}. ` +
+    "The cluster then elects a primary by itself. If a node runs already, check the network.";
+  if (!voters.length) step = "This node has no data, so it does not know the cluster. Open the console of another node, and check that this one reaches their ports for peers.";
   else if (!gone.length) step = "All voters answer, so an election should end within seconds. If it does not, check that the nodes reach each other on their ports for peers.";
-  else if (hasMajority && mode !== "async") step = `Wait a few seconds for the election. If it does not end, start ${names} again with ${its} data.`;
+  else if (hasMajority && mode === "quorum") step = "Wait a few seconds for the election. If it does not end, check that the nodes reach each other on their ports for peers.";
+  else if (!down.length) step = "A node that has lost its data cannot prove that no write is missing. If no election ends within seconds, the cluster needs your decision.";
   setText("next-step", `${step} “mainstay runbook no-primary” has the details.`);
-  $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length || (hasMajority && mode === "quorum");
-  setText("last-resort", "Only if that data is gone forever, promote a remaining node. This can lose acknowledged writes:");
+  $("last-resort").hidden = $("promote").parentElement.hidden = !gone.length || !left.length || (hasMajority && mode === "quorum");
+  setText("last-resort", "Only if the data of every missing node is gone forever, promote a remaining node. This can lose acknowledged writes:");
   const destroyed = hasMajority ? "" : ` --destroyed ${gone.map((m) => m.id)}`;
   setText("promote", `mainstay cluster promote --accept-loss${destroyed} ${endpoints()}`);
 }
@@ -193,7 +198,9 @@ function showFacts(view) {
   fact("loss-all", all, archive?.rpo_ms && (all === "everything" || view.archive_lag_ms > archive.rpo_ms));
   setText("rpo", objective("RPO", archive?.rpo_ms));
   const unpredicted = archive && !archive.rto_ms ? "not measured" : view.loss && !archive ? "–" : "unknown";
-  fact("restore-time", predicted ? duration(predicted) : unpredicted, archive?.rto_ms && predicted > archive.rto_ms);
+  // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
+  const prediction = predicted < 1000 ? "about 1 s" : duration(predicted);
+  fact("restore-time", predicted ? prediction : unpredicted, archive?.rto_ms && predicted > archive.rto_ms);
   setText("rto", objective("RTO", archive?.rto_ms));
 }
 
@@ -397,7 +404,7 @@ function showCharts() {
   const silent = state.view.members.filter((m) => m.role && recent.length === 3 && !recent.some((p) => p.nodes.includes(m.id)));
   $("unreported").hidden = !silent.length;
   setText("unreported", `The charts lack the samples of ${silent.map((m) => `node ${m.id}`).join(" and ")}. ` +
-    "A node that has just started or runs an older release has none.");
+    "A node has none if it has just started or runs an older release, and they do not line up if its clock is wrong.");
 }
 
 function showTrend({ points, step_us: step }) {
@@ -573,6 +580,14 @@ const turns = {};
 function takeTurn(name) {
   const turn = (turns[name] = {});
   return () => turns[name] === turn;
+}
+
+// Removes what was read as another user, or from another cluster.
+function forgetKeys() {
+  ["keys", "detail"].forEach(takeTurn);
+  ["keys", "history"].forEach((id) => setRows(id, []));
+  ["value", "detail-title", "undo-text"].forEach((id) => setText(id, ""));
+  $("listing").hidden = $("detail").hidden = true;
 }
 
 const keyButton = (bytes) => button(readable(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
@@ -762,7 +777,10 @@ async function update() {
   const wasOffline = !$("offline").hidden;
   state.view = view;
   // Another cluster may have got this address.
-  if (before?.cluster && before.cluster !== view.cluster) state.points = [];
+  if (before?.cluster && before.cluster !== view.cluster) {
+    state.points = [];
+    forgetKeys();
+  }
   state.answered = Date.now();
   $("verdict").hidden = $("content").hidden = $("sections").hidden = false;
   $("offline").hidden = $("login").hidden = true;

@@ -252,7 +252,9 @@ impl Point {
     fn new(samples: &[&Sample]) -> Self {
         let lead = samples.iter().filter(|s| s.led.is_some() || s.is_standby).max_by_key(|s| s.led);
         // Without the sample of the primary, the load is unknown, and not zero [I16].
-        let sum = |load: fn(&Sample) -> Load| lead.and(samples.iter().map(|s| load(s)).reduce(Load::plus));
+        // Two primaries in one step have different clocks, so their samples are of different moments.
+        let counted = || samples.iter().filter(|s| s.led.is_none() || s.led == lead.and_then(|lead| lead.led));
+        let sum = |load: fn(&Sample) -> Load| lead.and(counted().map(|s| load(s)).reduce(Load::plus));
         Self {
             time_us: samples.first().map_or(0, |s| s.step * STEP_US),
             nodes: samples.iter().map(|s| s.node).collect(),
@@ -278,7 +280,7 @@ mod tests {
     fn a_step_without_the_primary_is_unknown_and_the_newest_primary_counts() {
         let mut samples = Samples::default();
         samples.add([sample(1, 1, Some(1), 5.0), sample(1, 2, None, 2.0), sample(2, 2, None, 0.0)], 3);
-        samples.add([sample(3, 2, Some(2), 1.0), sample(3, 3, Some(1), 0.0), sample(1, 2, None, 2.0)], 3);
+        samples.add([sample(3, 2, Some(2), 1.0), sample(3, 3, Some(1), 4.0), sample(1, 2, None, 2.0)], 3);
         let points: Vec<_> = samples.points(0, 3).iter().map(|p| (p.primary, p.reads.map(|r| r.per_second))).collect();
         assert_eq!(points, [(Some(1), Some(7.0)), (None, None), (Some(2), Some(1.0))]);
     }

@@ -153,6 +153,7 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     browser.until_text("#survival", "There is no primary now").await;
     assert_eq!(browser.value("document.querySelector('#verdict').className"), "bad");
     browser.until_text("#next-step", &format!("Start node {}", old.min(to))).await;
+    browser.until_text("#next-step", "not all may be needed").await;
     browser.until_text("#promote", &format!("--destroyed {},{}", old.min(to), old.max(to))).await;
 }
 
