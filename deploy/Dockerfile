@@ -5,7 +5,7 @@
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo install --locked --path server --root /out
+RUN cargo install --locked --profile dist --path server --root /out
 
 FROM debian:bookworm-slim
 # The certificates are needed for buckets, and curl for the Helm chart and the runbooks.
