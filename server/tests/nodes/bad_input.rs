@@ -535,7 +535,7 @@ fn a_damaged_promise_is_refused() {
     let mut node = started(&scratch, &SMALL);
     node.stop();
     let promise = node.data.join("PROMISE");
-    overwrite(&promise, 9, &[0xff]);
+    overwrite(&promise, 9, &[!fs::read(&promise).unwrap()[9]]);
     let before = contents(&node.data);
     refused(&node, "server", &["corruption in", promise.to_str().unwrap(), "vote is damaged", "mainstay restore"]);
     assert_unchanged(&before, &node.data, "a refusal");
