@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use mainstay_bucket::{Answer, Bucket};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::aws::AmazonS3Builder;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::options;
-use super::s3_server::{Answer, S3Server, refusal};
+use super::{in_bucket, in_bucket_as, options};
 use crate::archive::{Archiver, ArchiverHandle, ArchiverState};
 use crate::error::{Error, StoreKind};
 use crate::repository::names::ObjectName;
@@ -23,11 +23,11 @@ struct Running {
 }
 
 /// Archives 20 records into the bucket.
-fn start(server: &S3Server) -> Running {
+fn start(bucket: &Bucket) -> Running {
     let archived = Watermark::default();
     let log = MemoryLog::new(&History::new().epoch(1, 20));
     let committed = Watermark::new(Lsn(20));
-    let archiver = Archiver::new(server.repository("p"), WRITER, log, committed, archived.clone(), options(1 << 20));
+    let archiver = Archiver::new(in_bucket(bucket, "p"), WRITER, log, committed, archived.clone(), options(1 << 20));
     let handle = archiver.handle();
     let stop = CancellationToken::new();
     tokio::spawn(archiver.run(stop.clone()));
@@ -45,10 +45,10 @@ async fn error_of(running: &Running) -> String {
 }
 
 /// Answers the first `n` uploads with `answer`.
-fn refuse_uploads(server: &S3Server, n: usize, answer: fn() -> Answer) -> Arc<AtomicUsize> {
+fn refuse_uploads(bucket: &Bucket, n: usize, answer: fn() -> Answer) -> Arc<AtomicUsize> {
     let left = Arc::new(AtomicUsize::new(n));
     let counted = Arc::clone(&left);
-    server.answer(move |request| {
+    bucket.answer(move |request| {
         let less = |n: usize| n.checked_sub(1);
         let is_refused =
             request.method == "PUT" && counted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
@@ -60,14 +60,14 @@ fn refuse_uploads(server: &S3Server, n: usize, answer: fn() -> Answer) -> Arc<At
 #[tokio::test]
 async fn refused_uploads_do_not_stop_the_archive() {
     for (answer, says) in [
-        ((|| refusal("503 Slow Down", "SlowDown", "Please reduce your request rate.")) as fn() -> Answer, "SlowDown"),
-        (|| refusal("500 Internal Server Error", "InternalError", "Try again."), "InternalError: Try again."),
-        (|| refusal("403 Forbidden", "AccessDenied", "User x may not."), "AccessDenied: User x may not."),
-        (|| refusal("400 Bad Request", "InvalidRequest", "Use another region."), "InvalidRequest: Use another region."),
+        ((|| Answer::refusal(503, "SlowDown", "Please reduce your request rate.")) as fn() -> Answer, "SlowDown"),
+        (|| Answer::refusal(500, "InternalError", "Try again."), "InternalError: Try again."),
+        (|| Answer::refusal(403, "AccessDenied", "User x may not."), "AccessDenied: User x may not."),
+        (|| Answer::refusal(400, "InvalidRequest", "Use another region."), "InvalidRequest: Use another region."),
     ] {
-        let server = S3Server::start().await;
-        let left = refuse_uploads(&server, usize::MAX, answer);
-        let running = start(&server);
+        let bucket = Bucket::start();
+        let left = refuse_uploads(&bucket, usize::MAX, answer);
+        let running = start(&bucket);
         let error = error_of(&running).await;
         assert!(error.contains(says), "{error}");
         assert_ne!(running.handle.status().state, ArchiverState::Stopped);
@@ -78,9 +78,9 @@ async fn refused_uploads_do_not_stop_the_archive() {
 
 #[tokio::test]
 async fn only_the_proof_that_objects_are_overwritten_is_final() {
-    let server = S3Server::start().await;
-    server.answer(|request| (request.method == "PUT").then(|| ("200 OK", Vec::new())));
-    let running = start(&server);
+    let bucket = Bucket::start();
+    bucket.answer(|request| (request.method == "PUT").then(|| Answer::new(200, "").with("etag", 1)));
+    let running = start(&bucket);
     let error = error_of(&running).await;
     assert!(error.contains("conditional create is ignored"), "{error}");
     while running.handle.status().state != ArchiverState::Stopped {
@@ -90,34 +90,34 @@ async fn only_the_proof_that_objects_are_overwritten_is_final() {
 
 #[tokio::test]
 async fn uploads_have_a_checksum_unless_the_store_rejects_it() {
-    let server = S3Server::start().await;
-    server.repository("p").prepare_for(CLUSTER).await.unwrap();
-    let sent = |server: &S3Server| {
-        let uploads = server.requests().into_iter().filter(|r| r.method == "PUT");
+    let bucket = Bucket::start();
+    in_bucket(&bucket, "p").prepare_for(CLUSTER).await.unwrap();
+    let sent = |bucket: &Bucket| {
+        let uploads = bucket.requests().into_iter().filter(|r| r.method == "PUT");
         uploads.map(|r| r.headers.contains_key("x-amz-checksum-sha256")).collect::<Vec<_>>()
     };
-    assert!(sent(&server).len() > 3 && sent(&server).iter().all(|has| *has), "{:?}", sent(&server));
+    assert!(sent(&bucket).len() > 3 && sent(&bucket).iter().all(|has| *has), "{:?}", sent(&bucket));
 
-    let server = S3Server::start().await;
-    server.answer(|request| {
+    let bucket = Bucket::start();
+    bucket.answer(|request| {
         let what = "Unsupported header 'x-amz-checksum-sha256' received for this API call.";
         let is_rejected = request.headers.contains_key("x-amz-checksum-sha256");
-        is_rejected.then(|| refusal("400 Bad Request", "InvalidArgument", what))
+        is_rejected.then(|| Answer::refusal(400, "InvalidArgument", what))
     });
-    server.repository("p").prepare_for(CLUSTER).await.unwrap();
-    assert_eq!(sent(&server).last(), Some(&false));
-    assert!(server.objects().contains(&"p/repo.json".to_owned()), "{:?}", server.objects());
+    in_bucket(&bucket, "p").prepare_for(CLUSTER).await.unwrap();
+    assert_eq!(sent(&bucket).last(), Some(&false));
+    assert!(bucket.names("").contains(&"p/repo.json".to_owned()), "{:?}", bucket.names(""));
 }
 
 #[tokio::test]
 async fn an_object_that_is_too_short_is_damaged() {
-    let server = S3Server::start().await;
-    let repository = server.repository("p");
+    let bucket = Bucket::start();
+    let repository = in_bucket(&bucket, "p");
     repository.prepare_for(CLUSTER).await.unwrap();
     let access = repository.access().await.unwrap();
     let name = ObjectName::Epoch(TimelineId(1), Epoch(1));
     access.create(&name, "0123456789".into()).await.unwrap();
-    server.truncate(&format!("p/{name}"), 5);
+    bucket.edit(|objects| objects.get_mut(&format!("p/{name}")).unwrap().bytes.truncate(5));
     assert_eq!(access.get_range(&name, 3..8).await.unwrap(), "34");
     let error = access.get_range(&name, 5..8).await.unwrap_err();
     assert!(matches!(&error, Error::Damaged { .. }) && error.to_string().contains("ends before byte 5"), "{error}");
@@ -125,28 +125,28 @@ async fn an_object_that_is_too_short_is_damaged() {
 
 #[tokio::test]
 async fn a_number_sign_is_part_of_the_prefix() {
-    let server = S3Server::start().await;
-    server.repository("a#b").prepare_for(CLUSTER).await.unwrap();
-    assert_eq!(server.objects(), ["a#b/repo.json"]);
+    let bucket = Bucket::start();
+    in_bucket(&bucket, "a#b").prepare_for(CLUSTER).await.unwrap();
+    assert_eq!(bucket.names(""), ["a#b/repo.json"]);
 }
 
 #[tokio::test]
 async fn missing_credentials_are_explained_and_a_role_is_used_once_it_exists() {
     const ROLE: &str =
         r#"{"AccessKeyId":"role","SecretAccessKey":"s","Token":"t","Expiration":"2100-01-01T00:00:00Z"}"#;
-    let server = S3Server::start().await;
-    let repository = server.repository_with("p", AmazonS3Builder::new());
-    for status in ["403 Forbidden", "404 Not Found"] {
-        server.answer(move |request| request.target.starts_with("/latest/").then_some((status, Vec::new())));
+    let bucket = Bucket::start();
+    let repository = in_bucket_as(&bucket, "p", AmazonS3Builder::new());
+    for (code, status) in [(403, "403 Forbidden"), (404, "404 Not Found")] {
+        bucket.answer(move |request| request.target.starts_with("/latest/").then(|| Answer::new(code, "")));
         let error = repository.prepare_for(CLUSTER).await.unwrap_err();
         let text = error.to_string();
         assert!(matches!(error, Error::Store { kind: StoreKind::Transient, .. }), "{text}");
         assert!(text.contains("AWS_ACCESS_KEY_ID") && text.contains(status), "{text}");
     }
-    server.answer(|request| {
+    bucket.answer(|request| {
         let body = if request.target.ends_with("/name") { ROLE } else { "name" };
-        request.target.starts_with("/latest/").then(|| ("200 OK", body.as_bytes().to_vec()))
+        request.target.starts_with("/latest/").then(|| Answer::new(200, body))
     });
     repository.prepare_for(CLUSTER).await.unwrap();
-    assert!(server.requests().last().unwrap().headers["authorization"].contains("Credential=role/"));
+    assert!(bucket.requests().last().unwrap().headers["authorization"].contains("Credential=role/"));
 }

@@ -15,20 +15,23 @@ mod probing;
 mod proof;
 mod pruning;
 mod restoring;
-mod s3_server;
 mod trials;
 mod verifying;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_bucket::Bucket;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, Position};
+use object_store::aws::AmazonS3Builder;
 
 use crate::archive::{Archiver, ArchiverOptions, Step};
 use crate::base::{BaseInfo, BaseSource, create_base};
 use crate::error::Result;
 use crate::repository::Repository;
+use crate::repository::access::RetryPolicy;
+use crate::repository::url::s3_with;
 use crate::testing::{FaultStore, History, MemoryLog, WRITER, opaque_checkpoint, repository};
 use crate::wal_object::WriterId;
 
@@ -40,6 +43,20 @@ fn options(object_bytes: usize) -> ArchiverOptions {
         epoch_check: Duration::ZERO,
         ..ArchiverOptions::default()
     }
+}
+
+/// Returns a repository with the prefix `path` in a bucket. It does not retry by itself.
+fn in_bucket(bucket: &Bucket, path: &str) -> Repository {
+    in_bucket_as(bucket, path, AmazonS3Builder::new().with_access_key_id("id").with_secret_access_key("secret"))
+}
+
+/// As [`in_bucket`], with the credentials of `builder`. The bucket is also its metadata service.
+fn in_bucket_as(bucket: &Bucket, path: &str, builder: AmazonS3Builder) -> Repository {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let (url, endpoint) = (format!("s3://bucket/{path}"), bucket.endpoint());
+    let store = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
+    let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
+    Repository::in_store(store, &url, mainstay_engine::Env::real(), policy, None)
 }
 
 /// The primary of epoch `e`.
