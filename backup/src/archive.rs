@@ -6,15 +6,15 @@
 
 mod compare;
 mod end;
+pub(crate) mod object;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::log::Chunk;
-use mainstay_engine::record::{Kind, Record, TimelineStart};
+use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 
@@ -27,10 +27,11 @@ use crate::repository::documents::{Cause, FORMAT, GapDoc, TimelineDoc};
 use crate::repository::names::{Listing, ObjectName};
 use crate::repository::{Repository, create_document};
 use crate::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline};
-use crate::wal_object::{WalHeader, WalObjectBuilder, WriterId};
+use crate::wal_object::{WalHeader, WriterId};
 pub use compare::compare_log;
 use end::archive_end;
 pub use end::{archived_lsn, last_upload, time_offset};
+use object::{PendingObject, read_object};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
@@ -155,15 +156,6 @@ pub enum Step {
     Archived(WalHeader),
     /// Everything committed is archived.
     CaughtUp,
-}
-
-/// An object to upload. It is kept until the upload succeeds.
-struct PendingObject {
-    header: WalHeader,
-    bytes: Bytes,
-    prev: Position,
-    /// Whether more records were committed than it could take.
-    is_full: bool,
 }
 
 /// State of an archiver that has found the end of the archive.
@@ -464,25 +456,7 @@ impl Archiver {
     async fn read_object(&self, prev: Position, committed: Lsn, object_bytes: usize) -> Result<Option<PendingObject>> {
         let source = Arc::clone(&self.source);
         let writer = self.writer;
-        blocking(move || {
-            let chunk = match source.read(prev.lsn.next(), committed, object_bytes) {
-                Ok(Some(chunk)) => chunk,
-                Ok(None) => return Ok(None),
-                Err(mainstay_engine::Error::LogGone { oldest, .. }) => {
-                    return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest });
-                }
-                Err(e) => return Err(e.into()),
-            };
-            let mut object = WalObjectBuilder::new(prev, object_bytes);
-            add_records(&mut object, &chunk.bytes, &writer, committed)?;
-            drop(chunk);
-            if object.is_empty() {
-                return Ok(None);
-            }
-            let (header, bytes) = object.finish(&writer).map_err(|e| Error::Task(e.to_string()))?;
-            Ok(Some(PendingObject { header, bytes, prev, is_full: header.name.last < committed }))
-        })
-        .await
+        blocking(move || read_object(&*source, &writer, prev, committed, object_bytes)).await
     }
 
     /// Prepares the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
@@ -567,41 +541,6 @@ impl Archiver {
 /// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects.
 const fn can_pass(e: &Error) -> bool {
     matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. })
-}
-
-/// Adds records to `object` until it is full or the next record belongs in another object.
-///
-/// Each record must be committed, belong to the writer's timeline, have no newer epoch, and continue the record before.
-fn add_records(object: &mut WalObjectBuilder, bytes: &[u8], writer: &WriterId, committed: Lsn) -> Result<()> {
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        let record = Record::decode(rest)?;
-        let lsn = record.header.lsn;
-        if lsn > committed {
-            return Err(Error::AboveCommit { lsn, committed });
-        }
-        writer.check_epoch(record.header.epoch)?;
-        let after = object.end().lsn;
-        let diverged = |what: String| Error::Diverged { timeline: writer.timeline, after, what };
-        if record.header.kind == Kind::TimelineStart {
-            let start = TimelineStart::decode(record.body).map_err(mainstay_engine::Error::from)?;
-            if (start.cluster, start.timeline) != (writer.cluster, writer.timeline) {
-                return Err(diverged(format!(
-                    "timeline {} of cluster {} starts at LSN {lsn}",
-                    start.timeline, start.cluster
-                )));
-            }
-        } else if object.is_empty() && lsn > after.next() {
-            return Err(Error::LogGap { timeline: writer.timeline, archived: after, oldest: lsn });
-        }
-        match object.push(&record) {
-            Ok(true) => {}
-            Ok(false) => return Ok(()),
-            Err(e) => return Err(diverged(e.to_string())),
-        }
-        rest = rest.get(record.bytes.len()..).unwrap_or_default();
-    }
-    Ok(())
 }
 
 /// Finds out from the log how the timeline began.

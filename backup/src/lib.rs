@@ -30,6 +30,7 @@ pub mod restore_point;
 pub mod retention;
 pub mod speed;
 pub mod table_copy;
+mod table_upload;
 pub mod timeline;
 pub mod verify;
 pub mod wal_object;

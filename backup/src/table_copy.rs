@@ -8,12 +8,12 @@ use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::store::final_if_sync;
 use mainstay_engine::table::TableFile;
 
-use crate::base::PART_BYTES;
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::names::{ContentHash, ObjectName};
+use crate::table_upload::PART_BYTES;
 
 /// Downloads `table` into the new file `to`, verifies its hash and syncs it. Returns false if the repository does not
 /// have the table, which is so when no base backup was taken since the table was written.

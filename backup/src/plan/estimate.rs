@@ -3,10 +3,10 @@
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::RestorePlan;
-use crate::base::PART_BYTES;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::names::ObjectName;
+use crate::table_upload::PART_BYTES;
 
 /// Number of objects to read for the measurement. A restore also reads four at the same time.
 const SAMPLE: usize = 4;
