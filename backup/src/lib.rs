@@ -16,6 +16,7 @@ pub mod duration;
 pub mod error;
 pub mod follow;
 pub mod history;
+mod in_flight;
 pub mod log_source;
 mod log_transfer;
 pub mod merge;

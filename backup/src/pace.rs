@@ -24,6 +24,11 @@ impl Pace {
         Self { bytes_per_second, free_at: Arc::new(Mutex::new(Instant::now())) }
     }
 
+    /// Returns the limit in bytes per second, if there is one.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        Some(self.bytes_per_second).filter(|rate| *rate > 0)
+    }
+
     /// Waits until `bytes` more bytes are within the limit.
     pub async fn wait(&self, bytes: u64) {
         if self.bytes_per_second == 0 {

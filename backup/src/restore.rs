@@ -24,7 +24,7 @@ use crate::catalog::Piece;
 use crate::destination::{Destination, with_suffix};
 use crate::error::{Error, Result};
 use crate::follow::STANDBY;
-use crate::log_transfer::fetch_object;
+use crate::log_transfer::fetch_ahead;
 use crate::plan::RestorePlan;
 use crate::remote;
 use crate::repository::Repository;
@@ -35,8 +35,6 @@ use crate::table_copy::download_table;
 use crate::wal_object::WalObject;
 
 const PARALLEL_TABLES: usize = 4;
-/// Number of log objects to download ahead of the replay. An object has at most 32 MiB, usually 4 MiB.
-const PREFETCH: usize = 4;
 /// Ending of a table that is being downloaded.
 const PART: &str = ".part";
 
@@ -304,9 +302,7 @@ impl Restore<'_> {
             let store = Builder::create(env, &work, &options.engine, Some(&manifest))?;
             Replayer { plan: &plan, last, store, records: 0, progress: &*options.progress }.run(queue)
         });
-        let mut objects = stream::iter(self.plan.pieces.iter().copied())
-            .map(|piece| async move { Ok::<_, Error>((piece, fetch_object(self.access, &piece.name).await?)) })
-            .buffered(PREFETCH);
+        let mut objects = fetch_ahead(self.access.clone(), self.plan.pieces.clone());
         let mut failed = None;
         while let Some(next) = objects.next().await {
             match next {

@@ -1,6 +1,6 @@
 //! Searches the archive backwards for the last change of a key, to restore the moment before it.
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use mainstay_engine::batch::{Keyspace, Op, ops};
 use mainstay_engine::record::{Header, Kind};
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
@@ -10,12 +10,9 @@ use crate::activity::choose_timeline;
 use crate::catalog::{Catalog, Piece};
 use crate::error::{Error, Result};
 use crate::history::{bases, history};
-use crate::log_transfer::fetch_object;
+use crate::log_transfer::fetch_ahead;
 use crate::repository::Repository;
 use crate::wal_object::WalObject;
-
-/// Number of log objects to download ahead of the search.
-const PREFETCH: usize = 4;
 
 /// The last change of a key in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,10 +43,7 @@ pub async fn last_change(
     for base in bases(&planner.catalog, &history).iter().rev() {
         planner.list_log(&history, base.at.lsn, upto).await?;
         let pieces = cover(&planner.catalog, &history, base.at.lsn, upto).without_gaps()?;
-        let access = &planner.access;
-        let mut objects = stream::iter(pieces.into_iter().rev())
-            .map(|piece| async move { Ok::<_, Error>((piece, fetch_object(access, &piece.name).await?)) })
-            .buffered(PREFETCH);
+        let mut objects = fetch_ahead(planner.access.clone(), pieces.into_iter().rev().collect());
         while let Some((piece, object)) = objects.try_next().await? {
             if let Some(change) = last_change_in(&piece, &object, key)? {
                 return Ok(Some(change));

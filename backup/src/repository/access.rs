@@ -130,6 +130,11 @@ impl Access {
         self
     }
 
+    /// Returns the limit on the rate of downloads, in bytes per second.
+    pub(crate) fn max_rate(&self) -> Option<u64> {
+        self.pace.as_ref().and_then(Pace::limit)
+    }
+
     async fn keep_pace(&self, bytes: usize) {
         if let Some(pace) = &self.pace {
             pace.wait(bytes as u64).await;
@@ -366,7 +371,12 @@ pub(crate) async fn in_time<T>(
     bytes: u64,
     request: impl Future<Output = object_store::Result<T>>,
 ) -> object_store::Result<T> {
-    with_timeout(ANSWER_TIMEOUT + Duration::from_secs(bytes / SPEED_MIN), request).await
+    with_timeout(time_limit(bytes), request).await
+}
+
+/// Returns the maximum time for a request that transfers `bytes`.
+pub(crate) fn time_limit(bytes: u64) -> Duration {
+    ANSWER_TIMEOUT + Duration::from_secs(bytes / SPEED_MIN)
 }
 
 pub(super) async fn with_timeout<T>(
