@@ -1,8 +1,8 @@
 //! Archives the committed log: uploads it to the repository as log objects \[I9\].
 //!
 //! The archiver uploads one object at a time, and each object continues the one before. So the archive cannot have a
-//! gap that nobody accepted. The archiver stops when it finds a newer epoch or an object that another
-//! history wrote, because then another node is the primary.
+//! gap that nobody accepted. Only the parts of a large object travel in parallel. The archiver stops when it finds a
+//! newer epoch or an object that another history wrote, because then another node is the primary.
 
 mod compare;
 mod end;
@@ -41,6 +41,8 @@ const IDLE_CHECK: Duration = Duration::from_secs(10);
 const LAST_DRAIN: Duration = Duration::from_secs(10);
 /// Objects grow only while an upload is faster than this. Their records are not safe until it has ended.
 const UPLOAD_TIME: Duration = Duration::from_secs(1);
+/// Factor by which objects grow at most in a local directory. The sync of a large file delays the log of a node on that disk.
+const LOCAL_GROWTH: usize = 4;
 /// Bytes to read at once while looking for the start of a timeline.
 const SCAN_BYTES: usize = 1 << 20;
 /// Shortest pause between two attempts after a failure.
@@ -355,7 +357,9 @@ impl Archiver {
             took if took < UPLOAD_TIME && pending.is_full => running.object_bytes.saturating_mul(2),
             _ => running.object_bytes,
         };
-        running.object_bytes = bytes.min(self.options.object_bytes_max).max(self.options.object_bytes);
+        let most =
+            if running.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
+        running.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
         running.end = header.end();
         running.pending = next;
         running.gap = None;

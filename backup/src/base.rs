@@ -141,12 +141,14 @@ async fn upload_base(
         let (advance, uploaded) = (&advance, &uploaded);
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
-            if access.size(&name).await? == Some(table.bytes) {
+            let found = access.size(&name).await?;
+            if found == Some(table.bytes) {
                 advance(table.bytes);
             } else {
                 repository.check_present(writer.cluster).await?;
                 let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
-                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, paced).await?;
+                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, found.is_some(), paced)
+                    .await?;
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
             }
             Ok::<_, Error>(())

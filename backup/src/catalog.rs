@@ -5,9 +5,11 @@
 //!
 //! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need.
 
+pub(crate) mod log_listing;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream, try_join};
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
@@ -16,14 +18,17 @@ use crate::base::BaseInfo;
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, EpochDoc, RepoDoc, TimelineDoc};
-use crate::repository::listing::{LIST_PAGE, Listed, UnknownNames};
+use crate::repository::listing::{Listed, UnknownNames};
 use crate::repository::names::{Listing, ObjectName, WalName};
 use crate::repository::spelling::number;
 use crate::repository::{Repository, read_document};
 use crate::timeline::read_timeline;
 use crate::window::Missing;
+use log_listing::LogListing;
 
 pub(crate) const PARALLEL_READS: usize = 16;
+/// Number of epochs whose log objects are listed at the same time.
+const PARALLEL_EPOCHS: usize = 4;
 
 /// A log object and the range of it to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,25 +91,15 @@ impl TimelineArchive {
     /// # Errors
     /// An error of the store.
     pub async fn list(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
-        for epoch in self.epochs.clone().values() {
+        let wanted = self.epochs.values().filter_map(|epoch| {
             let first = from.max(epoch.start_lsn);
             let last = to.min(self.epoch_end(epoch.epoch).prev());
-            if first > last {
-                continue;
-            }
-            let is_enough = |found: &[Listed]| {
-                // List a whole page after `last`. If the last objects were merged, the page contains the merged one, and a
-                // restore must use that: the others may be deleted soon. See [`crate::merge`].
-                let mut page = found.iter().rev().take(LIST_PAGE).filter_map(wal_object);
-                page.all(|(name, _)| name.last >= last) && {
-                    let objects = found.iter().filter_map(wal_object).collect();
-                    let part = Self { epochs: self.epochs.clone(), objects, ..Self::default() };
-                    part.cover(timeline, first, last).1.is_empty()
-                }
-            };
-            let (found, unknown) = access.list_log(epoch, first, is_enough).await?;
-            self.unknown.extend(&unknown);
-            self.objects.extend(found.iter().filter_map(wal_object));
+            (first <= last).then(|| LogListing { access, archive: self, timeline, epoch, first, last }.run())
+        });
+        let listings: Vec<_> = wanted.collect();
+        for found in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
+            self.unknown.extend(&found.unknown);
+            self.objects.extend(found.objects);
         }
         self.objects.sort_unstable();
         self.objects.dedup();
@@ -226,11 +221,10 @@ impl Catalog {
     pub async fn load(repository: &Repository) -> Result<Self> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
-        let (timelines, mut unknown) = access.list(Listing::Timelines).await?;
-        let (epochs, more) = access.list(Listing::Epochs).await?;
-        unknown.extend(&more);
-        let (bases, more) = access.list(Listing::Bases).await?;
-        unknown.extend(&more);
+        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
+            try_join!(access.list(Listing::Timelines), access.list(Listing::Epochs), access.list(Listing::Bases))?;
+        unknown.extend(&of_epochs);
+        unknown.extend(&of_bases);
         let mut problems = Vec::new();
         if !unknown.is_empty() {
             problems.push(unknown.to_string());
@@ -242,19 +236,23 @@ impl Catalog {
                 *last = l.written_us.max(*last);
             }
         }
-        let mut docs = BTreeMap::new();
+        let mut reads = Vec::new();
         for l in timelines {
             if let ObjectName::Timeline(timeline) = l.name {
                 written.entry(timeline).or_default().began_us = l.written_us;
-                docs.insert(timeline, read_timeline(&access, repo.cluster, timeline).await?);
+                reads.push(read_timeline(&access, repo.cluster, timeline).map_ok(move |doc| (timeline, doc)));
             }
         }
+        let times: BTreeMap<_, _> = bases.iter().map(|l| (l.name, l.written_us)).collect();
+        let (docs, epochs, bases) = try_join!(
+            stream::iter(reads).buffered(PARALLEL_READS).try_collect(),
+            read_epochs(&access, repo.cluster, epochs),
+            read_bases(&access, repo.cluster, bases, &mut problems),
+        )?;
         let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
-        for epoch in read_epochs(&access, repo.cluster, epochs).await? {
+        for epoch in epochs {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
-        let times: BTreeMap<_, _> = bases.iter().map(|l| (l.name, l.written_us)).collect();
-        let bases = read_bases(&access, repo.cluster, bases, &mut problems).await?;
         for base in &bases {
             let last = &mut written.entry(base.timeline).or_default().last_us;
             *last = (*last).max(times.get(&ObjectName::Base(base.id)).copied().unwrap_or_default());

@@ -2,14 +2,14 @@
 //!
 //! A new directory is built as `<dir>.restoring` and then renamed. An existing one may be a mount point or a link, or have
 //! a parent that the user cannot write to. So it is filled in place, and its identity file, which is written last, completes
-//! it. In both cases, the next restore reuses the tables that an interrupted one has verified.
+//! it. In both cases, the next restore reuses the tables that an interrupted one has verified, and what it has replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mainstay_engine::fs::{Fs, LockGuard, write_atomic};
+use mainstay_engine::fs::{Fs, LockGuard, read_file, write_atomic};
 
 use crate::base::table_path;
 use crate::error::{Error, Result};
@@ -20,12 +20,14 @@ use crate::repository::documents::{TableId, TableRef};
 pub const NODE_LOCK: &str = "NODE.LOCK";
 /// Names that do not count as data: a directory that some file systems create, and the remains of a failed first start.
 pub const NOT_DATA: [&str; 5] = ["lost+found", NODE_LOCK, "LOCK", "PROMISE.tmp", "audit.jsonl"];
-/// File that identifies a directory as the working directory of a restore.
+/// File that identifies a directory as the working directory of a restore. It names what the replay started from.
 const MARKER: &str = "restoring";
+/// The directory of the engine's manifest.
+const MANIFEST: &str = "manifest";
 /// All that an attempt leaves behind if it is killed at once.
 const MARKER_TMP: &str = "restoring.tmp";
 /// What a restore writes between the marker and the identity.
-const UNFINISHED: [&str; 7] = [MARKER, "tables", "manifest", "log", STANDBY, "STANDBY.tmp", "IDENTITY.tmp"];
+const UNFINISHED: [&str; 7] = [MARKER, "tables", MANIFEST, "log", STANDBY, "STANDBY.tmp", "IDENTITY.tmp"];
 
 /// The locked directory of a restore.
 pub(crate) struct Destination {
@@ -33,14 +35,17 @@ pub(crate) struct Destination {
     pub(crate) work: PathBuf,
     /// Tables that an interrupted restore has left there.
     pub(crate) reused: BTreeSet<TableId>,
+    /// Whether an interrupted restore has begun to replay from the same origin, and its store is still there.
+    pub(crate) has_replay: bool,
     /// The final name, unless the directory is filled in place.
     rename_to: Option<PathBuf>,
     _lock: Box<dyn LockGuard>,
 }
 
 impl Destination {
-    /// Locks and prepares the working directory for a restore into `dir` that needs the tables `wanted`.
-    pub(crate) fn prepare(fs: &dyn Fs, dir: &Path, wanted: &[TableRef]) -> Result<Self> {
+    /// Locks and prepares the working directory for a restore into `dir` that needs the tables `wanted`. `origin` names
+    /// what its replay starts from.
+    pub(crate) fn prepare(fs: &dyn Fs, dir: &Path, wanted: &[TableRef], origin: &str) -> Result<Self> {
         // A suffix must not follow a final slash.
         let dir: PathBuf = dir.components().collect();
         let (work, lock) = match fs.list(&dir) {
@@ -51,15 +56,19 @@ impl Destination {
             }
             Err(e) => return Err(Error::io("list", &dir)(e)),
         };
-        // Each attempt replays the log again, from the base backup on.
-        for name in data_in(fs, &work)?.iter().filter(|n| *n != MARKER && *n != "tables") {
+        let names = data_in(fs, &work)?;
+        let has_replay = names.iter().any(|n| n == MANIFEST)
+            && read_file(fs, &work.join(MARKER), origin.len() as u64).is_ok_and(|found| found == origin.as_bytes());
+        for name in names.iter().filter(|n| *n != MARKER && *n != "tables" && !(has_replay && *n == MANIFEST)) {
             remove(fs, &work.join(name))?;
         }
-        write_atomic(fs, &work, MARKER, b"")?;
+        // After a crash, the new marker must not stand beside the store of another origin.
+        fs.sync_dir(&work).map_err(Error::not_synced(&work))?;
+        write_atomic(fs, &work, MARKER, origin.as_bytes())?;
         let tables = work.join("tables");
         fs.create_dir_all(&tables).map_err(Error::io("create", &tables))?;
-        let reused = reuse(fs, &work, wanted)?;
-        Ok(Self { rename_to: (work != dir).then_some(dir), work, reused, _lock: lock })
+        let reused = reuse(fs, &work, wanted, |path| has_replay && is_table(path))?;
+        Ok(Self { rename_to: (work != dir).then_some(dir), work, reused, has_replay, _lock: lock })
     }
 
     /// Ends the restore, after the identity was written.
@@ -79,6 +88,20 @@ impl Destination {
         let _ = fs.remove_file(&self.rename_to.as_ref().unwrap_or(work).join(MARKER));
         Ok(())
     }
+}
+
+/// Removes the manifest of an interrupted replay, so that the engine can install another one.
+pub(crate) fn remove_manifest(fs: &dyn Fs, work: &Path) -> Result<()> {
+    remove(fs, &work.join(MANIFEST))
+}
+
+/// Removes the tables that an interrupted replay has written.
+pub(crate) fn remove_replayed(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> Result<()> {
+    reuse(fs, work, wanted, |path| !is_table(path)).map(drop)
+}
+
+fn is_table(path: &Path) -> bool {
+    path.extension().is_some_and(|e| e == "table")
 }
 
 /// Whether `dir` contains a restore that is running or was interrupted, and no other data.
@@ -176,9 +199,9 @@ fn remove(fs: &dyn Fs, path: &Path) -> Result<()> {
     fs.remove_dir_all(path).or_else(|_| fs.remove_file(path)).map_err(Error::io("remove", path))
 }
 
-/// Returns the wanted tables that are in the working directory, and removes all other files. A table has its final name
-/// only if it was verified and synced.
-fn reuse(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> Result<BTreeSet<TableId>> {
+/// Returns the wanted tables that are in the working directory, and removes the other files that are not to be kept. A
+/// wanted table has its final name only if it was verified and synced.
+fn reuse(fs: &dyn Fs, work: &Path, wanted: &[TableRef], keep: impl Fn(&Path) -> bool) -> Result<BTreeSet<TableId>> {
     let dir = work.join("tables");
     let wanted: BTreeMap<_, _> = wanted.iter().map(|t| (table_path(work, t.id.0), t.id)).collect();
     let mut reused = BTreeSet::new();
@@ -186,6 +209,7 @@ fn reuse(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> Result<BTreeSet<Table
         let path = dir.join(name);
         match wanted.get(&path) {
             Some(id) => _ = reused.insert(*id),
+            None if keep(&path) => {}
             None => remove(fs, &path)?,
         }
     }

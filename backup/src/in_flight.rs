@@ -4,25 +4,56 @@
 //! memory. The limit on bytes starts low and grows while transfers are quick, because many transfers that share a slow
 //! line would all time out.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
 use crate::repository::access::{Access, time_limit};
+use crate::repository::parts::Tested;
 
 /// Number of transfers that may always run, whatever their size. A local directory gets no more.
-pub(crate) const REQUESTS_MIN: usize = 4;
+const REQUESTS_MIN: usize = 4;
 /// Maximum number of transfers. At 30 ms each, this stays below the 5,500 reads a second that S3 allows for a prefix.
 pub(crate) const REQUESTS_MAX: usize = 128;
 /// Maximum size of the transfers, with those that are complete and wait for their turn.
 pub(crate) const BYTES_MAX: u64 = 64 << 20;
 const BYTES_AT_FIRST: u64 = 2 << 20;
+/// Size of the ranges in which a large object is downloaded.
+pub(crate) const RANGE_BYTES: u64 = 4 << 20;
+/// Maximum number of tables in progress. Each counts once for every [`RANGE_BYTES`], but four always fit.
+pub(crate) const TABLES_MAX: usize = 64;
+
+/// Splits an object into the ranges to download.
+pub(crate) fn ranges(bytes: u64) -> impl Iterator<Item = Range<u64>> {
+    (0..bytes.div_ceil(RANGE_BYTES)).map(move |n| n * RANGE_BYTES..bytes.min((n + 1).saturating_mul(RANGE_BYTES)))
+}
+
+/// What all users of a repository in this process share.
+#[derive(Debug)]
+pub(crate) struct Transfers {
+    /// Limits the uploads of tables.
+    pub(crate) uploads: InFlight,
+    /// Limits the downloads of tables.
+    pub(crate) downloads: InFlight,
+    pub(crate) tested: Tested,
+    /// Number of names in all listings so far.
+    pub(crate) listed: AtomicU64,
+}
+
+impl Transfers {
+    pub(crate) fn new(is_local: bool, max_rate: Option<u64>) -> Arc<Self> {
+        let (uploads, downloads) = (InFlight::with(is_local, None), InFlight::with(is_local, max_rate));
+        Arc::new(Self { uploads, downloads, tested: Tested::default(), listed: AtomicU64::new(0) })
+    }
+}
 
 /// The transfers of one task, such as a restore. Clones share the limits.
 #[derive(Clone, Debug)]
@@ -35,6 +66,7 @@ struct Shared {
     /// Serves callers in order, so that small transfers cannot starve a large one.
     queue: tokio::sync::Mutex<()>,
     changed: Notify,
+    tables: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
@@ -46,13 +78,41 @@ struct State {
 }
 
 impl InFlight {
-    /// Returns the limits for transfers to or from a repository.
+    /// Returns separate limits for downloads from a repository.
     pub(crate) fn new(access: &Access) -> Self {
+        Self::with(access.is_local(), access.max_rate())
+    }
+
+    fn with(is_local: bool, max_rate: Option<u64>) -> Self {
         // A download waits for the rate limit after its transfer, so the bytes in flight arrive as a burst.
-        let burst = access.max_rate().map_or(BYTES_MAX, |rate| rate / 4);
-        let bytes_max = if access.is_local() { 0 } else { burst.min(BYTES_MAX) };
-        let state = Mutex::new(State { requests: 0, bytes: 0, window: BYTES_AT_FIRST.min(bytes_max) });
-        Self(Arc::new(Shared { bytes_max, state, queue: tokio::sync::Mutex::new(()), changed: Notify::new() }))
+        let burst = max_rate.map_or(BYTES_MAX, |rate| rate / 4);
+        let bytes_max = if is_local { 0 } else { burst.min(BYTES_MAX) };
+        Self(Arc::new(Shared {
+            bytes_max,
+            state: Mutex::new(State { requests: 0, bytes: 0, window: BYTES_AT_FIRST.min(bytes_max) }),
+            queue: tokio::sync::Mutex::new(()),
+            changed: Notify::new(),
+            tables: Arc::new(Semaphore::new(TABLES_MAX)),
+        }))
+    }
+
+    /// Returns the number of small transfers that can run at once.
+    pub(crate) fn width(&self) -> usize {
+        if self.0.bytes_max == 0 { REQUESTS_MIN } else { REQUESTS_MAX }
+    }
+
+    /// Whether the limit has grown to at least three quarters of its maximum.
+    pub(crate) fn is_wide(&self) -> bool {
+        self.0.state.lock().window >= self.0.bytes_max / 4 * 3
+    }
+
+    /// Waits until another table of this size may start. Many small tables are in progress at once, but only a few large
+    /// ones, because an interruption wastes those that are not complete.
+    pub(crate) async fn admit_table(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let most = (TABLES_MAX / REQUESTS_MIN) as u64;
+        let weight = if self.0.bytes_max == 0 { most } else { bytes.div_ceil(RANGE_BYTES).clamp(1, most) };
+        // Nothing closes the semaphore.
+        Arc::clone(&self.0.tables).acquire_many_owned(weight as u32).await.ok()
     }
 
     /// Waits until there is room for a transfer of this size.
@@ -92,11 +152,12 @@ impl InFlight {
             async move {
                 let slot = limits.reserve(bytes).await;
                 // In a task of its own, a download does not time out while the caller is busy.
-                let task = AbortOnDropHandle::new(tokio::spawn(async move { (slot.run(download).await, slot) }));
-                async move { task.await?.0 }
+                Some(AbortOnDropHandle::new(tokio::spawn(async move { (slot.run(download).await, slot) })))
             }
         };
-        stream::iter(downloads).then(start).buffered(REQUESTS_MAX).boxed()
+        // A result keeps its room until its turn, because it needs memory while an earlier download is slow.
+        let started = stream::iter(downloads).filter_map(start);
+        started.buffered(REQUESTS_MAX).map(|done| done?.0).boxed()
     }
 }
 
@@ -112,11 +173,16 @@ impl Slot {
     pub(crate) async fn run<T>(&self, transfer: impl Future<Output = T>) -> T {
         let started = Instant::now();
         let result = transfer.await;
-        // The window at most doubles in a round of transfers, so they stay well within their timeouts.
-        let is_quick = started.elapsed() < time_limit(self.bytes) / 4;
+        let share = started.elapsed().div_duration_f64(time_limit(self.bytes));
         let mut state = self.shared.state.lock();
-        let window = if is_quick { state.window + self.bytes } else { state.window.saturating_sub(self.bytes / 2) };
-        state.window = window.min(self.shared.bytes_max);
+        // In one round of transfers, the window grows only so much that they stay within half of their timeouts.
+        let growth = if share < 0.125 { 3 * self.bytes } else { self.bytes };
+        state.window = if share < 0.25 {
+            // A few small transfers do not show that the line can carry large ones.
+            (state.window + growth).min(4 * state.bytes).max(state.window).min(self.shared.bytes_max)
+        } else {
+            state.window.saturating_sub(self.bytes / 2)
+        };
         self.shared.changed.notify_one();
         result
     }

@@ -1,5 +1,7 @@
 //! Transfers log objects: uploads them, and downloads and verifies them.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -8,13 +10,13 @@ use mainstay_engine::ClusterId;
 use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::error::{Error, Result};
-use crate::in_flight::InFlight;
+use crate::in_flight::{InFlight, RANGE_BYTES, ranges};
 use crate::repository::access::{Access, Created};
 use crate::repository::names::{ObjectName, WalName};
 use crate::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, WalObject};
 
 /// Number of objects that are decompressed ahead of their reader. Each has at most 32 MiB, usually 4 MiB.
-const DECODED_AHEAD: usize = 4;
+const DECODED_AHEAD: usize = 2;
 
 /// Uploads a log object.
 ///
@@ -22,7 +24,7 @@ const DECODED_AHEAD: usize = 4;
 /// An error of the store; `Conflict` if an object of this name exists with other records.
 pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Result<()> {
     let name = ObjectName::Wal(*name);
-    let Created::Exists(found) = access.create(&name, bytes.clone()).await? else { return Ok(()) };
+    let Created::Exists(found) = access.create_large(&name, bytes.clone()).await? else { return Ok(()) };
     // Another node may have archived the same records before. Its object differs only in node and compression.
     let ours = WalObject::decode(&bytes).map_err(|e| Error::damaged(name, e))?;
     let theirs = WalObject::decode(&found).map_err(|e| Error::damaged(name, e))?;
@@ -42,7 +44,7 @@ pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &Wal
 
 /// Downloads and verifies a whole log object.
 pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
-    decode(*name, download(access, *name).await?).await
+    decode(*name, download(access, *name, None).await?).await
 }
 
 /// Downloads many log objects at once and verifies them. Returns one result for each piece, in order: an error does
@@ -51,19 +53,45 @@ pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalO
 /// Objects stay compressed until shortly before their turn, because their size says nothing about their records' size.
 pub(crate) fn fetch_ahead(access: Access, pieces: Vec<Piece>) -> BoxStream<'static, Result<(Piece, WalObject)>> {
     let limits = InFlight::new(&access);
-    let downloads = pieces.into_iter().map(move |piece| {
+    let is_local = access.is_local();
+    let requests = pieces.into_iter().flat_map(move |piece| requests_for(&piece, is_local).map(move |r| (piece, r)));
+    let downloads = requests.map(move |(piece, range)| {
         let access = access.clone();
-        (piece.bytes, async move { Ok((piece, download(&access, piece.name).await?)) })
+        let Range { start, end } = range.clone().unwrap_or(0..piece.bytes);
+        (end - start, async move { Ok((piece, end == piece.bytes, download(&access, piece.name, range).await)) })
     });
-    let verify = |downloaded: Result<(Piece, Bytes)>| async move {
-        let (piece, bytes) = downloaded?;
+    let mut received = Vec::new();
+    let join = move |part: Result<(Piece, bool, Result<Bytes>)>| {
+        std::future::ready(match part {
+            Ok((piece, is_last, bytes)) => {
+                received.push(bytes);
+                is_last.then(|| received.drain(..).collect::<Result<Vec<_>>>().map(|parts| (piece, parts)))
+            }
+            Err(e) => Some(Err(e)),
+        })
+    };
+    let verify = |downloaded: Result<(Piece, Vec<Bytes>)>| async move {
+        let (piece, parts) = downloaded?;
+        let bytes = match <[Bytes; 1]>::try_from(parts) {
+            Ok([whole]) => whole,
+            Err(parts) => blocking(move || Ok(parts.concat().into())).await?,
+        };
         Ok((piece, decode(piece.name, bytes).await?))
     };
-    limits.in_order(downloads).map(verify).buffered(DECODED_AHEAD).boxed()
+    limits.in_order(downloads).filter_map(join).map(verify).buffered(DECODED_AHEAD).boxed()
 }
 
-async fn download(access: &Access, name: WalName) -> Result<Bytes> {
-    access.get(&ObjectName::Wal(name), OBJECT_BYTES_MAX as u64).await
+/// Returns the ranges in which to download an object, or `None` for all of it. A large one comes over several connections.
+fn requests_for(piece: &Piece, is_local: bool) -> impl Iterator<Item = Option<Range<u64>>> + use<> {
+    let is_split = !is_local && (2 * RANGE_BYTES..=OBJECT_BYTES_MAX as u64).contains(&piece.bytes);
+    ranges(if is_split { piece.bytes } else { 0 }).map(Some).chain((!is_split).then_some(None))
+}
+
+async fn download(access: &Access, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
+    match range {
+        Some(range) => access.get_range(&ObjectName::Wal(name), range).await,
+        None => access.get(&ObjectName::Wal(name), OBJECT_BYTES_MAX as u64).await,
+    }
 }
 
 async fn decode(name: WalName, bytes: Bytes) -> Result<WalObject> {

@@ -3,6 +3,9 @@
 //! [`crate::destination`] makes sure that no node opens a partial restore.
 //! This module follows the plan and never chooses another base, object or target.
 
+mod resume;
+mod space;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
@@ -17,13 +20,15 @@ use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::base::{MANIFEST_BYTES_MAX, table_path};
 use crate::blocking::blocking;
 use crate::catalog::Piece;
-use crate::destination::{Destination, with_suffix};
+use crate::destination::{Destination, remove_manifest, with_suffix};
 use crate::error::{Error, Result};
 use crate::follow::STANDBY;
+use crate::in_flight::TABLES_MAX;
 use crate::log_transfer::fetch_ahead;
 use crate::plan::RestorePlan;
 use crate::remote;
@@ -33,8 +38,10 @@ use crate::repository::documents::{TableId, TableRef};
 use crate::repository::names::{ContentHash, ObjectName};
 use crate::table_copy::download_table;
 use crate::wal_object::WalObject;
+use resume::Start;
 
-const PARALLEL_TABLES: usize = 4;
+/// Maximum time to release the pin after a request to stop. Otherwise, it expires.
+const RELEASE_AFTER_STOP: Duration = Duration::from_secs(3);
 /// Ending of a table that is being downloaded.
 const PART: &str = ".part";
 
@@ -67,6 +74,9 @@ pub struct RestoreOptions {
     pub read_only: bool,
     /// Called with the restored data, before the new timeline begins.
     pub inspect: Arc<dyn Fn(&Builder) + Send + Sync>,
+    /// Ends the restore with an error, unless it is about to finish. Unlike dropping the future, this releases the pin and
+    /// waits for the thread that replays.
+    pub stop: CancellationToken,
 }
 
 impl Default for RestoreOptions {
@@ -81,6 +91,7 @@ impl Default for RestoreOptions {
             standby: false,
             read_only: false,
             inspect: Arc::new(|_| ()),
+            stop: CancellationToken::new(),
         }
     }
 }
@@ -106,9 +117,9 @@ pub struct Restored {
     pub timeline: TimelineId,
     /// First LSN of the new timeline.
     pub first_lsn: Lsn,
-    /// Number of replayed records.
+    /// Number of replayed records, with those of an interrupted restore.
     pub records: u64,
-    /// Number of downloaded bytes, without the tables that an interrupted restore had downloaded already.
+    /// Number of downloaded bytes, without what an interrupted restore had downloaded already.
     pub bytes: u64,
     /// Size of the tables that are still in the repository, in bytes.
     pub remote_bytes: u64,
@@ -122,65 +133,101 @@ pub struct Restored {
 
 /// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
 ///
-/// After an error, no node can open `dir`. The next attempt continues with the tables that were verified.
+/// After an error, no node can open `dir`. The next attempt continues with the tables that were verified, and with the
+/// records that were replayed and flushed.
 ///
 /// # Errors
-/// `Directory` if a directory is in the way; `Damaged` or `Unverified` if the repository does not match
-/// the plan; or an error of the store or the engine.
+/// `Directory` if a directory is in the way, if the disk is too small, or after a request to stop; `Damaged` or
+/// `Unverified` if the repository does not match the plan; or an error of the store or the engine.
 pub async fn execute(
     repository: &Repository,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
 ) -> Result<Restored> {
-    let env = repository.env().clone();
-    let repo = repository.verify_owner(Some(plan.cluster)).await?;
-    let access = repository.access().await?;
+    let connect = async {
+        repository.verify_owner(Some(plan.cluster)).await?;
+        let access = repository.access().await?;
+        Ok((access, if options.read_only { None } else { Some(repository.pin("a restore is running").await) }))
+    };
+    let (access, pin) = unless_stopped(options, dir, connect).await?;
     // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
-    let pin = if options.read_only { None } else { Some(repository.pin("a restore is running").await) };
     if let Some(Err(e)) = &pin {
         tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
     }
+    let restored = Box::pin(restore(repository, &access, plan, dir, options)).await;
+    if let Some(Ok(pin)) = pin {
+        let patience = async {
+            options.stop.cancelled().await;
+            tokio::time::sleep(RELEASE_AFTER_STOP).await;
+        };
+        tokio::select! {
+            () = pin.release() => {}
+            () = patience => {}
+        }
+    }
+    restored
+}
+
+async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Future<Output = Result<T>>) -> Result<T> {
+    options.stop.run_until_cancelled(work).await.unwrap_or_else(|| {
+        let what = "is not complete, because the restore was stopped; the next one continues it".to_owned();
+        Err(Error::Directory { path: dir.display().to_string(), what })
+    })
+}
+
+async fn restore(
+    repository: &Repository,
+    access: &Access,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+) -> Result<Restored> {
+    let env = repository.env();
     let started = env.clock.monotonic();
     let tables = if options.instant { Vec::new() } else { plan.base.tables.clone() };
+    let origin = format!("{} {}\n", plan.base.id, if options.instant { "instant" } else { "full" });
     let fs = Arc::clone(&env.fs);
     let target = dir.to_owned();
     // Hold the lock until the end: two restores must not write into the same working directory.
-    let destination = blocking(move || Destination::prepare(&*fs, &target, &tables)).await?;
+    let destination = blocking(move || Destination::prepare(&*fs, &target, &tables, &origin)).await?;
     let work = destination.work.clone();
     let reused = destination.reused.clone();
-    let restore = Restore { repository, access: &access, env: &env, plan, work: &work, reused: &reused, options };
+    let restore = Restore { repository, access, env, plan, dir, work: &work, reused: &reused, options };
     let point = options.instant.then(|| format!("instant-{:016x}", env.rng.next_u64()));
-    let store_env = match &point {
-        Some(point) => restore.list_tables(point).await?,
-        None => restore.fetch_tables().await?,
-    };
-    let manifest = restore.fetch_manifest().await?;
+    let prepare = restore.prepare(point.as_deref(), destination.has_replay);
+    let (store_env, start) = unless_stopped(options, dir, prepare).await?;
+    let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();
     let fetched = env.clock.monotonic();
-    let (store, records) = restore.replay(store_env, manifest).await?;
+    let (store, records) = restore.replay(store_env, start).await?;
     let replayed = env.clock.monotonic();
-    let cluster = options.new_cluster.unwrap_or(repo.cluster);
+    let cluster = options.new_cluster.unwrap_or(plan.cluster);
     let timeline = if options.standby { plan.landing_timeline } else { TimelineId(env.rng.next_u64() | 1) };
-    let identity = Identity { cluster, timeline };
-    if let Some(point) = point {
-        keep_tables(repository, &point, plan).await;
+    if let Some(point) = &point {
+        // Replayed records can need much more space than their compressed objects.
+        restore.check_space(&[]).await?;
+        keep_tables(repository, point, plan).await;
     }
-    let (last, first) = restore.finish(store, identity, destination).await?;
-    if let Some(Ok(pin)) = pin {
-        pin.release().await;
+    let ends = restore.finish(store, Identity { cluster, timeline }, destination).await;
+    if let (Err(_), Some(point)) = (&ends, &point)
+        && let Err(e) = repository.remove_restore_point(point).await
+    {
+        tracing::debug!(error = %e, "cannot remove the restore point of a failed restore");
     }
+    let (last, first) = ends?;
     (options.progress)(Phase::Finish, 1, 1);
     let finished = env.clock.monotonic();
-    let remote_bytes = if options.instant { plan.base.tables.iter().map(|t| t.bytes).sum() } else { 0 };
+    let missing_bytes = plan.bytes_of(|t| !reused.contains(&t.id));
+    let remote_bytes = if options.instant { missing_bytes } else { 0 };
     Ok(Restored {
         cluster,
         lsn: last.lsn,
         ts: last.ts,
         epoch: last.epoch,
-        timeline: identity.timeline,
+        timeline,
         first_lsn: first.lsn,
         records,
-        bytes: plan.fetch_bytes().saturating_sub(remote_bytes + plan.bytes_of(|t| reused.contains(&t.id))),
+        bytes: missing_bytes - remote_bytes + plan.base.manifest.bytes + log_bytes,
         remote_bytes,
         fetch: fetched.saturating_sub(started),
         replay: replayed.saturating_sub(fetched),
@@ -202,6 +249,8 @@ struct Restore<'a> {
     access: &'a Access,
     env: &'a Env,
     plan: &'a RestorePlan,
+    /// The directory that the user has named.
+    dir: &'a Path,
     work: &'a Path,
     /// Tables that are in the working directory already.
     reused: &'a BTreeSet<TableId>,
@@ -209,16 +258,33 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
+    /// Does everything before the replay. Returns the environment in which the engine can read the tables, and where the
+    /// replay starts. An instant restore has a restore point.
+    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, Start)> {
+        let env = match restore_point {
+            Some(point) => self.list_tables(point).await?,
+            None => self.env.clone(),
+        };
+        let mut start = Start::at_base(self.plan, self.fetch_manifest().await?);
+        if has_replay {
+            start = self.resume(&env).await?.unwrap_or(start);
+        }
+        self.check_space(&start.pieces).await?;
+        if restore_point.is_none() {
+            self.fetch_tables().await?;
+        }
+        Ok((env, start))
+    }
+
     /// Leaves the tables in the repository. Returns the environment in which the engine can read them.
     async fn list_tables(&self, restore_point: &str) -> Result<Env> {
-        let log_bytes = self.plan.pieces.iter().map(|p| p.bytes).sum();
         let tables = &self.plan.base.tables;
-        let remote = remote::create(self.repository, self.env, self.work, tables, log_bytes, restore_point).await?;
+        let remote = remote::create(self.repository, self.env, self.work, tables, restore_point).await?;
         Ok(Env { fs: Arc::new(remote), ..self.env.clone() })
     }
 
     /// Downloads and verifies the tables.
-    async fn fetch_tables(&self) -> Result<Env> {
+    async fn fetch_tables(&self) -> Result<()> {
         let base = &self.plan.base;
         let total = base.tables.iter().map(|t| t.bytes).sum();
         let done = AtomicU64::new(0);
@@ -232,11 +298,10 @@ impl Restore<'_> {
             async move { self.fetch_table(&t, advance).await }
         };
         let fetches: Vec<_> = base.tables.iter().filter(|t| !self.reused.contains(&t.id)).map(fetch).collect();
-        stream::iter(fetches).buffer_unordered(PARALLEL_TABLES).try_collect::<()>().await?;
+        stream::iter(fetches).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
         let fs = Arc::clone(&self.env.fs);
         let dir = self.work.join("tables");
-        blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await?;
-        Ok(self.env.clone())
+        blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
     }
 
     /// Downloads and verifies the manifest.
@@ -283,6 +348,7 @@ impl Restore<'_> {
 
     /// Downloads a table. It gets its final name when it is verified and synced.
     async fn fetch_table(&self, t: &TableRef, advance: &(impl Fn(u64) + Sync)) -> Result<()> {
+        let _admitted = self.access.transfers().downloads.admit_table(t.bytes).await;
         let path = table_path(self.work, t.id.0);
         let fs = Arc::clone(&self.env.fs);
         let part = with_suffix(&path, PART);
@@ -292,38 +358,33 @@ impl Restore<'_> {
 
     /// Replays the log objects in order, while the next ones are downloaded. Returns the store and the number of
     /// replayed records.
-    async fn replay(&self, env: Env, manifest: Vec<u8>) -> Result<(Builder, u64)> {
+    async fn replay(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
+        let Start { manifest, position, records, pieces } = start;
         let (feed, queue) = mpsc::channel::<(Piece, WalObject)>(1);
         let plan = self.plan.clone();
         let work = self.work.to_owned();
         let options = self.options.clone();
         let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
         let worker = tokio::task::spawn_blocking(move || {
+            // If the replay continues, the engine installs the same manifest again.
+            if records > 0 {
+                remove_manifest(&*env.fs, &work)?;
+            }
             let store = Builder::create(env, &work, &options.engine, Some(&manifest))?;
-            Replayer { plan: &plan, last, store, records: 0, progress: &*options.progress }.run(queue)
+            Replayer { plan: &plan, last, store, records, progress: &*options.progress }.run(position, queue)
         });
-        let mut objects = fetch_ahead(self.access.clone(), self.plan.pieces.clone());
-        let mut failed = None;
-        while let Some(next) = objects.next().await {
-            match next {
-                Ok(item) => {
-                    // The worker closes the queue only when it fails, and its error is returned below.
-                    if feed.send(item).await.is_err() {
-                        break;
-                    }
-                }
-                Err(e) => {
-                    failed = Some(e);
+        let mut objects = fetch_ahead(self.access.clone(), pieces);
+        let fed = unless_stopped(self.options, self.dir, async move {
+            while let Some(item) = objects.try_next().await? {
+                // The worker closes the queue only when it fails, and its error is returned below.
+                if feed.send(item).await.is_err() {
                     break;
                 }
             }
-        }
-        drop(feed);
-        let result = worker.await?;
-        match failed {
-            Some(e) => Err(e),
-            None => result,
-        }
+            Ok(())
+        })
+        .await;
+        fed.and(worker.await?)
     }
 }
 
@@ -337,8 +398,7 @@ struct Replayer<'a> {
 }
 
 impl Replayer<'_> {
-    fn run(mut self, mut queue: mpsc::Receiver<(Piece, WalObject)>) -> Result<(Builder, u64)> {
-        let base = Position::from(self.plan.base.at);
+    fn run(mut self, base: Position, mut queue: mpsc::Receiver<(Piece, WalObject)>) -> Result<(Builder, u64)> {
         let found = self.store.position();
         if found != base {
             return Err(Error::Unverified(format!(
@@ -346,6 +406,7 @@ impl Replayer<'_> {
                 found.lsn, base.lsn
             )));
         }
+        (self.progress)(Phase::Replay, self.records, self.plan.records);
         while let Some((piece, object)) = queue.blocking_recv() {
             self.replay(&piece, &object)?;
             (self.progress)(Phase::Replay, self.records, self.plan.records);

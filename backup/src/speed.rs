@@ -13,12 +13,17 @@ use mainstay_engine::{Env, Options, Position, TimelineId};
 
 use crate::base::table_path;
 use crate::blocking::blocking;
+use crate::catalog::Piece;
+use crate::catalog::log_listing::SECTIONS_MAX;
 use crate::error::{Error, Result};
-use crate::log_transfer::fetch_object;
+use crate::in_flight::{REQUESTS_MAX, TABLES_MAX};
+use crate::log_transfer::fetch_ahead;
 use crate::plan::{Target, plan};
 use crate::repository::Repository;
 use crate::repository::access::Access;
-use crate::repository::names::WalName;
+use crate::repository::documents::TableRef;
+use crate::repository::listing::LIST_PAGE;
+use crate::repository::names::ObjectName;
 use crate::table_copy::download_table;
 
 /// Size of the tables, and of the log objects, at which a sample is large enough.
@@ -33,8 +38,8 @@ const TABLE_BYTES_NEGLIGIBLE: u64 = 64 << 10;
 const RECORDS_MIN: u64 = 10_000;
 /// A log of this many records is replayed within milliseconds.
 const RECORDS_NEGLIGIBLE: u64 = 1_000;
-/// Number of parallel downloads, as in a restore.
-const PARALLEL: usize = 4;
+/// Number of requests that a restore sends one after the other, whatever its size.
+pub(crate) const ROUND_TRIPS: u32 = 16;
 
 /// How fast a small part of a backup was restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +52,10 @@ pub struct Speed {
     pub records: u64,
     /// Time to download and replay them.
     pub log: Duration,
+    /// Number of log objects that contained them.
+    pub objects: u64,
+    /// Time of a request that transfers nothing.
+    pub latency: Duration,
 }
 
 impl Speed {
@@ -54,14 +63,39 @@ impl Speed {
     /// was not measured, or only with a sample that is too small.
     #[must_use]
     pub fn predict(&self, bytes: u64, records: u64) -> (Option<Duration>, Option<Duration>) {
-        let download = scale(self.tables, self.table_bytes, TABLE_BYTES_MIN, bytes);
-        let replay = scale(self.log, self.records, RECORDS_MIN, records);
-        let none = Some(Duration::ZERO);
+        // A sample waits for its first responses as long as a whole restore does, so that time does not scale.
+        let download = match bytes {
+            ..=TABLE_BYTES_NEGLIGIBLE => Some(Duration::ZERO),
+            _ => scale(self.tables.saturating_sub(self.latency), self.table_bytes, TABLE_BYTES_MIN, bytes),
+        };
+        // A quiet cluster has few records in each object. Then the number of objects makes a sample large enough.
+        let enough = if self.objects >= SAMPLE_OBJECTS as u64 { 1 } else { RECORDS_MIN };
+        let replay = match records {
+            ..=RECORDS_NEGLIGIBLE => Some(Duration::ZERO),
+            _ => scale(self.log.saturating_sub(self.latency), self.records, enough, records),
+        };
+        let objects = records as f64 * self.objects as f64 / self.records.max(1) as f64;
+        let waiting = |at_once: u64| Duration::try_from_secs_f64(self.latency.as_secs_f64() * objects / at_once as f64);
+        let requests = waiting(REQUESTS_MAX as u64).unwrap_or(Duration::MAX);
+        let listing = waiting(LIST_PAGE as u64 * SECTIONS_MAX).unwrap_or(Duration::MAX);
         (
-            if bytes <= TABLE_BYTES_NEGLIGIBLE { none } else { download },
-            if records <= RECORDS_NEGLIGIBLE { none } else { replay },
+            download.map(|time| time.saturating_add(self.latency * ROUND_TRIPS)),
+            replay.map(|time| time.max(requests).saturating_add(listing)),
         )
     }
+}
+
+/// Returns the time of a request that transfers nothing. It is the median of three, because one may open a connection.
+pub(crate) async fn latency(access: &Access, env: &Env) -> Result<Duration> {
+    let mut times = [Duration::ZERO; 3];
+    for time in &mut times {
+        let started = env.clock.monotonic();
+        access.size(&ObjectName::Repo).await?;
+        *time = env.clock.monotonic().saturating_sub(started);
+    }
+    times.sort_unstable();
+    let [_, median, _] = times;
+    Ok(median)
 }
 
 /// Returns the time for `all`, if `done` took `time`. Most of the time of a sample below `enough` is overhead, so it says
@@ -91,39 +125,45 @@ pub async fn measure(repository: &Repository, timeline: TimelineId, dir: &Path, 
     let plan = plan(repository, Target::Latest, Some(timeline)).await?;
     let access = repository.access().await?;
     let env = repository.env().clone();
-    let fs = Arc::clone(&env.fs);
-    let tables = dir.join("tables");
-    blocking(move || fs.create_dir_all(&tables).map_err(Error::io("create", &tables))).await?;
+    let latency = latency(&access, &env).await?;
     let chosen = sample(plan.base.tables.iter().copied(), |t| t.bytes);
-    let started = env.clock.monotonic();
-    let downloads = chosen.iter().map(|t| {
-        let access = access.clone();
-        let fs = Arc::clone(&env.fs);
-        let path = table_path(dir, t.id.0);
-        async move { download_table(&access, fs, &path, t.blake3, t.bytes, &|_| ()).await }
-    });
-    stream::iter(downloads.collect::<Vec<_>>()).buffer_unordered(PARALLEL).try_collect::<()>().await?;
-    let downloaded = env.clock.monotonic();
+    let table_bytes = chosen.iter().map(|t| t.bytes).sum();
+    // The first downloads use few connections. A long restore spends little time so.
+    if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
+        download(&access, &env, &chosen, dir).await?;
+    }
+    let tables = download(&access, &env, &chosen, dir).await?;
 
-    let objects = sample(plan.pieces.iter().take(SAMPLE_OBJECTS), |p| p.bytes).into_iter().map(|p| p.name).collect();
-    let records = replay(&access, &env, objects, &dir.join("log"), engine).await?;
-    let done = env.clock.monotonic();
-    Ok(Speed {
-        table_bytes: chosen.iter().map(|t| t.bytes).sum(),
-        tables: downloaded.saturating_sub(started),
-        records,
-        log: done.saturating_sub(downloaded),
-    })
+    let pieces = sample(plan.pieces.iter().copied().take(SAMPLE_OBJECTS), |p| p.bytes);
+    let objects = pieces.len() as u64;
+    let started = env.clock.monotonic();
+    let records = replay(&access, &env, pieces, &dir.join("log"), engine).await?;
+    let log = env.clock.monotonic().saturating_sub(started);
+    Ok(Speed { table_bytes, tables, records, log, objects, latency })
+}
+
+/// Downloads tables into `dir` and removes them again. Returns the time of the download.
+async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
+    let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
+    blocking(move || fs.create_dir_all(&path).map_err(Error::io("create", &path))).await?;
+    let started = env.clock.monotonic();
+    let downloads = tables.iter().map(|t| async move {
+        let _admitted = access.transfers().downloads.admit_table(t.bytes).await;
+        download_table(access, Arc::clone(&env.fs), &table_path(dir, t.id.0), t.blake3, t.bytes, &|_| ()).await
+    });
+    stream::iter(downloads.collect::<Vec<_>>()).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
+    let time = env.clock.monotonic().saturating_sub(started);
+    let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
+    blocking(move || fs.remove_dir_all(&path).map_err(Error::io("remove", &path))).await?;
+    Ok(time)
 }
 
 /// Downloads log objects and replays them into a new engine in `dir`. Returns the number of records.
-async fn replay(access: &Access, env: &Env, names: Vec<WalName>, dir: &Path, engine: &Options) -> Result<u64> {
-    let fetch = |name| async move { fetch_object(access, &name).await };
-    let mut objects = stream::iter(names).map(fetch).buffered(PARALLEL);
+async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engine: &Options) -> Result<u64> {
+    let mut objects = fetch_ahead(access.clone(), pieces);
     let mut replayed = None;
     let mut records = 0;
-    while let Some(object) = objects.next().await {
-        let object = object?;
+    while let Some((_, object)) = objects.try_next().await? {
         let before = replayed.take();
         let env = env.clone();
         let dir = dir.to_owned();
@@ -161,12 +201,25 @@ mod tests {
     #[test]
     fn a_small_sample_predicts_little() {
         let s = Duration::from_secs;
-        let speed = Speed { table_bytes: 64 << 20, tables: s(2), records: 500, log: s(1) };
+        let speed = Speed { table_bytes: 64 << 20, tables: s(2), records: 500, log: s(1), ..Speed::default() };
         assert_eq!(speed.predict(64 << 30, 1000), (Some(s(2048)), Some(s(0))));
         assert_eq!(speed.predict(1 << 20, 5000).1, Some(s(10)));
         assert_eq!(speed.predict(1 << 20, 6000).1, None);
         assert_eq!(Speed { records: 10_000, ..speed }.predict(1, 1_000_000).1, Some(s(100)));
         assert_eq!(Speed::default().predict(64 << 10, 1000), (Some(s(0)), Some(s(0))));
         assert_eq!(Speed::default().predict(1 << 20, 1001), (None, None));
+    }
+
+    #[test]
+    fn the_latency_counts_for_each_log_object_and_once_for_the_start() {
+        let ms = Duration::from_millis;
+        let seconds = |time: Option<Duration>| time.unwrap().as_secs();
+        // The cluster writes one record a second.
+        let quiet = Speed { records: 1000, objects: 1000, log: ms(280), latency: ms(30), ..Speed::default() };
+        assert_eq!(quiet.predict(0, 0), (Some(ms(480)), Some(ms(0))));
+        assert_eq!(seconds(quiet.predict(0, 86_400).1), 21);
+        // All objects of a small sample arrive together, but those of a day do not.
+        let short = Speed { records: 10_000, objects: 100, log: ms(31), ..quiet };
+        assert_eq!(seconds(short.predict(0, 8_640_000).1), 20);
     }
 }

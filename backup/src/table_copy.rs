@@ -1,8 +1,10 @@
 //! Downloads single tables from a repository, to restore a base backup or to replace a damaged table.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::TryStreamExt;
 use mainstay_engine::ClusterId;
 use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::store::final_if_sync;
@@ -10,10 +12,10 @@ use mainstay_engine::table::TableFile;
 
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
+use crate::in_flight::ranges;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::names::{ContentHash, ObjectName};
-use crate::table_upload::PART_BYTES;
 
 /// Downloads `table` into the new file `to`, verifies its hash and syncs it. Returns false if the repository does not
 /// have the table, which is so when no base backup was taken since the table was written.
@@ -75,7 +77,8 @@ pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -
     }
 }
 
-/// Reads `bytes` of an object in parts and verifies its hash. Writes it to the file `to`, if there is one.
+/// Reads `bytes` of an object, many parts at once, and verifies its hash. Writes it to the file `to`, if there is one.
+/// All calls for one repository share a limit on their memory.
 pub(crate) async fn read_content(
     access: &Access,
     name: &ObjectName,
@@ -85,10 +88,15 @@ pub(crate) async fn read_content(
     advance: &(impl Fn(u64) + Sync),
 ) -> Result<()> {
     let mut hash = blake3::Hasher::new();
-    let mut offset = 0;
-    while offset < bytes {
-        let end = bytes.min(offset + PART_BYTES as u64);
-        let part = access.get_range(name, offset..end).await?;
+    let read = {
+        let (access, name) = (access.clone(), *name);
+        move |range: Range<u64>| {
+            let access = access.clone();
+            (range.end - range.start, async move { Ok((range.clone(), access.get_range(&name, range).await?)) })
+        }
+    };
+    let mut parts = access.transfers().downloads.in_order(ranges(bytes).map(read));
+    while let Some((Range { start: offset, end }, part)) = parts.try_next().await? {
         if part.len() as u64 != end - offset {
             return Err(Error::damaged(name, format!("reading {offset}..{end} returned {} bytes", part.len())));
         }
@@ -102,7 +110,6 @@ pub(crate) async fn read_content(
         })
         .await?;
         advance(end - offset);
-        offset = end;
     }
     if hash.finalize() != blake3.0 {
         return Err(Error::damaged(name, "its content does not match the hash in its name"));

@@ -3,96 +3,131 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mainstay_engine::fs::{File, Fs, OpenMode, read_exact_at};
 use mainstay_engine::table::TableFile;
-use object_store::MultipartUpload;
+use tokio::task::JoinSet;
 
 use crate::blocking::blocking;
-use crate::error::{Error, Result, redact};
-use crate::repository::access::{Access, in_time};
+use crate::error::{Error, Result};
+use crate::in_flight::TABLES_MAX;
+use crate::repository::access::{Access, Created};
 use crate::repository::names::ObjectName;
+use crate::repository::parts::{PART_BYTES, Parts, SINGLE_PUT_BYTES};
 
-/// Size of an upload's parts and of reads from disk. Some stores need parts of equal size.
-pub(crate) const PART_BYTES: usize = 8 << 20;
-/// Larger tables are uploaded in parts.
-const SINGLE_PUT_BYTES: u64 = 2 * PART_BYTES as u64;
-
-/// Number of tables to upload at the same time to a bucket. A local directory gets one at a time: it may be on the disk of a
-/// node, whose writes wait for each sync of another file.
+/// Number of calls of [`upload_table`] to run at the same time. They share a limit on their memory. A local directory gets one
+/// at a time: it may be on the disk of a node, whose writes wait for each sync of another file.
 pub(crate) const fn parallel_tables(access: &Access) -> usize {
-    if access.is_local() { 1 } else { 4 }
+    if access.is_local() { 1 } else { TABLES_MAX }
 }
 
-/// Uploads a table. Waits for `advance` after each part.
+/// Uploads a table. It overwrites an object of this name only if `replace` is true; otherwise, the same table counts as
+/// success. Waits for `advance` before it sends each part, so that a rate limit also holds for parallel uploads.
+///
+/// # Errors
+/// `Damaged` if the file does not have its hash, or if an object that may not be replaced differs; or an error of the
+/// store or the file.
 pub(crate) async fn upload_table<F: Future<Output = ()>>(
     access: &Access,
     fs: Arc<dyn Fs>,
     path: PathBuf,
     name: &ObjectName,
     table: &TableFile,
+    replace: bool,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
-    let file = blocking({
-        let path = path.clone();
-        move || fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))
-    })
-    .await?;
-    let mut parts = if table.bytes > SINGLE_PUT_BYTES { Some(access.put_content_parts(name).await?) } else { None };
-    let result = send_parts(access, file, &path, name, table, parts.as_mut(), advance).await;
-    if let (Err(_), Some(upload)) = (&result, &mut parts)
-        && let Err(e) = in_time(0, upload.abort()).await
-    {
-        tracing::debug!(object = %name, error = %redact(&e.to_string()), "cannot remove the parts of a failed upload");
+    let limits = &access.transfers().uploads;
+    let _admitted = limits.admit_table(table.bytes).await;
+    let mut reader = TableReader::open(fs, &path, *table).await?;
+    if table.bytes <= SINGLE_PUT_BYTES as u64 {
+        let slot = limits.reserve(table.bytes).await;
+        let whole = reader.read(table.bytes).await?;
+        advance(table.bytes).await;
+        if replace {
+            return slot.run(access.put_content(name, whole)).await;
+        }
+        return match slot.run(access.create(name, whole)).await? {
+            Created::Done => Ok(()),
+            Created::Exists(_) => Err(Error::damaged(name, "its content does not match the hash in its name")),
+        };
     }
-    result
+    let mut parts = access.put_content_parts(name, replace).await?;
+    match send_parts(access, &mut reader, &mut parts, advance).await {
+        Ok(()) => parts.complete().await,
+        Err(e) => {
+            parts.abort().await;
+            Err(e)
+        }
+    }
 }
 
 async fn send_parts<F: Future<Output = ()>>(
     access: &Access,
-    file: Arc<dyn File>,
-    path: &Path,
-    name: &ObjectName,
-    table: &TableFile,
-    mut parts: Option<&mut Box<dyn MultipartUpload>>,
+    reader: &mut TableReader,
+    parts: &mut Parts,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
-    let mut hash = blake3::Hasher::new();
-    let mut whole = Vec::new();
-    let mut offset = 0;
-    while offset < table.bytes {
-        let want = (table.bytes - offset).min(PART_BYTES as u64) as usize;
-        let file = Arc::clone(&file);
-        let owned_path = path.to_owned();
+    let mut sending: JoinSet<Result<()>> = JoinSet::new();
+    while reader.left() > 0 {
+        let bytes = reader.left().min(PART_BYTES as u64);
+        let slot = access.transfers().uploads.reserve(bytes).await;
+        let part = reader.read(bytes).await?;
+        advance(bytes).await;
+        let transfer = parts.add(part, reader.left() == 0).await?;
+        if access.is_local() {
+            transfer.await?;
+        } else {
+            sending.spawn(async move { slot.run(transfer).await });
+        }
+        while let Some(sent) = sending.try_join_next() {
+            sent??;
+        }
+    }
+    while let Some(sent) = sending.join_next().await {
+        sent??;
+    }
+    Ok(())
+}
+
+/// Reads a table's file from its start, and verifies it.
+struct TableReader {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    table: TableFile,
+    offset: u64,
+    hash: blake3::Hasher,
+}
+
+impl TableReader {
+    async fn open(fs: Arc<dyn Fs>, path: &Path, table: TableFile) -> Result<Self> {
+        let path = path.to_owned();
+        blocking(move || {
+            let file = fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?;
+            Ok(Self { file, path, table, offset: 0, hash: blake3::Hasher::new() })
+        })
+        .await
+    }
+
+    const fn left(&self) -> u64 {
+        self.table.bytes - self.offset
+    }
+
+    /// Returns the next bytes. The last ones of a damaged file are never returned, so that it cannot become an object.
+    async fn read(&mut self, bytes: u64) -> Result<Bytes> {
+        let (file, path, offset, mut hash) =
+            (Arc::clone(&self.file), self.path.clone(), self.offset, self.hash.clone());
         let read = blocking(move || {
-            let mut buf = vec![0; want];
-            read_exact_at(&*file, &mut buf, offset).map_err(Error::io("read", &owned_path))?;
-            hash.update(&buf);
-            Ok((buf, hash))
+            let mut part = vec![0; bytes as usize];
+            read_exact_at(&*file, &mut part, offset).map_err(Error::io("read", &path))?;
+            hash.update(&part);
+            Ok((part, hash))
         });
         let part;
-        (part, hash) = read.await?;
-        offset += want as u64;
-        // Check the hash before sending the last part, so that a damaged file never becomes an object.
-        if offset == table.bytes && hash.finalize() != table.blake3 {
-            break;
+        (part, self.hash) = read.await?;
+        self.offset += bytes;
+        if self.left() == 0 && self.hash.finalize() != self.table.blake3 {
+            return Err(Error::damaged(self.path.display(), "its hash differs from the hash in the checkpoint"));
         }
-        match &mut parts {
-            // Encryption can hold back a part and then send it with the next one.
-            Some(upload) => in_time(2 * want as u64, upload.put_part(part.into()))
-                .await
-                .map_err(|e| access.error("write", name, &e))?,
-            None => whole.extend_from_slice(&part),
-        }
-        advance(want as u64).await;
-    }
-    if hash.finalize() != table.blake3 {
-        return Err(Error::damaged(path.display(), "its hash differs from the hash in the checkpoint"));
-    }
-    match parts {
-        Some(upload) => {
-            let done = in_time(table.bytes, upload.complete()).await;
-            done.map(drop).map_err(|e| access.error("finish writing", name, &e))
-        }
-        None => access.put_content(name, whole.into()).await,
+        Ok(part.into())
     }
 }

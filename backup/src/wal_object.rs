@@ -260,6 +260,8 @@ impl WalObjectBuilder {
             raw_bytes: self.raw.len() as u64,
             stored_bytes: body.len() as u64,
         };
+        // Without this, three copies of a large object would exist at once.
+        drop(self.raw);
         let mut out = Vec::with_capacity(HEADER_BYTES + body.len() + SUM_BYTES);
         out.extend_from_slice(&header.encode());
         out.extend_from_slice(&body);

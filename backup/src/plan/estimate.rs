@@ -1,15 +1,19 @@
-//! Predicts how long the download of a restore will take, by measuring the rate.
+//! Predicts how long the download of a restore will take, by measuring the rate and the latency.
 
-use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::TryStreamExt;
 
 use super::RestorePlan;
 use crate::error::Result;
+use crate::in_flight::{BYTES_MAX, InFlight, REQUESTS_MAX, ranges};
 use crate::repository::Repository;
 use crate::repository::names::ObjectName;
-use crate::table_upload::PART_BYTES;
+use crate::speed::{ROUND_TRIPS, latency};
 
-/// Number of objects to read for the measurement. A restore also reads four at the same time.
-const SAMPLE: usize = 4;
+/// If the first, small sample takes longer, the line is the limit, and a large sample would only take more time.
+const SLOW: Duration = Duration::from_secs(2);
 
 /// The predicted duration of a download.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -18,32 +22,62 @@ pub struct Estimate {
     pub seconds: f64,
     /// The measured download rate in bytes per second.
     pub download_rate: f64,
+    /// The measured time of a request that transfers nothing.
+    pub latency: Duration,
 }
 
 impl RestorePlan {
-    /// Downloads up to 32 MiB of the largest objects, and predicts from the rate how long all downloads will take. Replaying
-    /// the log is not included.
+    /// Downloads up to 80 MiB of the largest objects, as many at once as a restore does, and predicts how long all downloads
+    /// will take. Replaying the log is not included.
     ///
     /// # Errors
     /// An error of the store.
     pub async fn estimate(&self, repository: &Repository) -> Result<Estimate> {
         let access = repository.access().await?;
+        let clock = &repository.env().clock;
+        let latency = latency(&access, repository.env()).await?;
+        let limits = InFlight::new(&access);
+        let mut download_rate = 1.0;
+        // The first sample lets the limits grow, as they do at the start of a restore.
+        for share in [4, 1] {
+            let reads = self.sample(BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
+            let access = access.clone();
+            let reads = reads.map(move |(name, range)| {
+                let access = access.clone();
+                (range.end - range.start, async move { Ok(access.get_range(&name, range).await?.len()) })
+            });
+            let started = clock.monotonic();
+            let bytes = limits.in_order(reads).try_fold(0, |sum, n| std::future::ready(Ok(sum + n))).await?;
+            let elapsed = clock.monotonic().saturating_sub(started);
+            download_rate = (bytes as f64 / elapsed.as_secs_f64().max(1e-6)).max(1.0);
+            if elapsed > SLOW {
+                break;
+            }
+        }
+        // Large objects take as long as their bytes, and small ones as long as their requests.
+        let time = |bytes: u64, requests: usize| {
+            (bytes as f64 / download_rate).max(latency.as_secs_f64() * requests.div_ceil(limits.width()) as f64)
+        };
+        let table_bytes = self.bytes_of(|_| true);
+        // A table needs two requests, and half as many tables are in progress as log objects.
+        let tables = time(table_bytes, 4 * self.base.tables.len());
+        let log = time(self.fetch_bytes().saturating_sub(table_bytes), self.pieces.len());
+        Ok(Estimate { seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log, download_rate, latency })
+    }
+
+    /// Returns ranges of the largest objects.
+    fn sample(&self, bytes_max: u64, requests_max: usize) -> Vec<(ObjectName, Range<u64>)> {
         let tables = self.base.tables.iter().map(|t| (t.bytes, ObjectName::Table(t.blake3)));
         let log = self.pieces.iter().map(|p| (p.bytes, ObjectName::Wal(p.name)));
         let manifest = (self.base.manifest.bytes, ObjectName::Manifest(self.base.manifest.blake3));
         let mut objects: Vec<_> = tables.chain(log).chain([manifest]).collect();
         objects.sort_unstable_by(|a, b| b.cmp(a));
-        let clock = &repository.env().clock;
-        let started = clock.monotonic();
-        let read = |(bytes, name): (u64, ObjectName)| {
-            let access = &access;
-            async move { access.get_range(&name, 0..bytes.min(PART_BYTES as u64)).await }
+        let all = objects.into_iter().flat_map(|(bytes, name)| ranges(bytes).map(move |range| (name, range)));
+        let mut sum = 0;
+        let fits = |(_, range): &(ObjectName, Range<u64>)| {
+            sum += range.end - range.start;
+            sum <= bytes_max
         };
-        let sample = stream::iter(objects.into_iter().take(SAMPLE)).map(read).buffer_unordered(SAMPLE);
-        let bytes = sample.try_fold(0, |sum, part| async move { Ok(sum + part.len()) }).await?;
-        let elapsed = clock.monotonic().saturating_sub(started).as_secs_f64().max(1e-6);
-        let download_rate = bytes as f64 / elapsed;
-        let seconds = self.fetch_bytes() as f64 / download_rate.max(1.0);
-        Ok(Estimate { seconds, download_rate })
+        all.take_while(fits).take(requests_max).collect()
     }
 }

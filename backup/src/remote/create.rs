@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
 use mainstay_engine::Env;
 use mainstay_engine::fs::{Fs, OpenMode, read_exact_at};
 use mainstay_engine::inspect::TableView;
@@ -13,6 +13,7 @@ use super::list::{Entry, RemoteList, TableEnd};
 use crate::base::table_path;
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
+use crate::in_flight::InFlight;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
@@ -20,40 +21,24 @@ use crate::repository::names::ObjectName;
 
 /// Number of bytes to read at the end of each table. This is usually enough to open it.
 const END_BYTES: u64 = 8 << 10;
-/// Number of tables to read at the same time.
-const PARALLEL: usize = 16;
 /// The parts of a table that the engine reads when it opens the table.
 const OPENED: [&str; 3] = ["ranges", "properties", "footer"];
 
-/// Lists `tables` as remote tables of the directory `dir`, and returns the file system for it. `log_bytes` is the size of the
-/// log that the restore adds. `restore_point` is the name of the restore point that will keep the tables in the repository.
+/// Lists `tables` as remote tables of the directory `dir`, and returns the file system for it. `restore_point` is the name of
+/// the restore point that will keep the tables in the repository.
 ///
 /// # Errors
-/// `Directory` if the disk has no room for all tables, `Damaged` if a table is missing, or an error of the store, the
-/// engine or the file system.
+/// `Damaged` if a table is missing, or an error of the store, the engine or the file system.
 pub(crate) async fn create(
     repository: &Repository,
     env: &Env,
     dir: &Path,
     tables: &[TableRef],
-    log_bytes: u64,
     restore_point: &str,
 ) -> Result<RemoteTables> {
-    let needed = tables.iter().map(|t| t.bytes).fold(log_bytes, u64::saturating_add);
-    // Some file systems do not say how much space is free.
-    if let Ok(free) = env.fs.free_bytes(dir)
-        && free < needed
-    {
-        let what = format!(
-            "needs {} MiB on this disk when all tables are fetched, but {} MiB are free",
-            needed >> 20,
-            free >> 20
-        );
-        return Err(Error::Directory { path: dir.display().to_string(), what });
-    }
     let access = repository.access().await?;
-    let ends: Vec<_> = tables.iter().map(|t| read_end(access.clone(), *t)).collect();
-    let entries: Vec<Entry> = stream::iter(ends).buffered(PARALLEL).try_collect().await?;
+    let ends: Vec<_> = tables.iter().map(|t| (END_BYTES, read_end(access.clone(), *t))).collect();
+    let entries: Vec<Entry> = InFlight::new(&access).in_order(ends.into_iter()).try_collect().await?;
     let repository = repository.clone();
     let env = env.clone();
     let dir = dir.to_owned();

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use mainstay_engine::fs::OpenMode;
 use mainstay_engine::store::final_if_sync;
 
@@ -13,10 +14,10 @@ use super::table::RemoteTable;
 use super::{RemoteTables, UNFINISHED};
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
+use crate::in_flight::TABLES_MAX;
+use crate::repository::access::Access;
 use crate::table_copy::download_table;
 
-/// Number of tables to fetch at the same time. Each needs memory for a part of 8 MiB.
-const PARALLEL_TABLES: usize = 4;
 /// Pauses after a failed attempt. They grow with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -40,7 +41,7 @@ impl RemoteTables {
         let this = self.clone();
         self.inner.progress.lock().started = self.inner.env.clock.monotonic();
         Fetching(self.inner.requests.spawn(async move {
-            futures::future::join_all((0..PARALLEL_TABLES).map(|_| this.fetch_tables())).await;
+            this.fetch_tables().await;
             match this.finish().await {
                 Ok(()) => tracing::info!("fetched all tables; this node no longer needs the repository for its data"),
                 // The next start repeats this.
@@ -51,23 +52,43 @@ impl RemoteTables {
 
     async fn fetch_tables(&self) {
         let mut pause = PAUSE_MIN;
-        while let Some((path, table)) = self.take_next() {
-            let fetched = self.fetch_table(&path, &table).await;
-            if fetched.is_ok() {
-                self.inner.progress.lock().error = None;
+        while self.left().0 > 0 {
+            let before = self.left().0;
+            let Err(e) = self.fetch_until_error().await else { return };
+            tracing::warn!(error = %e, "cannot fetch a table; trying again");
+            self.inner.progress.lock().error = Some(e.to_string());
+            if self.left().0 < before {
                 pause = PAUSE_MIN;
-                continue;
             }
-            if let Err(e) = fetched {
-                tracing::warn!(error = %e, "cannot fetch a table; trying again");
-                self.inner.progress.lock().error = Some(e.to_string());
-            }
-            table.fetched.store(0, Ordering::Relaxed);
-            table.failures.fetch_add(1, Ordering::Relaxed);
-            table.is_taken.store(false, Ordering::Release);
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    /// Fetches many tables at once. After an error, it only waits for those that have started.
+    async fn fetch_until_error(&self) -> Result<()> {
+        let access = &self.inner.requests.repository.access().await?;
+        let has_failed = &AtomicBool::new(false);
+        // Each table is chosen as late as possible, because reads change the order.
+        let next = stream::unfold((), |()| async move {
+            let (path, table) = if has_failed.load(Ordering::Relaxed) { None } else { self.take_next() }?;
+            let admitted = access.transfers().downloads.admit_table(table.table.bytes).await;
+            let fetch = async move {
+                let fetched = self.fetch_table(access, &path, &table).await;
+                drop(admitted);
+                self.inner.progress.lock().error = fetched.as_ref().err().map(Error::to_string);
+                if fetched.is_err() {
+                    has_failed.store(true, Ordering::Relaxed);
+                    table.fetched.store(0, Ordering::Relaxed);
+                    table.failures.fetch_add(1, Ordering::Relaxed);
+                    table.is_taken.store(false, Ordering::Release);
+                }
+                fetched
+            };
+            Some((fetch, ()))
+        });
+        let results = next.buffer_unordered(TABLES_MAX).boxed();
+        results.fold(Ok(()), |first: Result<()>, next| std::future::ready(first.and(next))).await
     }
 
     /// Returns the next table to fetch. One that cannot be fetched does not keep the others waiting.
@@ -82,17 +103,16 @@ impl RemoteTables {
     }
 
     /// Downloads a table under a temporary name, verifies its hash, and gives it its name.
-    async fn fetch_table(&self, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
+    async fn fetch_table(&self, access: &Access, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
         let env = &self.inner.env;
         let temporary = path.with_extension(UNFINISHED);
-        let access = self.inner.requests.repository.access().await?;
         let advance = |bytes| {
             table.fetched.fetch_add(bytes, Ordering::Relaxed);
             self.inner.progress.lock().bytes += bytes;
         };
         let hash = table.table.blake3;
         let bytes = table.table.bytes;
-        let downloaded = download_table(&access, Arc::clone(&env.fs), &temporary, hash, bytes, &advance).await;
+        let downloaded = download_table(access, Arc::clone(&env.fs), &temporary, hash, bytes, &advance).await;
         let this = self.clone();
         let path = path.to_owned();
         let table = Arc::clone(table);

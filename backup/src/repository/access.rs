@@ -14,16 +14,14 @@ use backon::{ExponentialBuilder, Retryable};
 use bytes::Bytes;
 use futures::StreamExt;
 use object_store::retry::{self, RetryFailure};
-use object_store::{
-    GetOptions, GetRange, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions,
-    PutPayload,
-};
+use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
-use super::encryption::{Key, Keys, SealedUpload, plain_size, stored_range};
+use super::encryption::{Key, Keys, plain_size, stored_range};
 use super::failure::{full_text, kind_of};
 use super::names::ObjectName;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line, redact};
+use crate::in_flight::Transfers;
 use crate::pace::Pace;
 
 /// Time for the answer to one attempt, without the time to transfer an object.
@@ -81,11 +79,12 @@ pub enum Created {
 pub struct Access {
     store: Arc<dyn ObjectStore>,
     url: Arc<str>,
-    policy: RetryPolicy,
+    pub(super) policy: RetryPolicy,
     /// Whether the store lists objects in the order of their names. Local directories do not.
     pub(super) lists_in_order: bool,
     /// Limits the rate of downloads.
     pace: Option<Pace>,
+    transfers: Arc<Transfers>,
     /// Encrypts all objects, if the repository is encrypted.
     keys: Option<Arc<Keys>>,
 }
@@ -98,7 +97,15 @@ impl fmt::Debug for Access {
 
 impl Access {
     pub(crate) fn new(store: Arc<dyn ObjectStore>, url: Arc<str>, policy: RetryPolicy, lists_in_order: bool) -> Self {
-        Self { store, url, policy, lists_in_order, pace: None, keys: None }
+        Self {
+            store,
+            url,
+            policy,
+            lists_in_order,
+            pace: None,
+            transfers: Transfers::new(!lists_in_order, None),
+            keys: None,
+        }
     }
 
     /// Returns access that encrypts all objects. The last key encrypts new ones.
@@ -107,7 +114,7 @@ impl Access {
     }
 
     /// Returns the keys for an object, or `None` if it is not encrypted.
-    fn keys_of(&self, name: &ObjectName) -> Option<&Arc<Keys>> {
+    pub(super) fn keys_of(&self, name: &ObjectName) -> Option<&Arc<Keys>> {
         // `repo.json` says whether the others are encrypted. Test objects contain only random numbers.
         self.keys.as_ref().filter(|_| !matches!(name, ObjectName::Repo | ObjectName::Probe(_)))
     }
@@ -127,7 +134,12 @@ impl Access {
     /// Limits the rate of downloads, in bytes per second.
     pub(crate) fn with_max_rate(mut self, bytes_per_second: Option<u64>) -> Self {
         self.pace = bytes_per_second.map(Pace::new);
+        self.transfers = Transfers::new(self.is_local(), self.max_rate());
         self
+    }
+
+    pub(crate) fn transfers(&self) -> &Transfers {
+        &self.transfers
     }
 
     /// Returns the limit on the rate of downloads, in bytes per second.
@@ -253,21 +265,6 @@ impl Access {
         let stored = self.seal(name, bytes).await?;
         let put = || in_time(stored.len() as u64, self.store.put(&path, PutPayload::from(stored.clone())));
         self.with_retries_only("write", name, put).await.map(drop)
-    }
-
-    /// Starts to write such an object in parts.
-    ///
-    /// # Errors
-    /// An error of the store.
-    pub async fn put_content_parts(&self, name: &ObjectName) -> Result<Box<dyn MultipartUpload>> {
-        let path = name.path();
-        let options = || PutMultipartOptions::default().with_retry_policy(Arc::new(self.policy));
-        let start = || self.store.put_multipart_opts(&path, options());
-        let upload = self.with_retries("start writing", name, start).await?;
-        match self.keys_of(name) {
-            Some(keys) => Ok(Box::new(SealedUpload::new(upload, keys.sealer(name)?))),
-            None => Ok(upload),
-        }
     }
 
     /// Reads a whole object.

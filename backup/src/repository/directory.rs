@@ -24,6 +24,7 @@ use object_store::{
 };
 
 use super::names::ObjectName;
+use super::parts::is_conditional;
 
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = 1 << 20;
@@ -179,8 +180,14 @@ impl fmt::Display for Directory {
     }
 }
 
-fn written() -> PutResult {
-    PutResult { e_tag: None, version: None, extensions: Default::default() }
+async fn publish(file: NewFile, may_replace: bool) -> Result<PutResult> {
+    let path = file.target.display().to_string();
+    let published = blocking(move || match file.publish(may_replace) {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(Err(e)),
+        published => published.map(Ok),
+    });
+    published.await?.map_err(|e| Error::AlreadyExists { path, source: Box::new(e) })?;
+    Ok(PutResult { e_tag: None, version: None, extensions: Default::default() })
 }
 
 #[async_trait]
@@ -195,13 +202,7 @@ impl ObjectStore for Directory {
         // The archive has to keep up with the log of the node, which syncs many MiB at once under load.
         let sync_bytes = if at.extension() == Some("wal") { usize::MAX } else { SYNC_BYTES };
         file.append(payload, sync_bytes).await?;
-        let path = at.to_string();
-        let published = blocking(move || match file.publish(may_replace) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(Err(e)),
-            published => published.map(Ok),
-        });
-        published.await?.map_err(|e| Error::AlreadyExists { path, source: Box::new(e) })?;
-        Ok(written())
+        publish(file, may_replace).await
     }
 
     async fn put_multipart_opts(&self, at: &ObjectPath, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
@@ -266,8 +267,7 @@ impl MultipartUpload for Upload {
 
     async fn complete(&mut self) -> Result<PutResult> {
         let file = self.0.take().ok_or_else(ended)?;
-        blocking(move || file.publish(true)).await?;
-        Ok(written())
+        publish(file, !is_conditional()).await
     }
 
     async fn abort(&mut self) -> Result<()> {

@@ -11,12 +11,9 @@ use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures::FutureExt;
 use mainstay_engine::Env;
 use mainstay_engine::fs::read_file;
-use object_store::{MultipartUpload, PutPayload, PutResult, UploadPart};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce};
 use ring::error::Unspecified;
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -37,8 +34,8 @@ const PLAIN_BYTES: u64 = 64 << 10;
 /// Bytes that the encryption adds to each block.
 const ADDED_BYTES: u64 = (HEADER_BYTES + MAX_TAG_LEN) as u64;
 const BLOCK_BYTES: u64 = PLAIN_BYTES + ADDED_BYTES;
-/// Plain bytes in each part of an upload but the last one. Some stores need parts of equal size.
-const PART_BYTES: usize = 128 * PLAIN_BYTES as usize;
+// Only the last part of an upload may end within a block.
+const _: () = assert!((super::parts::PART_BYTES as u64).is_multiple_of(PLAIN_BYTES));
 const KEY_FILE_BYTES_MAX: u64 = 1 << 10;
 /// Says what a derived key is for.
 const OBJECT_KEY: &[&[u8]] = &[b"mainstay object"];
@@ -254,65 +251,8 @@ pub(super) fn key_id(stored: &[u8]) -> Option<u64> {
     stored.strip_prefix(&MAGIC)?.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Encrypts an object while it is uploaded in parts.
-#[derive(Debug)]
-pub(super) struct SealedUpload {
-    upload: Box<dyn MultipartUpload>,
-    sealer: Sealer,
-    /// Plain bytes that are not sent yet. A full part waits for the next one, because only `complete` knows which block is
-    /// the last.
-    waiting: Vec<u8>,
-}
-
-impl SealedUpload {
-    pub(super) const fn new(upload: Box<dyn MultipartUpload>, sealer: Sealer) -> Self {
-        Self { upload, sealer, waiting: Vec::new() }
-    }
-
-    fn send(&mut self, part: &[u8], is_last: bool) -> UploadPart {
-        match self.sealer.seal(part, is_last) {
-            Ok(sealed) => self.upload.put_part(sealed.into()),
-            Err(e) => {
-                let error = object_store::Error::Generic { store: "repository", source: Box::new(e) };
-                futures::future::ready(Err(error)).boxed()
-            }
-        }
-    }
-}
-
-#[async_trait]
-impl MultipartUpload for SealedUpload {
-    fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let mut parts = Vec::new();
-        for mut bytes in data {
-            while !bytes.is_empty() {
-                if self.waiting.len() == PART_BYTES {
-                    let part = std::mem::take(&mut self.waiting);
-                    parts.push(self.send(&part, false));
-                }
-                let next = bytes.split_to(bytes.len().min(PART_BYTES - self.waiting.len()));
-                self.waiting.extend_from_slice(&next);
-            }
-        }
-        futures::future::try_join_all(parts).map(|sent| sent.map(drop)).boxed()
-    }
-
-    async fn complete(&mut self) -> object_store::Result<PutResult> {
-        let last = std::mem::take(&mut self.waiting);
-        self.send(&last, true).await?;
-        self.upload.complete().await
-    }
-
-    async fn abort(&mut self) -> object_store::Result<()> {
-        self.upload.abort().await
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use object_store::ObjectStoreExt;
-    use object_store::memory::InMemory;
-
     use super::*;
     use crate::repository::names::ContentHash;
 
@@ -375,23 +315,6 @@ mod tests {
         }
         let other = open(&keys, &ObjectName::Table(ContentHash([7; 32])), &first).unwrap_err().to_string();
         assert!(other.contains("another object"), "{other}");
-    }
-
-    #[tokio::test]
-    async fn an_upload_in_parts_is_one_object() {
-        let store = InMemory::new();
-        let keys = Keys(vec![Key::generate().unwrap()]);
-        for size in [0, PART_BYTES, 2 * PART_BYTES, 2 * PART_BYTES + 1] {
-            let plain = content(size);
-            let upload = store.put_multipart(&NAME.path()).await.unwrap();
-            let mut upload = SealedUpload::new(upload, keys.sealer(&NAME).unwrap());
-            for part in plain.chunks(PART_BYTES / 2 + 1) {
-                upload.put_part(part.to_vec().into()).await.unwrap();
-            }
-            upload.complete().await.unwrap();
-            let stored = store.get(&NAME.path()).await.unwrap().bytes().await.unwrap();
-            assert!(open(&keys, &NAME, &stored).unwrap() == plain, "{size}");
-        }
     }
 
     #[test]

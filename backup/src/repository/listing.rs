@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -16,7 +17,7 @@ use super::spelling::TextForm;
 use crate::error::{Error, Result};
 
 /// Maximum number of names in one listing. An archiver that uploads one object per second creates 604,800 a week.
-const LIST_MAX: usize = 8_000_000;
+pub(crate) const LIST_MAX: usize = 8_000_000;
 /// Number of names that stores return at once.
 pub(crate) const LIST_PAGE: usize = 1_000;
 /// Time for each name of a listing. Most names come together with others.
@@ -80,6 +81,12 @@ impl Access {
     /// An error of the store; `Damaged` if there are too many objects.
     pub async fn list(&self, what: Listing) -> Result<(Vec<Listed>, UnknownNames)> {
         self.list_until(what, None, self.lists_in_order, |_| Some(true), |_| false).await
+    }
+
+    /// Returns the number of names in all listings so far, to show progress.
+    #[must_use]
+    pub fn names_listed(&self) -> u64 {
+        self.transfers().listed.load(Ordering::Relaxed)
     }
 
     /// Returns up to `max` objects for which `select` returns true. `max` is a multiple of 1,000. `select`
@@ -170,6 +177,7 @@ impl Access {
                 };
                 // The timeout applies to each name: a large archive takes minutes to list, a thousand names at a time.
                 while let Some(meta) = with_timeout(NAME_TIMEOUT, async { stream.next().await.transpose() }).await? {
+                    self.transfers().listed.fetch_add(1, Ordering::Relaxed);
                     let Some(name) = ObjectName::parse(meta.location.as_ref()) else {
                         unknown.insert(meta.location.as_ref());
                         continue;

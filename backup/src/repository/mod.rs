@@ -13,6 +13,7 @@ mod failure;
 mod keys;
 pub mod listing;
 pub mod names;
+pub mod parts;
 mod probe;
 pub(crate) mod spelling;
 mod upload_checksum;

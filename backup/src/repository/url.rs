@@ -16,6 +16,7 @@ use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 
 use super::credentials;
+use super::parts::Connector;
 use super::upload_checksum::Checksummed;
 use crate::error::{Error, Result, redact};
 
@@ -155,7 +156,7 @@ fn s3(builder: AmazonS3Builder, url: &Url, options: &[(String, String)]) -> Resu
         builder = builder.with_region(region);
     }
     let client = client_options().with_allow_http(allow_http);
-    let builder = builder.with_client_options(client).with_retry(retry());
+    let builder = builder.with_client_options(client).with_retry(retry()).with_http_connector(Connector);
     let builder = credentials::s3(builder).map_err(|e| invalid(url, redact(&e.to_string())))?;
     let build = |builder: AmazonS3Builder| -> Result<AmazonS3> {
         builder.build().map_err(|e| invalid(url, redact(&e.to_string())))

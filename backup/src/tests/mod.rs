@@ -3,18 +3,22 @@
 mod archiving;
 mod bucket;
 mod corpus;
+mod distance;
 mod encrypting;
 mod engine;
+mod far_store;
 mod formats;
 mod instant;
 mod measuring;
 mod merging;
 mod old_names;
+mod parts;
 mod planning;
 mod probing;
 mod proof;
 mod pruning;
 mod restoring;
+mod resuming;
 mod trials;
 mod verifying;
 

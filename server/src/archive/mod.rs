@@ -157,7 +157,8 @@ impl Archive {
     /// The repository's URL is invalid, or its key file cannot be read.
     pub fn new(config: &Config, tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
         let own = Own::new(config)?;
-        let object_bytes_max = (config.archive_object_bytes * 4).min(config.memory_limit / 16);
+        // An upload in parts takes about as long for any size, so the size decides how much the archive carries.
+        let object_bytes_max = (config.archive_object_bytes * 8).min(config.memory_limit / 8);
         let options = ArchiverOptions {
             interval: Duration::from_millis(config.archive_interval_ms),
             object_bytes: usize::try_from(config.archive_object_bytes).unwrap_or(usize::MAX),

@@ -1,0 +1,256 @@
+//! Uploads one object in parts, which travel over several connections at once.
+//!
+//! The object appears as a whole, with the request that completes it. The client of the store cannot make that request
+//! conditional, so [`Connector`] adds the header for S3. Some compatible stores ignore it. So a log object is only
+//! uploaded in parts after a test has shown that this cannot overwrite another one \[I10\].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::{join, try_join_all};
+use mainstay_engine::Env;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+use object_store::{ClientOptions, HeaderValue, MultipartUpload, PutMultipartOptions};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::access::{Access, Created, in_time};
+use super::encryption::Sealer;
+use super::names::ObjectName;
+use super::new_ulid;
+use crate::blocking::blocking;
+use crate::error::{Error, Result, StoreKind, redact};
+
+/// Size of each part but the last one. S3 accepts no smaller ones, and some stores need parts of equal size.
+pub(crate) const PART_BYTES: usize = 5 << 20;
+/// Larger objects are uploaded in parts, which costs two more round trips.
+pub(crate) const SINGLE_PUT_BYTES: usize = 8 << 20;
+/// Time after which a test of the store is repeated, if it ended with an error.
+const TEST_AGAIN_AFTER: Duration = Duration::from_secs(600);
+
+tokio::task_local! {
+    /// Whether the upload that this task completes must not replace an object.
+    static IS_CONDITIONAL: bool;
+}
+
+/// Whether the upload that this task completes must fail if its object exists.
+pub(crate) fn is_conditional() -> bool {
+    IS_CONDITIONAL.try_with(|is| *is).unwrap_or(false)
+}
+
+/// Creates clients for S3 that can complete an upload conditionally.
+#[derive(Debug)]
+pub(super) struct Connector;
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(Client(ReqwestConnector::default().connect(options)?)))
+    }
+}
+
+#[derive(Debug)]
+struct Client(HttpClient);
+
+#[async_trait]
+impl HttpService for Client {
+    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        // The same task may also ask for credentials.
+        let completes = request.method() == "POST" && request.uri().query().is_some_and(|q| q.contains("uploadId="));
+        if completes && is_conditional() {
+            // S3 does not need a signature for this header.
+            request.headers_mut().insert("if-none-match", HeaderValue::from_static("*"));
+        }
+        self.0.execute(request).await
+    }
+}
+
+/// What a store does with the condition that an upload in parts must not replace an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PartsCondition {
+    /// Only one of two uploads with the same name succeeds.
+    Enforced,
+    /// Both succeed.
+    Ignored,
+    /// It rejects a request with the condition.
+    Rejected,
+    /// The test failed for another reason, such as missing permissions.
+    Unknown,
+}
+
+/// The result of the last test of a store, and when it ended.
+#[derive(Debug, Default)]
+pub(crate) struct Tested(tokio::sync::Mutex<Option<(PartsCondition, Instant)>>);
+
+/// An upload in parts. End it with [`Parts::complete`] or [`Parts::abort`]: the store charges for parts that remain.
+pub(crate) struct Parts {
+    access: Access,
+    name: ObjectName,
+    upload: Box<dyn MultipartUpload>,
+    sealer: Option<Sealer>,
+    is_conditional: bool,
+    /// Size of the parts so far.
+    bytes: u64,
+}
+
+impl Parts {
+    /// Adds the next part, which has [`PART_BYTES`] unless it is the last one. Returns its transfer, which can run
+    /// together with others. All transfers must succeed before the upload is completed.
+    pub(crate) async fn add(
+        &mut self,
+        mut part: Bytes,
+        is_last: bool,
+    ) -> Result<impl Future<Output = Result<()>> + Send + use<>> {
+        self.bytes += part.len() as u64;
+        if let Some(mut sealer) = self.sealer.take() {
+            (part, self.sealer) = blocking(move || Ok((sealer.seal(&part, is_last)?.into(), Some(sealer)))).await?;
+        }
+        // This leaves time for a retry.
+        let bytes = 2 * part.len() as u64;
+        let sent = self.upload.put_part(part.into());
+        let (access, name) = (self.access.clone(), self.name);
+        Ok(async move { in_time(bytes, sent).await.map_err(|e| access.error("write", name, &e)) })
+    }
+
+    /// Creates the object. Unless it may replace one, an object of this name and size counts as success.
+    ///
+    /// # Errors
+    /// An error of the store; `Damaged` if the object exists with another size.
+    pub(crate) async fn complete(mut self) -> Result<()> {
+        let Err(e) = self.finish().await else { return Ok(()) };
+        // A store can report a conflict although no object exists, and the reply to a success can be lost.
+        match if self.is_conditional { self.access.size(&self.name).await? } else { None } {
+            Some(found) if found == self.bytes => Ok(()),
+            Some(found) => Err(Error::damaged(self.name, format!("it has {found} bytes instead of {}", self.bytes))),
+            None => Err(e),
+        }
+    }
+
+    /// Sends the request that creates the object. Removes the parts if it fails.
+    async fn finish(&mut self) -> Result<()> {
+        let done = IS_CONDITIONAL.scope(self.is_conditional, in_time(self.bytes, self.upload.complete())).await;
+        if done.is_err() {
+            self.abort().await;
+        }
+        done.map(drop).map_err(|e| self.access.error("finish writing", self.name, &e))
+    }
+
+    /// Tries to remove the parts.
+    pub(crate) async fn abort(&mut self) {
+        if let Err(e) = in_time(0, self.upload.abort()).await {
+            let error = redact(&e.to_string());
+            tracing::debug!(object = %self.name, error, "cannot remove the parts of a failed upload");
+        }
+    }
+
+    /// Sends a whole object, all parts at once. Removes the parts if that fails.
+    async fn send_all(&mut self, mut rest: Bytes) -> Result<()> {
+        let sent = async {
+            let mut tasks = Vec::new();
+            while !rest.is_empty() {
+                let part = rest.split_to(rest.len().min(PART_BYTES));
+                // Each transfer computes a checksum first, so they should not share a thread.
+                let task = AbortOnDropHandle::new(tokio::spawn(self.add(part, rest.is_empty()).await?));
+                tasks.push(async { task.await? });
+            }
+            try_join_all(tasks).await.map(drop)
+        }
+        .await;
+        if sent.is_err() {
+            self.abort().await;
+        }
+        sent
+    }
+}
+
+impl Access {
+    /// Starts to upload an object that is named after its content. Unless `replace` is true, the upload is conditional
+    /// where the store allows that, because a bucket that forbids overwriting denies all others.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub(crate) async fn put_content_parts(&self, name: &ObjectName, replace: bool) -> Result<Parts> {
+        let is_conditional = !replace && (self.is_local() || self.parts_condition().await != PartsCondition::Rejected);
+        self.start_parts(name, is_conditional).await
+    }
+
+    async fn start_parts(&self, name: &ObjectName, is_conditional: bool) -> Result<Parts> {
+        let sealer = self.keys_of(name).map(|keys| keys.sealer(name)).transpose()?;
+        let path = name.path();
+        let options = || PutMultipartOptions::default().with_retry_policy(Arc::new(self.policy));
+        let start = || self.store().put_multipart_opts(&path, options());
+        let upload = self.with_retries("start writing", name, start).await?;
+        Ok(Parts { access: self.clone(), name: *name, upload, sealer, is_conditional, bytes: 0 })
+    }
+
+    /// As [`Access::create`], but over several connections if the object is large and the store is known not to
+    /// overwrite objects then.
+    pub(crate) async fn create_large(&self, name: &ObjectName, bytes: Bytes) -> Result<Created> {
+        let is_large = bytes.len() > SINGLE_PUT_BYTES && !self.is_local();
+        if is_large && self.parts_condition().await == PartsCondition::Enforced {
+            let created = async {
+                let mut parts = self.start_parts(name, true).await?;
+                parts.send_all(bytes.clone()).await?;
+                parts.finish().await
+            };
+            match created.await {
+                Ok(()) => return Ok(Created::Done),
+                // `create` retries, and finds out what the store has under this name.
+                Err(e) => tracing::debug!(error = %e, "cannot upload an object in parts; trying a single request"),
+            }
+        }
+        self.create(name, bytes).await
+    }
+
+    /// Returns whether an upload in parts can overwrite an object. The first call tests that with an object of its own.
+    pub async fn parts_condition(&self) -> PartsCondition {
+        let mut tested = self.transfers().tested.0.lock().await;
+        match *tested {
+            Some((found @ (PartsCondition::Enforced | PartsCondition::Ignored), _)) => return found,
+            Some((found, at)) if at.elapsed() < TEST_AGAIN_AFTER => return found,
+            _ => {}
+        }
+        let name = ObjectName::Probe(new_ulid(&Env::real()));
+        let result = self.race_in_parts(&name).await;
+        self.discard(&name).await;
+        let error = result.as_ref().err().map(Error::to_string);
+        let found = result.unwrap_or(PartsCondition::Unknown);
+        if found != PartsCondition::Enforced && tested.is_none_or(|(before, _)| before != found) {
+            let what = "cannot create objects in parts safely in this store, so the archive uses one connection";
+            tracing::info!(url = self.url(), condition = ?found, error, "{what}");
+        }
+        *tested = Some((found, Instant::now()));
+        found
+    }
+
+    /// Completes two uploads with the same name at once.
+    async fn race_in_parts(&self, name: &ObjectName) -> Result<PartsCondition> {
+        let send = |body: &'static str| async move {
+            let mut parts = self.start_parts(name, true).await?;
+            parts.send_all(body.into()).await.map(|()| parts)
+        };
+        let (mut first, mut second) = match join(send("first"), send("second")).await {
+            (Ok(first), Ok(second)) => (first, second),
+            (Ok(mut started), Err(e)) | (Err(e), Ok(mut started)) => {
+                started.abort().await;
+                return Err(e);
+            }
+            (Err(e), Err(_)) => return Err(e),
+        };
+        let (winner, refusal) = match join(first.finish(), second.finish()).await {
+            (Ok(()), Ok(())) => return Ok(PartsCondition::Ignored),
+            (Ok(()), Err(e)) => ("first", e),
+            (Err(e), Ok(())) => ("second", e),
+            (Err(Error::Store { kind: StoreKind::Unsupported, .. }), Err(_)) => return Ok(PartsCondition::Rejected),
+            (Err(e), Err(_)) => return Err(e),
+        };
+        if !matches!(refusal, Error::Store { kind: StoreKind::AlreadyExists, .. }) {
+            return Err(refusal);
+        }
+        let is_kept = self.get(name, 16).await? == winner;
+        Ok(if is_kept { PartsCondition::Enforced } else { PartsCondition::Ignored })
+    }
+}

@@ -1,0 +1,83 @@
+//! Continues the replay of an interrupted restore.
+//!
+//! The engine has flushed the replayed records into tables, as far as it got. They are only used if the archive has the
+//! same record at their end. Its chain hash proves that all earlier records are those of the plan, too \[I11\].
+
+use std::sync::Arc;
+
+use mainstay_engine::tree::Tree;
+use mainstay_engine::{Env, Position};
+
+use super::Restore;
+use crate::blocking::blocking;
+use crate::catalog::Piece;
+use crate::destination::{remove_manifest, remove_replayed};
+use crate::error::{Error, Result};
+use crate::log_transfer::fetch_object;
+use crate::plan::RestorePlan;
+
+/// Where a replay starts.
+pub(super) struct Start {
+    /// The engine's manifest.
+    pub(super) manifest: Vec<u8>,
+    /// The last record in its tables.
+    pub(super) position: Position,
+    /// Number of the plan's records up to there.
+    pub(super) records: u64,
+    /// The log after it.
+    pub(super) pieces: Vec<Piece>,
+}
+
+impl Start {
+    pub(super) fn at_base(plan: &RestorePlan, manifest: Vec<u8>) -> Self {
+        Self { manifest, position: plan.base.at.into(), records: 0, pieces: plan.pieces.clone() }
+    }
+
+    fn after(plan: &RestorePlan, position: Position, manifest: Vec<u8>) -> Self {
+        let done = plan.pieces.iter().filter(|p| p.from <= position.lsn);
+        let records = done.map(|p| p.to.min(position.lsn).0 - p.from.0 + 1).sum();
+        let left = plan.pieces.iter().filter(|p| p.to > position.lsn);
+        let pieces = left.map(|p| Piece { from: p.from.max(position.lsn.next()), ..*p }).collect();
+        Self { manifest, position, records, pieces }
+    }
+}
+
+impl Restore<'_> {
+    /// Returns where the interrupted replay has ended. If it cannot be continued, removes what it has written.
+    pub(super) async fn resume(&self, env: &Env) -> Result<Option<Start>> {
+        let (env, work, engine) = (env.clone(), self.work.to_owned(), self.options.engine.clone());
+        let flushed = blocking(move || match Tree::open(env, &work, &engine) {
+            Ok(tree) => {
+                let tables = tree.pinned_tables();
+                Ok(Some((tables.position, tables.manifest)))
+            }
+            Err(e @ mainstay_engine::Error::Stopped(_)) => Err(e.into()),
+            Err(e) => {
+                tracing::info!(error = %e, "cannot continue the interrupted replay, so it starts again");
+                Ok(None)
+            }
+        });
+        let start = match flushed.await? {
+            Some((at, manifest)) if self.is_planned(at).await? => Some(Start::after(self.plan, at, manifest)),
+            _ => None,
+        };
+        if start.is_none() {
+            let (fs, work, wanted) = (Arc::clone(&self.env.fs), self.work.to_owned(), self.plan.base.tables.clone());
+            blocking(move || remove_manifest(&*fs, &work).and_then(|()| remove_replayed(&*fs, &work, &wanted))).await?;
+        }
+        Ok(start)
+    }
+
+    /// Whether the plan replays a record with this position.
+    async fn is_planned(&self, position: Position) -> Result<bool> {
+        let Some(piece) = self.plan.pieces.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
+            return Ok(false);
+        };
+        let mut is_found = false;
+        fetch_object(self.access, &piece.name).await?.each::<Error>(|record| {
+            is_found |= record.position() == position;
+            Ok(())
+        })?;
+        Ok(is_found)
+    }
+}

@@ -1,0 +1,41 @@
+//! Checks that a restore fits on its disk.
+
+use std::sync::Arc;
+
+use super::Restore;
+use crate::blocking::blocking;
+use crate::catalog::Piece;
+use crate::error::{Error, Result};
+
+/// Returns the share of an object's size that belongs to the records in use.
+fn used_bytes(piece: &Piece) -> u64 {
+    let all = piece.name.last.0.saturating_sub(piece.name.first.0) as f64 + 1.0;
+    let used = piece.to.0.saturating_sub(piece.from.0) as f64 + 1.0;
+    (piece.bytes as f64 * used / all) as u64
+}
+
+impl Restore<'_> {
+    /// Fails unless the disk has room for the tables that are not there yet, and for the log in `pieces`. The log counts with
+    /// its compressed size, so the replay can need more.
+    pub(super) async fn check_space(&self, pieces: &[Piece]) -> Result<()> {
+        let (fs, work) = (Arc::clone(&self.env.fs), self.work.to_owned());
+        // Some file systems do not say how much space is free.
+        let Some(free) = blocking(move || Ok(fs.free_bytes(&work).ok())).await? else { return Ok(()) };
+        let tables = self.plan.bytes_of(|t| !self.reused.contains(&t.id));
+        // After an instant restore, the node takes space for its log before it fetches the tables.
+        let engine = &self.options.engine;
+        let node =
+            if self.options.instant { engine.segment_bytes.saturating_add(engine.disk_reserve_bytes) } else { 0 };
+        let needed = pieces.iter().map(used_bytes).fold(tables.saturating_add(node), u64::saturating_add);
+        if free >= needed {
+            return Ok(());
+        }
+        let when = if self.options.instant { " until all tables are fetched" } else { "" };
+        let what = format!(
+            "needs {} MiB of free space{when}, but its disk has {} MiB; free some space, or choose another disk",
+            needed.div_ceil(1 << 20),
+            free >> 20
+        );
+        Err(Error::Directory { path: self.dir.display().to_string(), what })
+    }
+}

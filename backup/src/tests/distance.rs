@@ -1,0 +1,221 @@
+//! Tests of transfers to and from a store that is 30 ms away, and whose connections carry 20 MB/s each. Time is paused, so
+//! only the network takes any.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{Env, Epoch, Lsn, Position};
+use object_store::ObjectStoreExt;
+use tokio::time::Instant;
+
+use super::far_store::{DELAY, FarStore};
+use super::{base, drain, options};
+use crate::archive::{Archiver, ArchiverOptions, Step};
+use crate::catalog::{Piece, TimelineArchive};
+use crate::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
+use crate::log_transfer::fetch_ahead;
+use crate::repository::names::{ContentHash, ObjectName, WalName};
+use crate::table_copy::read_content;
+use crate::testing::{History, MemoryLog, T1, WRITER, epoch_doc, opaque_checkpoint};
+use crate::{Repository, Target, create_base, plan};
+
+/// Returns bytes that cannot be compressed.
+pub(super) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut out = vec![0; bytes];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut out);
+    out
+}
+
+/// Returns a history with values of 1 MB after its first record.
+fn large_history(values: u64) -> History {
+    (0..values).fold(History::new().epoch(1, 1), |history, n| {
+        history.write(1, |batch| _ = batch.put(b"key", &noise(n, 1_000_000)).unwrap())
+    })
+}
+
+fn archiver(repository: &Repository, history: &History, options: ArchiverOptions) -> Archiver {
+    let committed = Watermark::new(history.end().lsn);
+    Archiver::new(repository.clone(), WRITER, MemoryLog::new(history), committed, Watermark::default(), options)
+}
+
+fn megabytes_per_second(bytes: u64, since: Instant) -> f64 {
+    bytes as f64 / 1e6 / since.elapsed().as_secs_f64()
+}
+
+/// Adds `count` log objects of this size that are not valid, and returns them.
+async fn junk(store: &FarStore, count: u64, bytes: usize) -> Vec<Piece> {
+    let content = Bytes::from(vec![0; bytes]);
+    let mut pieces = Vec::new();
+    for lsn in (1..=count).map(Lsn) {
+        let name = WalName::new(T1, Epoch(1), lsn, lsn);
+        store.objects.put(&ObjectName::Wal(name).path(), content.clone().into()).await.unwrap();
+        pieces.push(Piece { name, bytes: bytes as u64, from: lsn, to: lsn });
+    }
+    pieces
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
+    let store = FarStore::default();
+    let repository = store.repository();
+    let history = History::new().epoch(1, 1001);
+    drain(&mut archiver(&repository, &history, options(1))).await.unwrap();
+    base(&repository, &history, 1, WRITER).await;
+    let start = Instant::now();
+    let plan = plan(&repository, Target::Latest, None).await.unwrap();
+    let objects = fetch_ahead(repository.access().await.unwrap(), plan.pieces.clone());
+    let fetched: Vec<_> = objects.map_ok(|(_, object)| object.header.name.last.0).try_collect().await.unwrap();
+    assert_eq!(fetched, (2..=1001).collect::<Vec<_>>());
+    assert_eq!(store.most.load(Ordering::Relaxed), REQUESTS_MAX as u64);
+    let took = start.elapsed();
+    assert!(took < 20 * DELAY, "{took:?}");
+    let estimate = plan.estimate(&repository).await.unwrap();
+    assert_eq!(estimate.latency, DELAY);
+    assert!((1.0..3.0).contains(&(estimate.seconds / took.as_secs_f64())), "{estimate:?}, but {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_day_of_log_objects_arrives_within_half_a_minute() {
+    let store = FarStore::default();
+    let pieces = junk(&store, 2_880, 100_000).await;
+    let objects = fetch_ahead(store.repository().access().await.unwrap(), pieces);
+    let start = Instant::now();
+    assert_eq!(objects.count().await, 2_880, "an error must not end the stream");
+    assert!(start.elapsed() < Duration::from_secs(1), "a thirtieth of a day took {:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn downloads_wait_for_a_slow_object_and_for_a_slow_reader() {
+    for bytes in [1 << 20, 9 << 20] {
+        let store = FarStore::default();
+        let pieces = junk(&store, 300, bytes).await;
+        *store.stuck.lock() = Some(ObjectName::Wal(pieces[20].name).path());
+        let mut objects = fetch_ahead(store.repository().access().await.unwrap(), pieces);
+        let mut read = 0;
+        while tokio::time::timeout(Duration::from_secs(5), objects.next()).await.is_ok() {
+            read += 1;
+        }
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        assert_eq!(read, 20);
+        assert!(store.bytes.load(Ordering::Relaxed) <= 20 * bytes as u64 + BYTES_MAX, "{:?}", store.bytes);
+        let error = objects.next().await.unwrap().unwrap_err().to_string();
+        assert!(error.contains("not a log object"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_times_out_on_a_slow_line_and_a_rate_limit_holds() {
+    for (line, limit, bytes) in [(300_000, 0, 100_000), (300_000, 0, 1 << 20), (0, 1_000_000, 100_000)] {
+        let store = FarStore::default();
+        store.line.store(line, Ordering::Relaxed);
+        let pieces = junk(&store, 150, bytes).await;
+        let access = store.repository().with_max_rate(limit).access().await.unwrap();
+        let mut objects = fetch_ahead(access, pieces);
+        let start = Instant::now();
+        while let Some(object) = objects.next().await {
+            assert!(matches!(object, Err(crate::Error::Damaged { .. })), "{line} {bytes}: {object:?}");
+            let allowed = line.max(limit) as f64 * (start.elapsed().as_secs_f64() + 1.0) * 1.1;
+            assert!(store.bytes.load(Ordering::Relaxed) as f64 <= allowed, "{line} {bytes}: {:?}", start.elapsed());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
+    let seed = Env::real().rng.next_u64();
+    println!("seed {seed}");
+    let rng = SeededRng::new(seed);
+    let store = FarStore::default();
+    let (mut all, mut first, mut size) = (Vec::new(), 1, 10);
+    for n in 0..12_000 {
+        // The load changes while the archive grows.
+        if n > 9_000 && n % 700 == 0 {
+            size = 1 + rng.below(100);
+        }
+        let name = WalName::new(T1, Epoch(1), Lsn(first), Lsn(first + size - 1));
+        store.objects.put(&ObjectName::Wal(name).path(), "x".into()).await.unwrap();
+        all.push(name);
+        first += size;
+    }
+    let access = store.repository().access().await.unwrap();
+    let list = async |to: Lsn| {
+        let mut archive = TimelineArchive { epochs: [(Epoch(1), epoch_doc(T1, 1, 1))].into(), ..<_>::default() };
+        archive.list(&access, T1, Lsn(1), to).await.unwrap();
+        let (pieces, missing) = archive.cover(T1, Lsn(1), to);
+        (pieces.iter().map(|p| p.name).collect::<Vec<_>>(), missing.iter().map(|m| m.first).collect::<Vec<_>>())
+    };
+    let start = Instant::now();
+    assert!(list(all[7_999].last).await == (all[..8_000].to_vec(), vec![]));
+    assert!(start.elapsed() <= 6 * DELAY, "{:?}", start.elapsed());
+    let lost = all.remove(rng.below(11_999) as usize);
+    store.objects.delete(&ObjectName::Wal(lost).path()).await.unwrap();
+    assert!(list(Lsn::MAX).await == (all, vec![lost.first]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_large_table_and_many_small_ones_travel_at_100_mb_a_second() {
+    for (count, bytes) in [(1, 120 << 20), (200, 300_000)] {
+        let store = FarStore::default();
+        let repository = store.repository();
+        repository.prepare_for(WRITER.cluster).await.unwrap();
+        let access = repository.access().await.unwrap();
+        access.parts_condition().await;
+        let dir = tempfile::tempdir().unwrap();
+        let tables: Vec<_> = (0..count).map(|id| (id, vec![id as u8; bytes])).collect();
+        let source = opaque_checkpoint(dir.path(), Position::default(), &tables);
+        // Only count the time of the tables.
+        let times = parking_lot::Mutex::new(Vec::new());
+        create_base(&repository, &source, &WRITER, |_, _| times.lock().push(Instant::now())).await.unwrap();
+        let (times, total) = (times.into_inner(), count as u64 * bytes as u64);
+        let rate = total as f64 / 1e6 / (times[times.len() - 1] - times[0]).as_secs_f64();
+        assert!(rate > 100.0, "{count} tables went up at {rate} MB/s");
+        let start = Instant::now();
+        let read = source.tables.iter().map(async |t| {
+            let hash = ContentHash(t.blake3);
+            read_content(&access, &ObjectName::Table(hash), hash, t.bytes, None, &|_| ()).await
+        });
+        stream::iter(read).buffer_unordered(TABLES_MAX).try_collect::<()>().await.unwrap();
+        assert!(megabytes_per_second(total, start) > 100.0, "{count} tables came down in {:?}", start.elapsed());
+        assert!(count > 1 || store.most.load(Ordering::Relaxed) <= 16, "{:?}", store.most);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parallel_uploads_never_exceed_their_rate() {
+    let store = FarStore::default();
+    let repository = store.repository().with_upload_rate(1_000_000);
+    let dir = tempfile::tempdir().unwrap();
+    let tables: Vec<_> = (0..30).map(|id| (id, vec![id as u8; if id == 9 { 11 << 20 } else { 200_000 }])).collect();
+    let source = opaque_checkpoint(dir.path(), Position::default(), &tables);
+    let (start, bytes) = (Instant::now(), Arc::clone(&store.bytes));
+    let check = move |_, _| assert!(megabytes_per_second(bytes.load(Ordering::Relaxed), start) <= 1.0);
+    create_base(&repository, &source, &WRITER, check).await.unwrap();
+    assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
+    let store = FarStore::default();
+    let repository = store.repository();
+    let history = large_history(66);
+    let options = ArchiverOptions { object_bytes: 32 << 20, ..ArchiverOptions::default() };
+    let mut archiver = archiver(&repository, &history, options);
+    archiver.step().await.unwrap();
+    let start = Instant::now();
+    let Step::Archived(header) = archiver.step().await.unwrap() else { panic!("nothing was archived") };
+    assert!(megabytes_per_second(header.raw_bytes, start) > 75.0, "{header:?} took {:?}", start.elapsed());
+
+    let access = repository.access().await.unwrap();
+    let mut archive = TimelineArchive::load(&access, WRITER.cluster, T1).await.unwrap();
+    archive.list(&access, T1, Lsn(1), Lsn::MAX).await.unwrap();
+    let start = Instant::now();
+    let objects = fetch_ahead(access, archive.cover(T1, Lsn(1), Lsn::MAX).0);
+    let ends: Vec<_> = objects.map_ok(|(_, object)| object.header.end()).try_collect().await.unwrap();
+    assert_eq!(ends, [history.position(34), history.end()]);
+    assert!(megabytes_per_second(66_000_000, start) > 100.0, "{:?}", start.elapsed());
+}
