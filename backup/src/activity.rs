@@ -14,7 +14,7 @@ use crate::window::utc;
 
 /// If the document of a timeline was written this much later than its own content says, the repository was copied, and the
 /// times of the store are those of the copy.
-const COPIED_AFTER_US: u64 = 3_600_000_000;
+pub(crate) const COPIED_AFTER_US: u64 = 3_600_000_000;
 
 /// Returns the wanted timeline if it exists, or the newest one.
 ///

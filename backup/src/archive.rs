@@ -18,18 +18,20 @@ use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 
+use crate::audit::record_gap;
 use crate::blocking::blocking;
 use crate::catalog::TimelineArchive;
 use crate::error::{Error, Result};
 use crate::log_transfer::upload;
+use crate::repository::Repository;
 use crate::repository::access::Access;
-use crate::repository::documents::{Cause, FORMAT, GapDoc, TimelineDoc};
+use crate::repository::documents::{Cause, TimelineDoc};
 use crate::repository::names::{Listing, ObjectName};
-use crate::repository::{Repository, create_document};
 use crate::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline};
 use crate::wal_object::{WalHeader, WriterId};
+use crate::window::Missing;
 pub use compare::compare_log;
-use end::archive_end;
+pub(crate) use end::archive_end;
 pub use end::{archived_lsn, last_upload, time_offset};
 use object::{PendingObject, read_object};
 use parking_lot::{Mutex, MutexGuard};
@@ -444,10 +446,7 @@ impl Archiver {
 
     /// Records in the repository that a gap was accepted, so that `verify` can tell it from lost objects.
     async fn record_gap(&self, access: &Access, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
-        let WriterId { cluster, node, .. } = self.writer;
-        let created_us = self.repository.env().clock.wall().0;
-        let doc = GapDoc { format: FORMAT, cluster, timeline, first_lsn: first, last_lsn: last, node, created_us };
-        create_document(access, &ObjectName::Gap(timeline, first, last), &doc).await.map(drop)
+        record_gap(&self.repository, access, &self.writer, Missing { timeline, first, last }).await
     }
 
     fn stop_at_gap(&self, timeline: TimelineId, archived: Lsn, oldest: Lsn) -> Error {

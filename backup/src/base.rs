@@ -11,12 +11,13 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::Checkpoint;
-use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StoreKind};
 use crate::pin::Pin;
+use crate::repository::access::Found;
 use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableId, TableRef};
 use crate::repository::names::{ContentHash, ObjectName};
 use crate::repository::spelling::{number, text};
@@ -141,24 +142,20 @@ async fn upload_base(
         let (advance, uploaded) = (&advance, &uploaded);
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
-            let found = access.size(&name).await?;
-            if found == Some(table.bytes) {
-                advance(table.bytes);
-            } else {
-                repository.check_present(writer.cluster).await?;
-                let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
-                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, found.is_some(), paced)
-                    .await?;
+            let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
+            let path = table_path(&source.dir, table.id);
+            let send = |replace| upload_table(&access, fs, path, &name, &table, replace, paced);
+            if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
+            } else {
+                advance(table.bytes);
             }
             Ok::<_, Error>(())
         }
     };
     let uploads: Vec<_> = source.tables.iter().map(upload).collect();
     stream::iter(uploads).buffer_unordered(parallel_tables(&access)).try_collect::<()>().await?;
-    let name = ObjectName::Manifest(manifest.blake3);
-    if access.size(&name).await? != Some(manifest.bytes) {
-        access.put_content(&name, Bytes::from(source.manifest.clone())).await?;
+    if ensure_manifest(repository, writer.cluster, source.manifest.clone().into()).await? {
         uploaded.fetch_add(manifest.bytes, Ordering::Relaxed);
     }
     advance(manifest.bytes);
@@ -189,4 +186,42 @@ async fn upload_base(
     // If the repository disappeared meanwhile, the uploads may have gone into a directory that is not the repository.
     repository.check_present(writer.cluster).await?;
     Ok(BaseInfo { uploaded_bytes: uploaded.into_inner(), ..BaseInfo::from(&doc) })
+}
+
+/// Makes sure that a table or a manifest of this size can be read. If it cannot, calls `send` with whether that has to replace an
+/// object. Returns whether it was sent.
+pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
+    repository: &Repository,
+    cluster: ClusterId,
+    name: &ObjectName,
+    bytes: u64,
+    send: impl FnOnce(bool) -> F,
+) -> Result<bool> {
+    let is_damaged = repository.damaged().lock().contains(name);
+    let unusable = match repository.access().await?.look_at(name).await? {
+        Found::Readable(size) if size == bytes && !is_damaged => return Ok(false),
+        Found::Readable(_) => Some(("is damaged", "delete it")),
+        Found::Frozen => Some(("is in cold storage", "thaw it")),
+        Found::Missing => None,
+    };
+    repository.check_present(cluster).await?;
+    match (send(unusable.is_some()).await, unusable) {
+        (Err(Error::Store { url, kind: StoreKind::Denied | StoreKind::AlreadyExists, .. }), Some((what, next))) => {
+            return Err(Error::CannotReplace { object: name.to_string(), url, what, next });
+        }
+        (sent, _) => sent?,
+    }
+    repository.damaged().lock().remove(name);
+    Ok(true)
+}
+
+/// As [`ensure_content`], for a manifest.
+pub(crate) async fn ensure_manifest(repository: &Repository, cluster: ClusterId, manifest: Bytes) -> Result<bool> {
+    let name = ObjectName::Manifest(ContentHash::of(&manifest));
+    let access = repository.access().await?;
+    let bytes = manifest.len() as u64;
+    let send = |replace| async move {
+        if replace { access.put_content(&name, manifest).await } else { access.create(&name, manifest).await.map(drop) }
+    };
+    ensure_content(repository, cluster, &name, bytes, send).await
 }

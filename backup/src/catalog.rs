@@ -312,7 +312,7 @@ async fn read_bases(
             Ok(doc) if doc.cluster == cluster && ObjectName::Base(doc.id) == name => bases.push(doc),
             Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
             // A damaged base backup must not prevent a restore from another one.
-            Err(e @ (Error::Damaged { .. } | Error::NewerFormat { .. })) => {
+            Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
                 problems.push(format!("{e}; it is ignored"))
             }
             Err(e) => return Err(e),

@@ -8,6 +8,7 @@ use std::path::Path;
 use mainstay_engine::fs::NotReplaced;
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 
+use crate::repository::COPY_VARIABLES;
 use crate::repository::listing::UnknownNames;
 use crate::window::{Missing, Window};
 
@@ -27,6 +28,8 @@ pub enum StoreKind {
     Unsupported,
     /// The object ends before the requested range.
     OutOfRange,
+    /// The object is in cold storage, so it cannot be read.
+    Frozen,
     /// Any other error, such as a network failure or a timeout. The request may have taken effect, and a retry may
     /// succeed.
     Transient,
@@ -90,8 +93,8 @@ pub enum Error {
     NoKey(String),
     /// A key was given for a repository that is not encrypted.
     #[error(
-        "the repository {0} is not encrypted, and that cannot be changed; use a new URL to start an encrypted one, or omit \
-         the key file"
+        "the repository {0} is not encrypted, and that cannot be changed; omit the key file, or use a new URL: `mainstay backup \
+         copy` can fill it with encrypted backups"
     )]
     NotEncrypted(String),
     /// The repository needs another key.
@@ -282,6 +285,32 @@ pub enum Error {
         /// A timeline that branches off from it.
         newer: TimelineId,
     },
+    /// The credentials do not allow deleting.
+    #[error(
+        "these credentials may not delete objects in {0}; to delete old backups, run `mainstay backup prune` with others, and \
+         remove backup.keep from the nodes"
+    )]
+    CannotDelete(String),
+    /// A table or a manifest is unusable, and the store does not allow overwriting it.
+    #[error("{object} in {url} {what}, and the store does not allow replacing it; {next}, or use a new URL")]
+    CannotReplace {
+        /// Name of the object.
+        object: String,
+        /// The repository.
+        url: String,
+        /// What is wrong with it.
+        what: &'static str,
+        /// What helps.
+        next: &'static str,
+    },
+    /// A repository cannot be a copy of another one.
+    #[error("{url} cannot be the copy: {what}")]
+    NoCopy {
+        /// The repository.
+        url: String,
+        /// The reason.
+        what: String,
+    },
     /// It is not known which timeline continues the cluster.
     #[error("cannot tell which timeline to use: {0}")]
     Ambiguous(String),
@@ -333,6 +362,18 @@ impl Error {
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Store { kind: StoreKind::NotFound, .. })
+    }
+
+    /// Whether the store rejected the credentials.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Error::Store { kind: StoreKind::Denied, .. })
+    }
+
+    /// Whether the object is in cold storage.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        matches!(self, Error::Store { kind: StoreKind::Frozen, .. })
     }
 
     /// For `map_err`: the error of a file operation. `action` is a verb.
@@ -417,9 +458,9 @@ pub(crate) fn redact(text: &str) -> String {
         "AZURE_STORAGE_CLIENT_SECRET",
         "AZURE_STORAGE_SAS_KEY",
     ] {
-        if let Ok(secret) = std::env::var(var)
-            && secret.len() >= 4
-        {
+        let secrets =
+            ["", COPY_VARIABLES].into_iter().filter_map(|prefix| std::env::var(format!("{prefix}{var}")).ok());
+        for secret in secrets.filter(|secret| secret.len() >= 4) {
             out = out.replace(&secret, "***");
         }
     }

@@ -6,9 +6,11 @@
 
 mod activity;
 pub mod archive;
+pub mod audit;
 pub mod base;
 mod blocking;
 pub mod catalog;
+pub mod copy;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;
 pub mod destination;

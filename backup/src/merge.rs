@@ -294,6 +294,8 @@ impl Merger {
         }
         let pin = match self.repository.pin_to_delete("merged log objects are being deleted").await {
             Err(Error::InUse { .. }) => return Ok(None),
+            // They stay until a prune with other credentials deletes this part of the log.
+            Err(Error::CannotDelete(_)) => return Ok(Some(0)),
             pin => pin?,
         };
         let deleting = async {

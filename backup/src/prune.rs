@@ -76,7 +76,7 @@ pub struct Pruned {
 /// - `InUse` while a backup or restore runs. Some objects may be deleted then.
 /// - `Unreadable` if a document cannot be read, because the objects that it needs are not known then.
 /// - `ForeignCluster` if the repository does not belong to the cluster in `own`.
-/// - An error of the store.
+/// - `CannotDelete`, or an error of the store.
 pub async fn prune(repository: &Repository, own: Option<Identity>, policy: &Policy, dry_run: bool) -> Result<Pruned> {
     repository.verify_owner(own.map(|o| o.cluster)).await?;
     let own = own.map(|o| o.timeline);
@@ -130,6 +130,7 @@ impl<'a> Sweep<'a> {
             log.add(self.sweep_log(*timeline, archive, kept.log.get(timeline).copied()).await?);
         }
         self.sweep(Listing::Pins, |l| Some(self.is_old(l))).await?;
+        self.sweep(Listing::Probes, |l| Some(self.is_old(l))).await?;
         Ok(Pruned { bases, tables, log, has_more: self.has_more.into_inner() })
     }
 

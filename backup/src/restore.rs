@@ -42,6 +42,8 @@ use resume::Start;
 
 /// Maximum time to release the pin after a request to stop. Otherwise, it expires.
 const RELEASE_AFTER_STOP: Duration = Duration::from_secs(3);
+/// Start of the name of a restore point that keeps the tables of an instant restore.
+pub(crate) const INSTANT_POINT: &str = "instant-";
 /// Ending of a table that is being downloaded.
 const PART: &str = ".part";
 
@@ -194,7 +196,7 @@ async fn restore(
     let work = destination.work.clone();
     let reused = destination.reused.clone();
     let restore = Restore { repository, access, env, plan, dir, work: &work, reused: &reused, options };
-    let point = options.instant.then(|| format!("instant-{:016x}", env.rng.next_u64()));
+    let point = options.instant.then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
     let (store_env, start) = unless_stopped(options, dir, prepare).await?;
     let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();

@@ -1,6 +1,6 @@
-//! Uploads single tables to a repository.
+//! Uploads single tables to a repository, from a file or from another repository.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::in_flight::TABLES_MAX;
 use crate::repository::access::{Access, Created};
+use crate::repository::documents::TableRef;
 use crate::repository::names::ObjectName;
 use crate::repository::parts::{PART_BYTES, Parts, SINGLE_PUT_BYTES};
 
@@ -36,13 +37,33 @@ pub(crate) async fn upload_table<F: Future<Output = ()>>(
     replace: bool,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
+    let open =
+        blocking(move || Ok(Source::File(fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?, path)));
+    upload(access, open, name, (table.blake3, table.bytes), replace, advance).await
+}
+
+/// As [`upload_table`], for a table in the repository `from`.
+pub(crate) async fn transfer_table(from: &Access, to: &Access, table: &TableRef, replace: bool) -> Result<()> {
+    let name = ObjectName::Table(table.blake3);
+    let open = async { Ok(Source::Object(from.clone(), name)) };
+    upload(to, open, &name, (table.blake3.0, table.bytes), replace, |_| async {}).await
+}
+
+async fn upload<F: Future<Output = ()>>(
+    access: &Access,
+    open: impl Future<Output = Result<Source>>,
+    name: &ObjectName,
+    (blake3, bytes): ([u8; 32], u64),
+    replace: bool,
+    advance: impl Fn(u64) -> F,
+) -> Result<()> {
     let limits = &access.transfers().uploads;
-    let _admitted = limits.admit_table(table.bytes).await;
-    let mut reader = TableReader::open(fs, &path, *table).await?;
-    if table.bytes <= SINGLE_PUT_BYTES as u64 {
-        let slot = limits.reserve(table.bytes).await;
-        let whole = reader.read(table.bytes).await?;
-        advance(table.bytes).await;
+    let _admitted = limits.admit_table(bytes).await;
+    let mut reader = TableReader { source: open.await?, blake3, bytes, offset: 0, hash: blake3::Hasher::new() };
+    if bytes <= SINGLE_PUT_BYTES as u64 {
+        let slot = limits.reserve(bytes).await;
+        let whole = reader.read(bytes).await?;
+        advance(bytes).await;
         if replace {
             return slot.run(access.put_content(name, whole)).await;
         }
@@ -89,45 +110,50 @@ async fn send_parts<F: Future<Output = ()>>(
     Ok(())
 }
 
-/// Reads a table's file from its start, and verifies it.
+/// Where a table is.
+enum Source {
+    File(Arc<dyn File>, PathBuf),
+    Object(Access, ObjectName),
+}
+
+/// Reads a table from its start, and verifies it.
 struct TableReader {
-    file: Arc<dyn File>,
-    path: PathBuf,
-    table: TableFile,
+    source: Source,
+    blake3: [u8; 32],
+    bytes: u64,
     offset: u64,
     hash: blake3::Hasher,
 }
 
 impl TableReader {
-    async fn open(fs: Arc<dyn Fs>, path: &Path, table: TableFile) -> Result<Self> {
-        let path = path.to_owned();
-        blocking(move || {
-            let file = fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?;
-            Ok(Self { file, path, table, offset: 0, hash: blake3::Hasher::new() })
-        })
-        .await
-    }
-
     const fn left(&self) -> u64 {
-        self.table.bytes - self.offset
+        self.bytes - self.offset
     }
 
-    /// Returns the next bytes. The last ones of a damaged file are never returned, so that it cannot become an object.
+    /// Returns the next bytes. The last ones of a damaged table are never returned, so that it cannot become an object.
     async fn read(&mut self, bytes: u64) -> Result<Bytes> {
-        let (file, path, offset, mut hash) =
-            (Arc::clone(&self.file), self.path.clone(), self.offset, self.hash.clone());
-        let read = blocking(move || {
-            let mut part = vec![0; bytes as usize];
-            read_exact_at(&*file, &mut part, offset).map_err(Error::io("read", &path))?;
-            hash.update(&part);
-            Ok((part, hash))
-        });
-        let part;
-        (part, self.hash) = read.await?;
+        let offset = self.offset;
+        let part = match &self.source {
+            Source::Object(access, name) => access.get_range(name, offset..offset + bytes).await?,
+            Source::File(file, path) => {
+                let (file, path) = (Arc::clone(file), path.clone());
+                let read = blocking(move || {
+                    let mut part = vec![0; bytes as usize];
+                    read_exact_at(&*file, &mut part, offset).map_err(Error::io("read", &path))?;
+                    Ok(Bytes::from(part))
+                });
+                read.await?
+            }
+        };
+        let (mut hash, hashed) = (self.hash.clone(), part.clone());
+        self.hash = blocking(move || Ok(hash.update(&hashed).clone())).await?;
         self.offset += bytes;
-        if self.left() == 0 && self.hash.finalize() != self.table.blake3 {
-            return Err(Error::damaged(self.path.display(), "its hash differs from the hash in the checkpoint"));
+        if self.left() > 0 || self.hash.finalize() == self.blake3 {
+            return Ok(part);
         }
-        Ok(part.into())
+        Err(match &self.source {
+            Source::File(_, path) => Error::damaged(path.display(), "its hash differs from the hash in the checkpoint"),
+            Source::Object(_, name) => Error::damaged(name, "its content does not match the hash in its name"),
+        })
     }
 }

@@ -10,10 +10,12 @@ use mainstay_engine::{ClusterId, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
 
+use crate::archive::archived_lsn;
 use crate::catalog::{PARALLEL_READS, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::log_transfer::fetch_object;
-use crate::repository::access::Access;
+use crate::pin::has_unfinished_prune;
+use crate::repository::access::{Access, Found};
 use crate::repository::documents::{BaseDoc, Document, EpochDoc, GapDoc, TimelineDoc};
 use crate::repository::listing::{Listed, UnknownNames};
 use crate::repository::names::{ContentHash, Listing, ObjectName, WalName};
@@ -27,6 +29,8 @@ const PARALLEL_OBJECTS: usize = 4;
 /// Maximum number of further listings while the findings change.
 const LOOKS_MAX: usize = 3;
 
+const FROZEN: &str = "is in cold storage; thaw it before a restore";
+
 /// A problem of one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
@@ -36,7 +40,7 @@ pub struct Finding {
     pub problem: String,
 }
 
-/// A range of records that cannot be restored, because they were never archived.
+/// A range of records that cannot be restored, and that a later base backup has made unnecessary for newer moments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct AcceptedGap {
     /// The timeline.
@@ -63,14 +67,14 @@ pub struct Verified {
     pub bytes_read: u64,
     /// Everything that is wrong. Empty if the repository is intact.
     pub findings: Vec<Finding>,
-    /// Records that were never archived, because the log had to be deleted or a forced promotion came first. They are no findings.
+    /// Records that were never archived, or whose loss the cluster has reported. They are no findings.
     pub accepted_gaps: Vec<AcceptedGap>,
 }
 
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
 /// from 0 to 1. Calls `progress` with the bytes read and the total.
 ///
-/// Two kinds of loss leave no trace: the last log objects, and the document of a base backup.
+/// Two kinds of loss leave no trace: the document of a base backup, and the last log objects, for which there is [`missing_end`].
 ///
 /// # Errors
 /// `NoRepository`, or an error of the store. What it could not read is then unknown, not damaged.
@@ -104,6 +108,28 @@ pub async fn verify(
         verifier.run(&progress).await?;
     }
     Ok(verifier.out)
+}
+
+/// Returns a finding if the archive of a timeline ends before `archived`, although a running cluster has archived that record.
+///
+/// # Errors
+/// An error of the store.
+pub async fn missing_end(repository: &Repository, timeline: TimelineId, archived: Lsn) -> Result<Option<Finding>> {
+    let access = repository.access().await?;
+    let end =
+        async { archived_lsn(repository, repository.verify_owner(None).await?.cluster, timeline, archived).await };
+    let first = match end.await {
+        Ok(end) => end.unwrap_or_default().next(),
+        Err(e @ Error::Store { .. }) if !e.is_frozen() => return Err(e),
+        // `verify` reports that.
+        Err(_) => return Ok(None),
+    };
+    let is_accepted = |l: &Listed| matches!(l.name, ObjectName::Gap(t, _, last) if t == timeline && last >= archived);
+    if first > archived || access.list(Listing::Gaps).await?.0.iter().any(is_accepted) {
+        return Ok(None);
+    }
+    let problem = format!("lacks its end: the cluster has archived LSN {first}-{archived}, which cannot be restored");
+    Ok(Some(Finding { object: Listing::Log(timeline).path().to_string(), problem }))
 }
 
 /// Chooses the objects to read. Another seed chooses other objects.
@@ -185,13 +211,16 @@ impl Verifier {
             self.report_unknown(&unknown);
             archives.entry(timeline).or_default().objects = listed.iter().filter_map(wal_object).collect();
         }
+        let is_pruning = has_unfinished_prune(&self.access).await?;
         for (timeline, archive) in &archives {
             let forks = timelines.values().filter(|d| d.parent == *timeline).map(|d| d.fork_lsn);
             // A prune deletes the oldest log first. So if the parent has any, this timeline has all of its log.
             let origin = timelines.get(timeline);
             let start = origin.filter(|d| archives.get(&d.parent).is_some_and(|a| !a.objects.is_empty()));
             let needed = (start.map(|d| d.start_lsn), forks.max().unwrap_or_default());
-            for gap in self.find_gaps(*timeline, archive, &bases, needed) {
+            // Until a prune has ended, the log may start anywhere.
+            let bases = if is_pruning { &[][..] } else { &bases };
+            for gap in self.find_gaps(*timeline, archive, bases, needed) {
                 self.report_gap(archive, gap, &accepted);
             }
         }
@@ -243,6 +272,7 @@ impl Verifier {
                 Ok(_) => self.report(name, "contains the document of another object or cluster"),
                 Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
                 Err(e @ Error::NewerFormat { .. }) => self.report(name, format!("cannot be read: {e}")),
+                Err(e) if e.is_frozen() => self.report(name, FROZEN),
                 // It was deleted after the listing.
                 Err(e) if e.is_not_found() => {}
                 Err(e) => return Err(e),
@@ -320,6 +350,7 @@ impl Verifier {
                     before = header.end();
                 }
                 Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
+                Err(e) if e.is_frozen() => self.report(name, FROZEN),
                 Err(e) if e.is_not_found() => {}
                 Err(e) => return Err(e),
             }
@@ -346,19 +377,24 @@ impl Verifier {
             match result {
                 Ok(()) => {}
                 Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
+                Err(e) if e.is_frozen() => self.report(c.name, FROZEN),
                 Err(e) => return Err(e),
             }
         }
         Ok(())
     }
 
-    /// Checks that objects exist with the right size.
+    /// Checks that objects exist with the right size, and are not in cold storage.
     async fn look_up(&mut self, all: Vec<Content>) -> Result<()> {
         let access = self.access.clone();
         let look_up = |c: Content| {
             let access = &access;
             async move {
-                let result = check_size(access, &c.name, c.bytes).await;
+                let result = match access.look_at(&c.name).await {
+                    Ok(Found::Readable(size)) if size == c.bytes => Ok(false),
+                    Ok(Found::Frozen) => Ok(true),
+                    _ => check_size(access, &c.name, c.bytes).await.map(|()| false),
+                };
                 (c, result)
             }
         };
@@ -366,7 +402,8 @@ impl Verifier {
         while let Some((c, result)) = looked_up.next().await {
             match result {
                 Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
-                result => result?,
+                Ok(true) => self.report(c.name, FROZEN),
+                result => _ = result?,
             }
         }
         Ok(())

@@ -67,8 +67,8 @@ async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineI
         match read_document::<BaseDoc>(access, &base.name).await {
             Ok(base) if base.timeline == timeline => return Ok(Some(base.at.into())),
             Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => {}
-            // A prune has deleted it.
-            Err(e) if e.is_not_found() => {}
+            // A prune has deleted it, or a lifecycle rule has frozen it.
+            Err(e) if e.is_not_found() || e.is_frozen() => {}
             Err(e) => return Err(e),
         }
     }
@@ -79,7 +79,7 @@ async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineI
 ///
 /// This lists only the objects after `known`, or after the newest base backup. The archive may end before that base
 /// backup. Then this goes back from one base backup to the one before, so that it never lists a large archive.
-pub(super) async fn archive_end(
+pub(crate) async fn archive_end(
     access: &Access,
     archive: &mut TimelineArchive,
     timeline: TimelineId,

@@ -1,7 +1,7 @@
 //! Sends requests to the object store, with timeouts, retries and size limits.
 //!
-//! Objects are created and never overwritten \[I10\]. Only objects that are named after their own content may be
-//! written twice. If a name exists already, the existing object is read and compared: it may come from an earlier
+//! Objects are created and never overwritten \[I10\]. Only an unusable object that is named after its own content may be
+//! replaced. If a name exists already, the existing object is read and compared: it may come from an earlier
 //! attempt whose reply was lost.
 
 use std::fmt;
@@ -30,6 +30,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const SPEED_MIN: u64 = 64 << 10;
 /// Maximum time to delete a number of objects. A [pin](crate::pin) outlives such a request.
 pub(crate) const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The stores' own messages do not say what to do.
+const FROZEN: &str = "it is in cold storage; thaw it, or use a new URL";
 
 /// How often and how fast to retry a request.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +75,16 @@ pub enum Created {
     Done,
     /// The object existed before, with the content returned here.
     Exists(Bytes),
+}
+
+/// The result of [`Access::look_at`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    Missing,
+    /// It is in cold storage.
+    Frozen,
+    /// It has this size.
+    Readable(u64),
 }
 
 /// Access to the objects of a repository. Clones are cheap.
@@ -169,7 +182,10 @@ impl Access {
     }
 
     pub(crate) fn error(&self, action: &'static str, object: impl ToString, e: &object_store::Error) -> Error {
-        self.error_text(action, object, &full_text(e), kind_of(e))
+        match kind_of(e) {
+            StoreKind::Frozen => self.error_text(action, object, FROZEN, StoreKind::Frozen),
+            kind => self.error_text(action, object, &full_text(e), kind),
+        }
     }
 
     /// The error for an object that exists with different content.
@@ -239,6 +255,8 @@ impl Access {
             match put {
                 Ok(_) => return Ok(Created::Done),
                 Err(Error::Store { kind: StoreKind::AlreadyExists, .. }) => {}
+                // Some stores check the right to overwrite before the condition.
+                Err(e) if e.is_denied() && matches!(self.size(name).await, Ok(Some(_))) => {}
                 Err(e) => return Err(e),
             }
             match self.get(name, max.max(super::documents::DOCUMENT_BYTES_MAX as u64 * 2)).await {
@@ -256,7 +274,7 @@ impl Access {
         ))
     }
 
-    /// Writes an object that is named after its content, so that overwriting it changes nothing.
+    /// Overwrites an object that is named after its content.
     ///
     /// # Errors
     /// An error of the store.
@@ -330,6 +348,25 @@ impl Access {
         match self.with_retries("look up", name, || self.store.head(&path)).await {
             Ok(meta) => Ok(Some(self.content_size(name, meta.size))),
             Err(e) if e.is_not_found() => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Finds out whether an object can be read, by reading one byte. Its size alone does not say that.
+    pub(crate) async fn look_at(&self, name: &ObjectName) -> Result<Found> {
+        let path = name.path();
+        let read = self.with_retries("read", name, || async {
+            let options = GetOptions { range: Some(GetRange::Bounded(0..1)), ..GetOptions::default() };
+            let found = self.store.get_opts(&path, options).await?;
+            let size = found.meta.size;
+            found.bytes().await.map(|_| size)
+        });
+        match read.await {
+            Ok(size) => Ok(Found::Readable(self.content_size(name, size))),
+            Err(e) if e.is_not_found() => Ok(Found::Missing),
+            Err(e) if e.is_frozen() => Ok(Found::Frozen),
+            // An empty object has no first byte, and stores report that in different ways.
+            Err(_) if matches!(self.size(name).await, Ok(Some(0))) => Ok(Found::Readable(0)),
             Err(e) => Err(e),
         }
     }

@@ -38,6 +38,19 @@ impl Repository {
         Ok(())
     }
 
+    /// Makes a copy state the format that its source states. Call this after listing what is to be copied.
+    pub(crate) async fn state_format_of(&self, source: &Self) -> Result<()> {
+        let access = source.access().await?;
+        source.check_format(&access).await?;
+        let needed = self.inner.data_format.get_or_init(|| Arc::new(AtomicU32::new(1)));
+        for format in needed.load(Ordering::Acquire) + 1..=NEWEST_DATA_FORMAT {
+            if access.size(&ObjectName::DataFormat(format)).await?.is_some() {
+                needed.fetch_max(format, Ordering::AcqRel);
+            }
+        }
+        self.state_format(&self.access().await?).await
+    }
+
     /// Fails if the repository states a format that this program does not know. Call this after listing what is to be read.
     pub(crate) async fn check_format(&self, access: &Access) -> Result<()> {
         match read_document::<DataFormatDoc>(access, &ObjectName::DataFormat(NEWEST_DATA_FORMAT + 1)).await {

@@ -11,6 +11,9 @@ use crate::error::StoreKind;
 /// Codes of S3 in answers with the status 400 that say that the same request can succeed later.
 const TEMPORARY: [&str; 4] = ["RequestTimeout", "BadDigest", "IncompleteBody", "XAmzContentSHA256Mismatch"];
 
+/// Codes with which S3 and Azure refuse to read an object in cold storage.
+const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
+
 /// Returns the causes of an error, from the error itself on.
 fn chain(e: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     let mut next: Option<&(dyn Error + 'static)> = Some(e);
@@ -26,6 +29,7 @@ pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
     use object_store::Error as E;
     match e {
         E::NotFound { .. } => StoreKind::NotFound,
+        _ if FROZEN.iter().any(|code| full_text(e).contains(code)) => StoreKind::Frozen,
         E::AlreadyExists { .. } | E::Precondition { .. } => StoreKind::AlreadyExists,
         E::PermissionDenied { .. } | E::Unauthenticated { .. } => StoreKind::Denied,
         E::InvalidPath { .. }
@@ -62,6 +66,8 @@ fn kind_of_answer(text: &str) -> StoreKind {
     match status {
         Some(416) => StoreKind::OutOfRange,
         Some(401 | 403) => StoreKind::Denied,
+        // A request to delete several objects succeeds, and has an error for each.
+        None if text.contains("AccessDenied") => StoreKind::Denied,
         Some(408 | 429) => StoreKind::Transient,
         Some(400) if TEMPORARY.iter().any(|code| text.contains(code)) => StoreKind::Transient,
         Some(300..=499 | 501 | 505) => StoreKind::Unsupported,

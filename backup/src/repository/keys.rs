@@ -83,10 +83,12 @@ impl Repository {
     /// Processes that have opened the repository continue with the old data keys. They cannot read objects that others
     /// write with the new data key until they are restarted with the new key.
     ///
+    /// Returns false if the credentials do not allow deleting the old documents. The old key then still opens the old data keys.
+    ///
     /// # Errors
     /// `WrongKey` if this repository was not opened with its current key, `NoKey`, `NotEncrypted`, or an error of the
     /// store. After an error, the same call finishes the change.
-    pub async fn change_key(&self, new: &Key) -> Result<()> {
+    pub async fn change_key(&self, new: &Key) -> Result<bool> {
         let repo = self.verify_owner(None).await?;
         let stored = self.stored(false).await?;
         let Some(old) = &self.inner.key else { return Err(Error::NoKey(self.url().to_owned())) };
@@ -108,6 +110,9 @@ impl Repository {
         };
         let (listed, _) = stored.list(Listing::Keys).await?;
         let old: Vec<_> = listed.iter().map(|l| l.name).filter(|n| *n < ObjectName::Keys(newest)).collect();
-        stored.delete(&old).await
+        match stored.delete(&old).await {
+            Err(e) if e.is_denied() => Ok(false),
+            deleted => deleted.map(|()| true),
+        }
     }
 }

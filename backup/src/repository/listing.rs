@@ -89,6 +89,11 @@ impl Access {
         self.transfers().listed.load(Ordering::Relaxed)
     }
 
+    /// Lists the objects of a group whose names sort after `after`.
+    pub(crate) async fn list_after(&self, what: Listing, after: ObjectName) -> Result<Vec<Listed>> {
+        Ok(self.list_until(what, Some(after), self.lists_in_order, |_| Some(true), |_| false).await?.0)
+    }
+
     /// Returns up to `max` objects for which `select` returns true. `max` is a multiple of 1,000. `select`
     /// returns `None` if no object with a later name can be selected.
     ///
@@ -152,7 +157,8 @@ impl Access {
         is_enough: impl Fn(&mut Vec<Listed>) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
         let in_order = self.lists_log_in_order(epoch);
-        let before = in_order.then(|| WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev()));
+        let before =
+            in_order.then(|| ObjectName::Wal(WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev())));
         let select = |listed: &Listed| Some(matches!(listed.name, ObjectName::Wal(name) if name.last >= from));
         self.list_until(Listing::Wal(epoch.timeline, epoch.epoch), before, in_order, select, is_enough).await
     }
@@ -160,13 +166,13 @@ impl Access {
     async fn list_until(
         &self,
         what: Listing,
-        after: Option<WalName>,
+        after: Option<ObjectName>,
         in_order: bool,
         select: impl Fn(&Listed) -> Option<bool>,
         is_enough: impl Fn(&mut Vec<Listed>) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
         let prefix = what.path();
-        let after = after.map(|name| Path::from(name.to_string()));
+        let after = after.map(|name| name.path());
         let listed = self
             .with_retries_only("list", &prefix, || async {
                 let mut found = Vec::new();

@@ -19,6 +19,7 @@ pub(crate) mod spelling;
 mod upload_checksum;
 pub(crate) mod url;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,22 +27,28 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use mainstay_engine::{ClusterId, Env, TimelineId};
 use object_store::ObjectStore;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
+use crate::activity::COPIED_AFTER_US;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use crate::pace::Pace;
 use access::{Access, Created, RetryPolicy};
 pub use data_format::NEWEST_DATA_FORMAT;
 use directory::Directory;
-use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
+use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc, TimelineDoc};
 pub use encryption::Key;
 use failure::{full_text, kind_of, kind_of_local};
 use names::{Listing, ObjectName};
+pub use probe::Rights;
 pub(crate) use probe::new_ulid;
 
 /// Parts of the messages of S3, Google Cloud Storage and Azure that say that a bucket does not exist.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "ContainerNotFound"];
+
+/// Start of the names of variables with the credentials for a copy, as in `MAINSTAY_COPY_AWS_ACCESS_KEY_ID`.
+pub const COPY_VARIABLES: &str = "MAINSTAY_COPY_";
 
 #[derive(Debug)]
 struct Inner {
@@ -66,6 +73,8 @@ struct Inner {
     /// The format of the cluster that writes here, and the newest one that the repository is known to state.
     data_format: OnceLock<Arc<AtomicU32>>,
     stated_format: AtomicU32,
+    /// Tables and manifests that an audit has found damaged. The next base backup that needs one replaces it.
+    damaged: Mutex<BTreeSet<ObjectName>>,
 }
 
 /// A repository. Clones are cheap, and opening one does no I/O.
@@ -92,6 +101,15 @@ impl Repository {
     /// As [`Repository::open`].
     pub fn open_with(url: &str, key: Option<Key>) -> Result<Self> {
         let address = url::parse(url)?;
+        Ok(Self::new(address, Env::real(), RetryPolicy::default(), key))
+    }
+
+    /// As [`Repository::open_with`], with the credentials in [`copy_variables`] if there are any.
+    ///
+    /// # Errors
+    /// As [`Repository::open`].
+    pub fn open_copy(url: &str, key: Option<Key>) -> Result<Self> {
+        let address = url::parse_with(url, &copy_variables())?;
         Ok(Self::new(address, Env::real(), RetryPolicy::default(), key))
     }
 
@@ -125,6 +143,7 @@ impl Repository {
             data_format: OnceLock::new(),
             // Every program reads the first format.
             stated_format: AtomicU32::new(1),
+            damaged: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -150,6 +169,15 @@ impl Repository {
 
     pub(crate) fn uploads(&self) -> &Pace {
         &self.inner.uploads
+    }
+
+    /// Whether this repository was opened with a key.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.inner.key.is_some()
+    }
+
+    pub(crate) fn damaged(&self) -> &Mutex<BTreeSet<ObjectName>> {
+        &self.inner.damaged
     }
 
     /// Returns the URL with which [`Repository::open`] opens this repository again. It contains no credentials.
@@ -190,18 +218,32 @@ impl Repository {
         Ok(self.inner.access.get_or_init(|| async { access }).await.clone())
     }
 
-    /// Lists the timelines in the order in which the store received their documents. This needs no key.
+    /// Lists the timelines in the order in which the store received their documents. This needs no key. With one, a document that
+    /// was copied or written again has its original place.
     ///
     /// # Errors
     /// An error of the store.
     pub async fn timelines_by_age(&self) -> Result<Vec<TimelineId>> {
-        let (mut listed, _) = self.stored(false).await?.list(Listing::Timelines).await?;
-        listed.sort_by_key(|l| l.written_us);
-        Ok(listed.iter().filter_map(|l| if let ObjectName::Timeline(t) = l.name { Some(t) } else { None }).collect())
+        let (listed, _) = self.stored(false).await?.list(Listing::Timelines).await?;
+        let mut began = Vec::new();
+        for l in &listed {
+            let ObjectName::Timeline(timeline) = l.name else { continue };
+            let doc: Option<TimelineDoc> = match self.inner.access.get().filter(|_| listed.len() > 1) {
+                Some(access) => match read_document(access, &l.name).await {
+                    Err(e) if e.is_transient() => return Err(e),
+                    read => read.ok(),
+                },
+                None => None,
+            };
+            let created = doc.map(|doc| doc.created_us).filter(|us| l.written_us > us.saturating_add(COPIED_AFTER_US));
+            began.push((created.unwrap_or(l.written_us), timeline));
+        }
+        began.sort_by_key(|(us, _)| *us);
+        Ok(began.into_iter().map(|(_, timeline)| timeline).collect())
     }
 
     /// Returns access to the objects as they are stored.
-    async fn stored(&self, write: bool) -> Result<Access> {
+    pub(crate) async fn stored(&self, write: bool) -> Result<Access> {
         let make = || async {
             let (store, lists_in_order) = match &self.inner.location {
                 url::Location::Store(store) => (Arc::clone(store), true),
@@ -326,6 +368,15 @@ impl Repository {
             _ => self.check_key(doc),
         }
     }
+}
+
+/// Returns the variables whose names start with [`COPY_VARIABLES`], without that start.
+#[must_use]
+pub fn copy_variables() -> Vec<(String, String)> {
+    let own = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        Some((name.to_str()?.strip_prefix(COPY_VARIABLES)?.to_owned(), value.into_string().ok()?))
+    };
+    std::env::vars_os().filter_map(own).collect()
 }
 
 /// Downloads and decodes a document.

@@ -174,6 +174,8 @@ pub enum ObjectName {
     Point(PointName),
     /// A sign that something uses the repository.
     Pin(Ulid),
+    /// Says that a pin which cannot be deleted has ended.
+    PinEnd(Ulid),
     /// A test object.
     Probe(Ulid),
 }
@@ -193,6 +195,7 @@ impl fmt::Display for ObjectName {
             ObjectName::Base(id) => write!(f, "base/{id}.json"),
             ObjectName::Point(name) => write!(f, "point/{name}.json"),
             ObjectName::Pin(id) => write!(f, "pin/{id}.json"),
+            ObjectName::PinEnd(id) => write!(f, "pin/{id}.end"),
             ObjectName::Probe(id) => write!(f, "probe/{id}"),
         }
     }
@@ -218,7 +221,10 @@ impl ObjectName {
             ["manifest", hash] => ObjectName::Manifest(ContentHash::parse(hash)?),
             ["base", id] => ObjectName::Base(Ulid::from_string(id.strip_suffix(".json")?).ok()?),
             ["point", name] => ObjectName::Point(PointName::parse(name.strip_suffix(".json")?)?),
-            ["pin", id] => ObjectName::Pin(Ulid::from_string(id.strip_suffix(".json")?).ok()?),
+            ["pin", name] => match name.split_once('.')? {
+                (id, "end") => ObjectName::PinEnd(Ulid::from_string(id).ok()?),
+                (id, _) => ObjectName::Pin(Ulid::from_string(id).ok()?),
+            },
             ["probe", id] => ObjectName::Probe(Ulid::from_string(id).ok()?),
             _ => return None,
         };

@@ -1,11 +1,13 @@
 //! Tests whether an object store has the guarantees that a repository needs, before the first write.
 //!
 //! The most important one is conditional create: without it, two archivers could overwrite each other's objects. Only the
-//! proof that this can happen is final, and any other error may pass. The test uses a new object of its own and deletes it afterwards.
+//! proof that this can happen is final, and any other error may pass. The test uses new objects of its own, and deletes them
+//! afterwards if it may.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use futures::future::join_all;
 use mainstay_engine::{Env, rng::Rng};
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
@@ -16,6 +18,7 @@ use super::access::{Access, in_time};
 use super::directory::missing;
 use super::failure::kind_of;
 use super::names::{Listing, ObjectName};
+use super::parts::PartsCondition;
 use super::url::Location;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
@@ -30,12 +33,28 @@ pub(crate) fn new_ulid(env: &Env) -> Ulid {
     Ulid::from_parts(env.clock.wall().0 / 1_000, random)
 }
 
+/// Returns the name before that of a test object. Listings start there, because old test objects stay if nobody may delete them.
+fn before(id: Ulid) -> ObjectName {
+    ObjectName::Probe(Ulid(id.0.saturating_sub(1)))
+}
+
+/// What the store and the credentials allow besides creating, reading and listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rights {
+    /// Whether objects can be deleted.
+    pub delete: bool,
+    /// Whether objects can be overwritten on purpose.
+    pub overwrite: bool,
+    /// Whether a large log object can be uploaded in parts. That makes no difference for a local directory.
+    pub parts: bool,
+}
+
 impl Repository {
-    /// Tests whether a cluster could write to this repository, and leaves nothing behind.
+    /// Tests everything that a cluster needs to write to this repository. Leaves nothing behind, if it may delete.
     ///
     /// # Errors
     /// `Probe` if objects can be overwritten; `NoKey`, `WrongKey` or `NotEncrypted`; or an error of the store.
-    pub async fn test(&self) -> Result<()> {
+    pub async fn test(&self) -> Result<Rights> {
         let Location::Directory(root) = &self.inner.location else { return self.test_store().await };
         // The node may run as another user, who could not write to directories that this test has created.
         let fs = Arc::clone(&self.inner.env.fs);
@@ -58,21 +77,62 @@ impl Repository {
     /// An error of the store.
     pub async fn store_time_us(&self) -> Result<u64> {
         let access = self.access().await?;
-        let name = ObjectName::Probe(new_ulid(&self.inner.env));
+        let id = new_ulid(&self.inner.env);
+        let name = ObjectName::Probe(id);
         access.create(&name, Bytes::from_static(b"time")).await?;
-        let listed = access.list(Listing::Probes).await;
+        let listed = access.list_after(Listing::Probes, before(id)).await;
         access.discard(&name).await;
-        let found = listed?.0.into_iter().find(|listed| listed.name == name);
+        let found = listed?.into_iter().find(|listed| listed.name == name);
         found.map(|listed| listed.written_us).ok_or_else(|| unfit(&access, &name, "created objects are not listed"))
     }
 
-    async fn test_store(&self) -> Result<()> {
+    async fn test_store(&self) -> Result<Rights> {
         let stored = self.stored(true).await?;
         match self.access().await {
-            Ok(_) | Err(Error::NoRepository(_)) => probe(&stored, &self.inner.env).await,
-            Err(e) => Err(e),
+            Ok(_) | Err(Error::NoRepository(_)) => probe(&stored, &self.inner.env).await?,
+            Err(e) => return Err(e),
         }
+        let first = new_ulid(&self.inner.env).0 & !3;
+        let names = [0, 1, 2].map(|n| ObjectName::Probe(Ulid(first + n)));
+        let tested = async {
+            test_order(&stored, &names).await?;
+            test_rights(&stored, &names).await
+        };
+        let rights = tested.await;
+        if rights.is_err() {
+            let _ = stored.delete(&names).await;
+        }
+        rights
     }
+}
+
+/// Tests that a listing starts after a given name, and is in order.
+async fn test_order(access: &Access, [first, second, third]: &[ObjectName; 3]) -> Result<()> {
+    // A store may list in the order of creation.
+    for name in [third, first, second] {
+        access.create(name, Bytes::from_static(b"order")).await?;
+    }
+    let (prefix, after) = (Listing::Probes.path(), first.path());
+    let list = || access.store().list_with_offset(Some(&prefix), &after).map_ok(|meta| meta.location).try_collect();
+    let listed: Vec<_> = access.with_retries("list", &prefix, list).await?;
+    if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
+        return Err(unfit(access, first, "a listing does not start after the requested name"));
+    }
+    if access.lists_in_order && !listed.is_sorted() {
+        return Err(unfit(access, first, "listings are not in the order of the names"));
+    }
+    Ok(())
+}
+
+/// Tries to overwrite and to delete test objects.
+async fn test_rights(access: &Access, names: &[ObjectName; 3]) -> Result<Rights> {
+    let is_allowed = |result: Result<()>| match result {
+        Err(e) if e.is_transient() => Err(e),
+        result => Ok(result.is_ok()),
+    };
+    let overwrite = is_allowed(access.put_content(&names[0], Bytes::from_static(b"order")).await)?;
+    let parts = access.is_local() || access.parts_condition().await == PartsCondition::Enforced;
+    Ok(Rights { delete: is_allowed(access.delete(names).await)?, overwrite, parts })
 }
 
 /// Tests conditional create, reads, range reads and listings.
@@ -80,9 +140,9 @@ impl Repository {
 /// # Errors
 /// `Probe` if objects can be overwritten, or an error of the store.
 pub(crate) async fn probe(access: &Access, env: &Env) -> Result<()> {
-    let name = ObjectName::Probe(new_ulid(env));
-    let result = run_tests(access, &name, &*env.rng).await;
-    access.discard(&name).await;
+    let id = new_ulid(env);
+    let result = run_tests(access, id, &*env.rng).await;
+    access.discard(&ObjectName::Probe(id)).await;
     result
 }
 
@@ -130,7 +190,8 @@ fn unfit(access: &Access, name: &ObjectName, what: &str) -> Error {
     access.error_text("use", name, what, StoreKind::Unsupported)
 }
 
-async fn run_tests(access: &Access, name: &ObjectName, rng: &dyn Rng) -> Result<()> {
+async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
+    let name = &ObjectName::Probe(id);
     let body = |n: u8| Bytes::from(format!("mainstay probe {n} {:016x}", rng.next_u64()));
     let found = race(access, name, &(0..RACERS).map(body).collect::<Vec<_>>()).await?;
     for attempt in 1..=ATTEMPTS {
@@ -141,7 +202,7 @@ async fn run_tests(access: &Access, name: &ObjectName, rng: &dyn Rng) -> Result<
                     "a create can overwrite an existing object, because conditional create is ignored; use a store that supports If-None-Match",
                 ));
             }
-            Err(e) if kind_of(&e) == StoreKind::AlreadyExists => break,
+            Err(e) if matches!(kind_of(&e), StoreKind::AlreadyExists | StoreKind::Denied) => break,
             Err(e) if is_permanent(kind_of(&e)) || attempt == ATTEMPTS => return Err(access.error("create", name, &e)),
             Err(_) => {}
         }
@@ -152,7 +213,7 @@ async fn run_tests(access: &Access, name: &ObjectName, rng: &dyn Rng) -> Result<
     if access.get_range(name, 3..9).await? != found.slice(3..9) {
         return Err(unfit(access, name, "range reads return wrong bytes"));
     }
-    let (listed, _) = access.list(Listing::Probes).await?;
+    let listed = access.list_after(Listing::Probes, before(id)).await?;
     if !listed.iter().any(|l| l.name == *name && l.bytes == found.len() as u64) {
         return Err(unfit(access, name, "a listing does not show an object that was just created"));
     }

@@ -3,6 +3,7 @@
 //! Credentials come from the environment. A URL that contains any is rejected, and no message repeats them.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -75,6 +76,24 @@ fn has_password(text: &str) -> bool {
 /// # Errors
 /// `Url` with what to write instead.
 pub(crate) fn parse(text: &str) -> Result<Address> {
+    parse_with(text, &[])
+}
+
+/// Returns the builder of a store with those `variables` that start with `prefix`, or `None` if there are none.
+fn configured<B: Default, K: FromStr>(
+    variables: &[(String, String)],
+    prefix: &str,
+    set: fn(B, K, String) -> B,
+) -> Option<B> {
+    let own = variables.iter().filter(|(name, _)| name.starts_with(prefix));
+    own.fold(None, |builder: Option<B>, (name, value)| match name.to_lowercase().parse() {
+        Ok(key) => Some(set(builder.unwrap_or_default(), key, value.clone())),
+        Err(_) => builder,
+    })
+}
+
+/// As [`parse`]. If there are `variables` for the store, they replace all of the environment.
+pub(crate) fn parse_with(text: &str, variables: &[(String, String)]) -> Result<Address> {
     const NO_CREDENTIALS: &str = "it must not contain credentials; set them in the environment";
     if has_password(text) {
         return Err(Error::Url { url: hide_credentials(text), what: NO_CREDENTIALS.to_owned() });
@@ -106,15 +125,20 @@ pub(crate) fn parse(text: &str) -> Result<Address> {
                 url.to_file_path().map_err(|()| invalid(&url, "the path must be absolute, as in file:///dir"))?;
             Location::Directory(path)
         }
-        "s3" => Location::Store(s3(AmazonS3Builder::from_env(), &url, &options)?),
+        "s3" => {
+            let store = configured(variables, "AWS_", AmazonS3Builder::with_config);
+            Location::Store(s3(store.unwrap_or_else(AmazonS3Builder::from_env), &url, &options)?)
+        }
         "gs" => {
-            let store = GoogleCloudStorageBuilder::from_env().with_url(bucket(&url));
+            let store = configured(variables, "GOOGLE_", GoogleCloudStorageBuilder::with_config);
+            let store = store.unwrap_or_else(GoogleCloudStorageBuilder::from_env).with_url(bucket(&url));
             let store = store.with_client_options(client_options()).with_retry(retry());
             let store = credentials::gs(store).and_then(GoogleCloudStorageBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
         }
         "az" => {
-            let store = MicrosoftAzureBuilder::from_env().with_url(bucket(&url));
+            let store = configured(variables, "AZURE_", MicrosoftAzureBuilder::with_config);
+            let store = store.unwrap_or_else(MicrosoftAzureBuilder::from_env).with_url(bucket(&url));
             let store = store.with_client_options(client_options()).with_retry(retry());
             let store = credentials::az(store).and_then(MicrosoftAzureBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)

@@ -1,7 +1,9 @@
 //! Tests of archiving, planning and restoring against an object store with faults.
 
 mod archiving;
+mod auditing;
 mod bucket;
+mod copying;
 mod corpus;
 mod distance;
 mod encrypting;
@@ -9,6 +11,7 @@ mod engine;
 mod far_store;
 mod formats;
 mod instant;
+mod locked;
 mod measuring;
 mod merging;
 mod old_names;
@@ -32,6 +35,7 @@ use object_store::aws::AmazonS3Builder;
 
 use crate::archive::{Archiver, ArchiverOptions, Step};
 use crate::base::{BaseInfo, BaseSource, create_base};
+use crate::copy::{Copier, CopyProgress, Scope};
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::access::RetryPolicy;
@@ -116,6 +120,22 @@ async fn opaque_base(store: &Arc<FaultStore>, position: Position, writer: Writer
     create_base(&repository(store), &source, &writer, |_, _| ()).await.unwrap()
 }
 
+/// Archives a whole history into any repository, in small objects.
+async fn archive_into(repository: &Repository, history: &History, writer: WriterId) {
+    let (log, committed) = (MemoryLog::new(history), Watermark::new(history.end().lsn));
+    drain(&mut Archiver::new(repository.clone(), writer, log, committed, Watermark::default(), options(300)))
+        .await
+        .unwrap();
+}
+
+/// Restores the newest write, and returns its LSN.
+async fn restore_latest(repository: &Repository) -> Result<u64> {
+    let dir = tempfile::tempdir().unwrap();
+    let plan = crate::plan(repository, crate::Target::Latest, None).await?;
+    let options = crate::RestoreOptions { engine: mainstay_engine::Options::tiny(), ..Default::default() };
+    Ok(crate::execute(repository, &plan, &dir.path().join("data"), &options).await?.lsn.0)
+}
+
 /// The server spawns these futures, so they must be `Send`.
 #[test]
 fn the_futures_can_be_spawned() {
@@ -126,4 +146,9 @@ fn the_futures_can_be_spawned() {
     is_send(&create_base(&repository, &source, &WRITER, |_, _| ()));
     is_send(&crate::plan(&repository, crate::Target::Latest, None));
     is_send(&repository.bases());
+    is_send(&async {
+        let copier = Copier::start(&repository, &repository, None, Scope::All, CopyProgress::default()).await?;
+        copier.copy_log().await.and(copier.copy_bases().await)?;
+        crate::prune::prune(&repository, None, &"1d".parse().unwrap(), false).await
+    });
 }

@@ -1,0 +1,298 @@
+//! Copies a repository into another one, which may have another key.
+//!
+//! A copy only grows at its end, in the order of the history, and each object comes after all that it needs. So it can be restored at
+//! any moment, an interrupted copy continues by itself, and nothing returns that a prune of the copy has deleted.
+//!
+//! The source is only read. Not even a pin delays its prunes: a copy that falls behind one gets a gap.
+
+mod bases;
+mod log;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::activity::choose_timeline;
+use crate::archive::archive_end;
+use crate::audit::record_gap;
+use crate::catalog::Catalog;
+use crate::error::{Error, Result};
+use crate::history::{bases, history};
+use crate::plan::{Target, plan};
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, TimelineDoc};
+use crate::repository::names::ObjectName;
+use crate::repository::{Repository, create_document, new_ulid};
+use crate::verify::AcceptedGap;
+use crate::wal_object::WriterId;
+use crate::window::Missing;
+
+/// What to copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Everything that is newer than the copy.
+    All,
+    /// Only the newest base backup, and the log after it.
+    Latest,
+    /// As `Latest` if the copy has no base backup, and as `All` otherwise.
+    Continue,
+}
+
+/// What a [`Copier`] has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Copied {
+    /// Number of base backups.
+    pub bases: u64,
+    /// Number of log records.
+    pub records: u64,
+    /// Uploaded bytes.
+    pub bytes: u64,
+    /// The newest ranges of records that the copy lacks, because the source no longer had them.
+    pub gaps: Vec<AcceptedGap>,
+}
+
+/// Number of gaps that [`Copied`] lists.
+const GAPS_MAX: usize = 100;
+
+/// What the copy has of a timeline.
+#[derive(Clone, Debug, Default)]
+struct Has {
+    /// The record after which its log continues. `None` if a base backup must come first.
+    log: Option<Position>,
+    /// The newest base backup.
+    base: Option<Position>,
+    /// Epochs that are known to have a document.
+    epochs: BTreeSet<Epoch>,
+}
+
+/// The progress of a [`Copier`]. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct CopyProgress(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    copied: Copied,
+    timelines: BTreeMap<TimelineId, Has>,
+}
+
+impl CopyProgress {
+    /// Returns what was copied so far.
+    #[must_use]
+    pub fn copied(&self) -> Copied {
+        self.0.lock().copied.clone()
+    }
+
+    /// Returns the last record of a timeline that can be restored from the copy, as far as that is known.
+    #[must_use]
+    pub fn end(&self, timeline: TimelineId) -> Option<Position> {
+        let has = self.of(timeline);
+        has.log.into_iter().chain(has.base).max_by_key(|at| at.lsn)
+    }
+
+    /// Returns the position of the newest base backup of a timeline in the copy.
+    #[must_use]
+    pub fn base(&self, timeline: TimelineId) -> Option<Position> {
+        self.of(timeline).base
+    }
+
+    fn of(&self, timeline: TimelineId) -> Has {
+        self.0.lock().timelines.get(&timeline).cloned().unwrap_or_default()
+    }
+
+    fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut Has, &mut Copied)) {
+        let State { copied, timelines } = &mut *self.0.lock();
+        change(timelines.entry(timeline).or_default(), copied);
+    }
+}
+
+/// Copies the timelines of a repository, up to a chosen one.
+#[derive(Debug)]
+pub struct Copier {
+    from: Repository,
+    to: Repository,
+    source: Access,
+    target: Access,
+    /// The chosen timeline.
+    timeline: TimelineDoc,
+    progress: CopyProgress,
+}
+
+/// The base backups of a timeline itself, oldest first.
+fn bases_of(catalog: &Catalog, timeline: TimelineId) -> Result<Vec<BaseDoc>> {
+    let mut all = bases(catalog, &history(catalog, timeline)?);
+    all.retain(|base| base.timeline == timeline);
+    Ok(all)
+}
+
+impl Copier {
+    /// Creates the copy if it does not exist, copies the timelines before `timeline`, and makes that one restorable there. By default,
+    /// it is the newest one. [`Copier::copy_log`] and [`Copier::copy_bases`] then continue it, and may run at the same time.
+    ///
+    /// # Errors
+    /// `NoCopy`, `NoBase`, `Ambiguous`, `UnknownTimeline`, `Damaged`, or those of [`Repository::prepare_for`].
+    pub async fn start(
+        from: &Repository,
+        to: &Repository,
+        timeline: Option<TimelineId>,
+        scope: Scope,
+        progress: CopyProgress,
+    ) -> Result<Self> {
+        let catalog = Catalog::load(from).await?;
+        let source = from.access().await?;
+        let chosen = choose_timeline(&source, &catalog, timeline).await?;
+        let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
+        to.prepare_for(catalog.repo.cluster).await?;
+        let target = to.access().await?;
+        let this = Self { from: from.clone(), to: to.clone(), source, target, timeline, progress };
+        this.check_distinct().await?;
+        let copy = Catalog::load(to).await?;
+        let scope = match scope {
+            Scope::Continue if copy.bases.is_empty() => Scope::Latest,
+            scope => scope,
+        };
+        // An older timeline would look as if it had been written after the newest one began.
+        let newest = copy.timelines.values().max_by_key(|doc| doc.created_us);
+        if let Some(newest) = newest.filter(|doc| doc.timeline != chosen && doc.created_us > this.timeline.created_us) {
+            let what = format!("it has timeline {}, which is newer than timeline {chosen}", newest.timeline);
+            return Err(Error::NoCopy { url: to.url().to_owned(), what });
+        }
+        let since = newest.map_or(0, |doc| doc.created_us);
+        let is_wanted =
+            |doc: &&TimelineDoc| scope != Scope::Latest && (since..this.timeline.created_us).contains(&doc.created_us);
+        let mut older: Vec<_> = catalog.timelines.values().filter(is_wanted).collect();
+        older.sort_by_key(|doc| doc.created_us);
+        for doc in older {
+            let finished = async {
+                this.begin(&catalog, &copy, doc, scope).await?;
+                this.log_of(doc).await?;
+                this.bases_of(doc).await
+            };
+            match finished.await {
+                // The source cannot restore the rest of this timeline either.
+                Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. }) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        this.begin(&catalog, &copy, &this.timeline, scope).await?;
+        Ok(this)
+    }
+
+    /// Returns the chosen timeline.
+    #[must_use]
+    pub const fn timeline(&self) -> TimelineId {
+        self.timeline.timeline
+    }
+
+    /// Copies the log up to the end of the archive. If the source no longer has what follows the copy, continues from a base backup.
+    ///
+    /// # Errors
+    /// `Gap` if there is no such base backup yet; `Diverged`, `NewerData`, `Damaged`, `RepositoryGone`, or an error of a store.
+    pub async fn copy_log(&self) -> Result<()> {
+        self.log_of(&self.timeline).await
+    }
+
+    /// Copies the base backups that are newer than those of the copy, and the restore points.
+    ///
+    /// # Errors
+    /// `Damaged`, `RepositoryGone`, or an error of a store.
+    pub async fn copy_bases(&self) -> Result<()> {
+        self.bases_of(&self.timeline).await
+    }
+
+    /// Copies the newest base backup again, as far as the copy has lost it, and continues the log from there.
+    ///
+    /// # Errors
+    /// As [`Copier::copy_bases`], and `NoBase`.
+    pub async fn start_over(&self) -> Result<()> {
+        let timeline = self.timeline();
+        let newest = bases_of(&Catalog::load(&self.from).await?, timeline)?.pop().ok_or(Error::NoBase { timeline })?;
+        self.progress.update(timeline, |has, _| has.epochs.clear());
+        self.continue_from(&self.timeline, &newest).await
+    }
+
+    /// Fails if both URLs name the same place.
+    async fn check_distinct(&self) -> Result<()> {
+        let name = ObjectName::Probe(new_ulid(self.to.env()));
+        self.target.create(&name, Bytes::from_static(b"copy")).await?;
+        let seen = self.source.size(&name).await;
+        self.target.discard(&name).await;
+        match seen? {
+            None => Ok(()),
+            Some(_) => {
+                Err(Error::NoCopy { url: self.to.url().to_owned(), what: "it is the repository itself".to_owned() })
+            }
+        }
+    }
+
+    /// Finds out where the copy of a timeline continues. Copies a base backup if it has no start.
+    async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: Scope) -> Result<()> {
+        let timeline = doc.timeline;
+        let base = bases_of(copy, timeline)?.last().map(|base| Position::from(base.at));
+        let end = archive_end(&self.target, &mut copy.archive(timeline), timeline, Lsn::ZERO).await?;
+        // The log counts only if it continues a base backup.
+        let mut log = end.filter(|_| !copy.bases.is_empty());
+        if log.is_none() && self.has_fork(doc).await? {
+            log = Some(Position { lsn: doc.start_lsn.prev(), ..Position::default() });
+        }
+        let log = log.or(base);
+        self.progress.update(timeline, |has, _| *has = Has { log, base, epochs: BTreeSet::new() });
+        let bases = bases_of(source, timeline)?;
+        let start = match (log, scope) {
+            (Some(log), Scope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),
+            (Some(_), _) => None,
+            (None, Scope::Latest) => Some(bases.last().ok_or(Error::NoBase { timeline })?),
+            (None, _) => Some(bases.first().ok_or(Error::NoBase { timeline })?),
+        };
+        match start {
+            Some(base) => self.continue_from(doc, base).await,
+            None => self.state_timeline(doc).await,
+        }
+    }
+
+    /// Whether the copy can restore the record after which a timeline begins.
+    async fn has_fork(&self, doc: &TimelineDoc) -> Result<bool> {
+        match plan(&self.to, Target::Lsn(doc.fork_lsn), Some(doc.parent)).await {
+            Err(e @ Error::Store { .. }) => Err(e),
+            planned => Ok(planned.is_ok()),
+        }
+    }
+
+    /// Copies a base backup, and lets the log continue after it.
+    async fn continue_from(&self, doc: &TimelineDoc, base: &BaseDoc) -> Result<()> {
+        let timeline = doc.timeline;
+        self.copy_base(doc, base).await?;
+        let before = self.progress.of(timeline).log.map(|log| log.lsn);
+        let before = before.or(self.progress.of(doc.parent).log.map(|_| doc.start_lsn.prev()));
+        if let Some(first) = before.map(Lsn::next).filter(|first| *first <= base.at.lsn) {
+            let gap = Missing { timeline, first, last: base.at.lsn };
+            record_gap(&self.to, &self.target, &writer(doc, Epoch(0)), gap).await?;
+            self.progress.update(timeline, |_, copied| {
+                copied.gaps.push(AcceptedGap { timeline, first_lsn: first, last_lsn: gap.last });
+                copied.gaps.drain(..copied.gaps.len().saturating_sub(GAPS_MAX));
+            });
+        }
+        self.progress.update(timeline, |has, _| has.log = Some(base.at.into()));
+        Ok(())
+    }
+
+    /// Creates the document of a timeline. From then on, a restore from the copy chooses that timeline.
+    async fn state_timeline(&self, doc: &TimelineDoc) -> Result<()> {
+        self.to.check_present(doc.cluster).await?;
+        let name = ObjectName::Timeline(doc.timeline);
+        match create_document(&self.target, &name, doc).await? {
+            Some(other) if (other.parent, other.fork_lsn) != (doc.parent, doc.fork_lsn) => {
+                Err(self.target.conflict(&name))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The writer of the objects in a copy. No node has the ID zero.
+const fn writer(doc: &TimelineDoc, epoch: Epoch) -> WriterId {
+    WriterId { cluster: doc.cluster, timeline: doc.timeline, epoch, node: 0, incarnation: 0 }
+}

@@ -1,0 +1,141 @@
+//! Tests of audits: whatever a repository loses, the audit either repairs it or says so, and a base backup then helps.
+
+use std::sync::Arc;
+
+use mainstay_bucket::{Behavior, Bucket};
+use mainstay_engine::Lsn;
+
+use super::{archive_into, base, in_bucket, primary, restore_latest};
+use crate::audit::{Audit, Auditor, objects_in};
+use crate::error::Error;
+use crate::repository::{Key, Repository};
+use crate::testing::{FaultStore, History, MemoryLog, T1, damage, names, range_of, remove, repository};
+use crate::verify::missing_end;
+use crate::{create_base, verify};
+
+const END: Lsn = Lsn(30);
+
+/// Fills a repository with two epochs and a base backup, and lets an auditor see it. The node's log starts after `released`.
+async fn audited(repository: &Repository, released: u64) -> (Auditor, History) {
+    let history = History::new().epoch(1, 20).epoch(2, 10);
+    archive_into(repository, &history, primary(2)).await;
+    base(repository, &history, 10, primary(2)).await;
+    let mut auditor = Auditor::new(repository.clone(), primary(2), Some(MemoryLog::new(&history.from(released))));
+    assert_eq!(auditor.run(END, &[]).await.unwrap(), Audit::default());
+    (auditor, history)
+}
+
+fn encrypted() -> Arc<FaultStore> {
+    let store = FaultStore::new(1);
+    *store.key.lock().unwrap() = Some(Key::generate().unwrap());
+    store
+}
+
+#[tokio::test]
+async fn each_lost_object_is_written_again_or_reported() {
+    for released in [0, 30] {
+        for index in 0.. {
+            let store = encrypted();
+            let node = repository(&store);
+            let (mut auditor, history) = audited(&node, released).await;
+            let Some(name) = names(&store, "").await.get(index).cloned() else { break };
+            remove(&store, &name).await;
+            let is_harmless = restore_latest(&repository(&store)).await.is_ok_and(|lsn| lsn == END.0);
+            let audit = auditor.run(END, &[]).await.unwrap();
+            assert!(is_harmless || audit != Audit::default(), "{name}");
+            if let Some(damage) = audit.damage {
+                assert!(damage.needs_base && (released > 0 || !name.starts_with("wal/")), "{name}: {damage:?}");
+                if let Some((lsn, _)) = damage.restorable {
+                    assert_eq!(lsn.0, (range_of(&name).start() - 1).max(10), "{name}");
+                }
+                base(&node, &history, 30, primary(2)).await;
+                assert_eq!(auditor.run(END, &[]).await.unwrap(), Audit::default(), "{name}");
+            }
+            assert_eq!(restore_latest(&repository(&store)).await.unwrap(), END.0, "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rule_that_deletes_by_age_is_survived_but_an_unmounted_disk_is_left_alone() {
+    let store = encrypted();
+    let node = repository(&store);
+    let (mut auditor, history) = audited(&node, 25).await;
+    store.mount(false);
+    assert!(matches!(auditor.run(END, &[]).await, Err(Error::RepositoryGone(_))));
+    assert!(matches!(repository(&store).verify_owner(None).await, Err(Error::NoRepository(_))));
+    store.mount(true);
+    let newest = names(&store, "wal").await.pop().unwrap();
+    for name in names(&store, "").await.iter().filter(|name| **name != newest) {
+        remove(&store, name).await;
+    }
+    let audit = auditor.run(END, &[]).await.unwrap();
+    assert!(audit.repaired.contains(&"repo.json".to_owned()) && audit.damage.unwrap().needs_base);
+    base(&node, &history, 28, primary(2)).await;
+    assert_eq!(auditor.run(END, &[]).await.unwrap().damage, None);
+    assert_eq!(restore_latest(&repository(&store)).await.unwrap(), END.0);
+}
+
+#[tokio::test]
+async fn a_lost_end_is_found_and_becomes_a_gap() {
+    let store = FaultStore::new(1);
+    let node = repository(&store);
+    let (mut auditor, history) = audited(&node, 30).await;
+    assert_eq!(missing_end(&node, T1, END).await.unwrap(), None);
+    remove(&store, &names(&store, "wal").await.pop().unwrap()).await;
+    assert!(missing_end(&node, T1, END).await.unwrap().unwrap().problem.contains("-30"));
+    assert!(auditor.run(END, &[]).await.unwrap().damage.unwrap().what.contains("has lost LSN"));
+    base(&node, &history, 30, primary(2)).await;
+    auditor.run(END, &[]).await.unwrap();
+    assert_eq!((missing_end(&node, T1, END).await.unwrap(), names(&store, "gap").await.len()), (None, 1));
+}
+
+#[tokio::test]
+async fn what_a_restore_finds_damaged_is_replaced() {
+    let store = FaultStore::new(1);
+    let node = repository(&store);
+    let history = History::new().epoch(1, 30);
+    archive_into(&node, &history, primary(1)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let source = history.checkpoint(dir.path(), 10);
+    let writer = primary(1);
+    let back_up = || create_base(&node, &source, &writer, |_, _| ());
+    back_up().await.unwrap();
+    let mut auditor = Auditor::new(node.clone(), writer, None);
+    damage(&store, &names(&store, "sst").await[0], 9).await;
+    let suspects = objects_in(&restore_latest(&node).await.unwrap_err().to_string());
+    assert!(auditor.run(END, &suspects).await.unwrap().damage.unwrap().what.contains("is damaged"));
+    back_up().await.unwrap();
+    assert_eq!(auditor.run(END, &suspects).await.unwrap(), Audit::default());
+    assert_eq!(restore_latest(&node).await.unwrap(), END.0);
+}
+
+#[tokio::test]
+async fn frozen_objects_are_named_and_replaced_if_that_is_allowed() {
+    let bucket = Bucket::start();
+    let node = in_bucket(&bucket, "p");
+    let history = History::new().epoch(1, 30);
+    archive_into(&node, &history, primary(1)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let source = history.checkpoint(dir.path(), 10);
+    let writer = primary(1);
+    let back_up = || create_base(&node, &source, &writer, |_, _| ());
+    back_up().await.unwrap();
+    let freeze =
+        |prefix| bucket.edit(|all| all.iter_mut().for_each(|(name, o)| o.is_frozen = name.starts_with(prefix)));
+    let mut auditor = Auditor::new(node.clone(), writer, None);
+    for (prefix, needs_base) in [("p/wal", true), ("p/fence", false), ("p/repo", false), ("p/sst", true)] {
+        freeze(prefix);
+        let damage = auditor.run(END, &[]).await.unwrap().damage.unwrap();
+        assert!(damage.what.contains("thaw it") && damage.needs_base == needs_base, "{prefix}: {damage:?}");
+        assert!(restore_latest(&node).await.unwrap_err().is_frozen(), "{prefix}");
+    }
+    for share in [0.0, 1.0] {
+        assert!(verify(&node, share, |_, _| ()).await.unwrap().findings[0].problem.contains("cold storage"));
+    }
+    bucket.set(Behavior { no_overwrite: true, ..Behavior::default() });
+    assert!(matches!(back_up().await, Err(Error::CannotReplace { .. })));
+    bucket.set(Behavior::default());
+    back_up().await.unwrap();
+    assert_eq!(restore_latest(&node).await.unwrap(), END.0);
+}

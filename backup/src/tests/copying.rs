@@ -1,0 +1,116 @@
+//! Tests of copies: they can be restored at any moment, and nothing that happens to the source deletes anything in them.
+
+use std::sync::Arc;
+
+use mainstay_engine::{Epoch, Lsn, TimelineId};
+
+use super::{archive_into, base, primary, restore_latest};
+use crate::copy::{Copied, Copier, CopyProgress, Scope};
+use crate::error::{Error, Result};
+use crate::repository::Key;
+use crate::testing::{FaultStore, History, T1, contents, names, range_of, remove, repository};
+use crate::{Target, WriterId, plan, verify};
+
+const T2: TimelineId = TimelineId(0x72);
+
+async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: Scope) -> Result<Copied> {
+    let progress = CopyProgress::default();
+    let copier = Copier::start(&repository(from), &repository(to), None, scope, progress.clone()).await?;
+    copier.copy_log().await?;
+    copier.copy_bases().await?;
+    Ok(progress.copied())
+}
+
+/// A repository with two epochs and two base backups.
+async fn source() -> (Arc<FaultStore>, History) {
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, 20).epoch(2, 20);
+    archive_into(&repository(&store), &history, primary(2)).await;
+    for lsn in [10, 30] {
+        base(&repository(&store), &history, lsn, primary(2)).await;
+    }
+    (store, history)
+}
+
+async fn assert_intact(store: &Arc<FaultStore>) {
+    assert_eq!(verify(&repository(store), 1.0, |_, _| ()).await.unwrap().findings, []);
+}
+
+#[tokio::test]
+async fn a_copy_can_be_restored_wherever_it_is_interrupted_and_then_continues() {
+    let (from, history) = source().await;
+    let restored = history.cut(35).timeline(3, T2, T1, 1000).epoch(3, 5);
+    archive_into(&repository(&from), &restored.from(35), WriterId { timeline: T2, epoch: Epoch(3), ..primary(3) })
+        .await;
+    let (mut was_restorable, before) = (false, contents(&from).await);
+    for changes in 1.. {
+        let to = FaultStore::new(1);
+        to.retries.store(0, std::sync::atomic::Ordering::Relaxed);
+        to.die_after(changes);
+        let is_done = copy(&from, &to, Scope::All).await.is_ok();
+        to.die_after(usize::MAX);
+        let restorable = restore_latest(&repository(&to)).await;
+        assert!(restorable.is_ok() || !was_restorable, "after {changes} changes: {restorable:?}");
+        was_restorable = restorable.is_ok();
+        copy(&from, &to, Scope::All).await.unwrap();
+        assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 1005, "after {changes} changes");
+        assert_eq!(plan(&repository(&to), Target::Lsn(Lsn(15)), None).await.unwrap().landing_lsn, Lsn(15));
+        assert_intact(&to).await;
+        if is_done {
+            assert_eq!(copy(&from, &to, Scope::All).await.unwrap(), Copied::default());
+            break;
+        }
+    }
+    assert_eq!(contents(&from).await, before);
+}
+
+#[tokio::test]
+async fn a_copy_of_the_newest_backup_may_have_its_own_key() {
+    let (from, _) = source().await;
+    let to = FaultStore::new(1);
+    *to.key.lock().unwrap() = Some(Key::generate().unwrap());
+    let copied = copy(&from, &to, Scope::Latest).await.unwrap();
+    assert_eq!((copied.bases, copied.records, copied.gaps), (1, 10, Vec::new()));
+    assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40);
+    assert_intact(&to).await;
+    *to.key.lock().unwrap() = None;
+    assert!(matches!(restore_latest(&repository(&to)).await, Err(Error::NoKey(_))));
+}
+
+#[tokio::test]
+async fn a_copy_that_falls_behind_continues_from_a_base_backup() {
+    let (from, history) = source().await;
+    let to = FaultStore::new(1);
+    copy(&from, &to, Scope::Continue).await.unwrap();
+    let had = names(&to, "").await;
+    let history = history.epoch(2, 30);
+    archive_into(&repository(&from), &history, primary(2)).await;
+    for name in names(&from, "wal").await.iter().filter(|name| *range_of(name).end() < 55) {
+        remove(&from, name).await;
+    }
+    assert!(matches!(copy(&from, &to, Scope::Continue).await, Err(Error::Gap { .. })));
+    assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40);
+    base(&repository(&from), &history, 60, primary(2)).await;
+    let gaps = copy(&from, &to, Scope::Continue).await.unwrap().gaps;
+    assert_eq!(gaps.iter().map(|gap| (gap.first_lsn.0, gap.last_lsn.0)).collect::<Vec<_>>(), [(41, 60)]);
+    assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 70);
+    assert_intact(&to).await;
+    let has = names(&to, "").await;
+    assert!(had.iter().all(|name| has.contains(name)));
+}
+
+#[tokio::test]
+async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
+    let (from, history) = source().await;
+    assert!(matches!(copy(&from, &from, Scope::All).await, Err(Error::NoCopy { .. })));
+    let (other, to) = (FaultStore::new(1), FaultStore::new(1));
+    let fork = history.cut(32).fork(2, 3);
+    archive_into(&repository(&other), &fork, primary(2)).await;
+    base(&repository(&other), &fork, 30, primary(2)).await;
+    copy(&other, &to, Scope::All).await.unwrap();
+    assert!(matches!(copy(&from, &to, Scope::All).await, Err(Error::Diverged { .. })));
+    let restored = fork.timeline(3, T2, T1, 1000).from(35);
+    archive_into(&repository(&to), &restored, WriterId { timeline: T2, ..primary(3) }).await;
+    let refused = copy(&other, &to, Scope::All).await.unwrap_err();
+    assert!(refused.to_string().contains("which is newer"), "{refused}");
+}
