@@ -195,6 +195,25 @@ tests:
           - { labels: '{alertname="MainstayArchiveDiverged", job="old"}', value: 1 }
           - { labels: '{alertname="MainstayBackupProblem", job="keyless"}', value: 1 }
 
+  - name: A repository loses objects, and a copy falls behind
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_repository_damaged{job="frozen", instance="a", repository="first"}', values: 1x40 }
+      - { series: 'mainstay_repository_loss_timestamp_seconds{job="frozen", instance="a", repository="first"}', values: 60x40 }
+      - { series: 'mainstay_repository_damaged{job="repaired", instance="b", repository="copy"}', values: 0x40 }
+      - { series: 'mainstay_repository_loss_timestamp_seconds{job="repaired", instance="b", repository="copy"}', values: 60x40 }
+      - { series: 'mainstay_rpo_seconds{job="slow", instance="c", failure="all_nodes_and_repository"}', values: 0+60x40 }
+      - { series: 'mainstay_rpo_seconds{job="current", instance="d", failure="all_nodes_and_repository"}', values: 2x40 }
+      - { series: 'mainstay_copy_failing{job="denied", instance="e"}', values: 1x40 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~"Mainstay(Repository|Copy).*"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="MainstayRepositoryDamaged", job="frozen"}', value: 1 }
+          - { labels: '{alertname="MainstayRepositoryLosesObjects", job="repaired"}', value: 1 }
+          - { labels: '{alertname="MainstayCopyBehind", job="slow"}', value: 1 }
+          - { labels: '{alertname="MainstayCopyBehind", job="denied"}', value: 1 }
+
   - name: A node is lost for good
     interval: 1m
     input_series:

@@ -202,6 +202,34 @@ groups:
           description: The disk of {{ $labels.instance }} was set back, so it archives nothing.
           runbook: mainstay runbook archive-diverged
 
+      - alert: MainstayRepositoryDamaged
+        expr: mainstay_repository_damaged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: The newest write cannot be restored
+          description: The {{ $labels.repository }} repository of {{ $labels.instance }} lacks objects; `mainstay status` says which.
+          runbook: mainstay runbook repository-damaged
+
+      - alert: MainstayRepositoryLosesObjects
+        expr: time() - mainstay_repository_loss_timestamp_seconds < 3600 unless mainstay_repository_damaged == 1
+        labels: { severity: warning }
+        annotations:
+          summary: A repository has lost objects
+          description: Primary {{ $labels.instance }} has repaired the {{ $labels.repository }} repository. Find the cause.
+          runbook: mainstay runbook repository-damaged
+
+      - alert: MainstayCopyBehind
+        expr: >-
+          mainstay_rpo_seconds{failure="all_nodes_and_repository"} > 900
+          or on (job, instance) mainstay_copy_failing == 1
+          or on (job, instance) mainstay_copy_test_restore_ok == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The copy of the repository is behind or unusable
+          description: "`mainstay status` says what a restore from the copy of {{ $labels.instance }} would lose."
+          runbook: mainstay runbook copy-behind
+
       - alert: MainstayBackupProblem
         expr: mainstay_backup_problem == 1
         for: 30m

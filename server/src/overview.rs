@@ -6,6 +6,7 @@
 mod bounded_loss;
 pub mod links;
 mod objectives;
+mod repository;
 pub mod spares;
 pub mod time;
 mod zones;
@@ -18,6 +19,7 @@ use serde::Serialize;
 
 use crate::format::size;
 pub use bounded_loss::failover_loss_text;
+pub use repository::copy_loss;
 pub use time::{clocks_differ, time_differs};
 pub use zones::survives_zone_loss;
 
@@ -54,6 +56,11 @@ pub struct Overview {
     /// The RPO and the RTO compared with their objectives. Empty without a primary or a repository.
     #[serde(skip)]
     pub(crate) objectives: Vec<String>,
+    /// What a restore to the newest write needs and the repository lacks.
+    repository_damage: Option<String>,
+    copy: Option<repository::Copy>,
+    /// About the copy, and about losses that were repaired.
+    pub(crate) repository_sentences: Vec<String>,
     #[serde(flatten)]
     pub(crate) zones: zones::Zones,
     /// The links to other clusters, if there are any.
@@ -156,12 +163,15 @@ impl Overview {
             archive_needs_log_bytes_max: archive.map(|a| a.needed_log_bytes_max),
             test_restore_age_ms: archive.and_then(|a| a.test_restore.as_ref()).map(test_restore_age_ms),
             test_restore_ok: archive.and_then(|a| a.test_restore.as_ref()).map(|t| t.error.is_empty()),
-            test_restore: test_restore(lead),
+            test_restore: archive.and_then(|a| a.test_restore.as_ref()).map(test_restore_text),
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
             rpo_objective_ms: archive.map(|a| a.rpo_ms).filter(|ms| *ms > 0),
             rto_objective_ms: archive.map(|a| a.rto_ms).filter(|ms| *ms > 0),
             sentences: [survival(lead), loss(lead)],
             objectives: lead.map(objectives::sentences).unwrap_or_default(),
+            repository_damage: archive.and_then(|a| Some(a.check.as_ref()?.damage.clone())).filter(|d| !d.is_empty()),
+            copy: lead.and_then(repository::Copy::new),
+            repository_sentences: lead.map(repository::sentences).unwrap_or_default(),
             zones: lead.map(zones::Zones::new).unwrap_or_default(),
             links: lead.and_then(|s| s.links.as_ref()).map(links::Links::new),
             spares: lead.and_then(spares::sentence),
@@ -237,15 +247,14 @@ fn test_restore_age_ms(test: &TestRestore) -> u64 {
 }
 
 /// Describes the last test restore.
-fn test_restore(lead: Option<&StatusResponse>) -> Option<String> {
-    let test = lead?.archive.as_ref()?.test_restore.as_ref()?;
+fn test_restore_text(test: &TestRestore) -> String {
     let age = size::millis(test_restore_age_ms(test));
     let took = size::millis(test.took_ms);
-    Some(match (test.error.is_empty(), test.percent) {
+    match (test.error.is_empty(), test.percent) {
         (false, _) => format!("Last test restore: {age} ago, failed."),
         (true, 100..) => format!("Last test restore: {age} ago, {took}, ok."),
         (true, percent) => format!("Last test of the repository: {age} ago, {took}, {percent} % of the data read, ok."),
-    })
+    }
 }
 
 /// Returns what is lost if the disk of the primary fails. `s` is the status of the primary.
@@ -281,6 +290,9 @@ pub fn site_loss(s: &StatusResponse) -> Loss {
     if archive.diverged {
         return Loss::Unknown("the archive belongs to another history of this cluster");
     }
+    if let Some(loss) = repository::damage_loss(s, archive.check.as_ref()) {
+        return loss;
+    }
     if archive.no_base {
         return Loss::Everything("there is no base backup to restore from");
     }
@@ -303,7 +315,12 @@ fn primary_loss_text(s: &StatusResponse) -> String {
 
 fn site_loss_text(s: &StatusResponse) -> String {
     let archive = s.archive.as_ref().map_or_else(String::new, |a| format!(" (archive: {})", a.repository));
-    match site_loss(s) {
+    loss_text(site_loss(s), &archive)
+}
+
+/// `archive` names the repository.
+fn loss_text(loss: Loss, archive: &str) -> String {
+    match loss {
         Loss::Nothing => format!("nothing acknowledged would be lost{archive}"),
         Loss::Last { records, ms } => {
             format!("the last {} would be lost, {records} records{archive}", size::millis(ms))
@@ -376,8 +393,11 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     if let Some(a) = lead.archive.as_ref().filter(|a| !a.last_error.is_empty()) {
         out.push(format!("archive: {}", a.last_error));
     }
+    out.extend(repository::attention(lead));
     // Unknown is not healthy [I16]. The oldest releases do not report all that is needed to know it.
-    let is_explained = lead.archive.as_ref().is_none_or(|a| !a.last_error.is_empty()) || !lead.other_cluster.is_empty();
+    let has_reason =
+        |a: &ArchiveStatus| !a.last_error.is_empty() || a.check.as_ref().is_some_and(|c| !c.damage.is_empty());
+    let is_explained = lead.archive.as_ref().is_none_or(has_reason) || !lead.other_cluster.is_empty();
     if let Loss::Unknown(why) = site_loss(lead)
         && !is_explained
         && lead.newest_format > 1

@@ -3225,6 +3225,67 @@ pub struct ArchiveStatus {
     /// The archive has writes that the log lacks, so nothing is archived until an operator decides. `last_error` explains it.
     #[prost(bool, tag = "18")]
     pub diverged: bool,
+    /// The URL with its options, such as the endpoint. It has no credentials either.
+    #[prost(string, tag = "19")]
+    pub address: ::prost::alloc::string::String,
+    /// What the primary has found out about the objects in the repository.
+    #[prost(message, optional, tag = "20")]
+    pub check: ::core::option::Option<RepositoryCheck>,
+    /// The second repository, if there is one.
+    #[prost(message, optional, tag = "21")]
+    pub copy: ::core::option::Option<CopyStatus>,
+}
+/// Whether a repository still has everything that a restore to the newest write needs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RepositoryCheck {
+    /// When the last audit was completed, or 0 if none was.
+    #[prost(uint64, tag = "1")]
+    pub checked_us: u64,
+    /// Why a later one was not completed, or empty.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+    /// What is missing or unreadable, or empty.
+    #[prost(string, tag = "3")]
+    pub damage: ::prost::alloc::string::String,
+    /// With damage: the last record that can be restored, its commit timestamp, and its age. All are 0 if that is not known.
+    #[prost(uint64, tag = "4")]
+    pub restorable_lsn: u64,
+    #[prost(uint64, tag = "5")]
+    pub restorable_ts_us: u64,
+    #[prost(uint64, tag = "6")]
+    pub lost_ms: u64,
+    /// The last loss that this primary has found, and when. It may be repaired.
+    #[prost(string, tag = "7")]
+    pub last_loss: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "8")]
+    pub last_loss_us: u64,
+}
+/// A second repository, which the primary fills from the first one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyStatus {
+    /// URL without credentials.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// The last record that the copy can restore, or 0 if none is known.
+    #[prost(uint64, tag = "2")]
+    pub copied_lsn: u64,
+    /// Age of the oldest committed record after it, or 0 if there is none.
+    #[prost(uint64, tag = "3")]
+    pub lag_ms: u64,
+    #[prost(string, tag = "4")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The copy existed and has disappeared.
+    #[prost(bool, tag = "5")]
+    pub gone: bool,
+    /// The last range of records that this primary could not copy, or 0.
+    #[prost(uint64, tag = "6")]
+    pub gap_first: u64,
+    #[prost(uint64, tag = "7")]
+    pub gap_last: u64,
+    #[prost(message, optional, tag = "8")]
+    pub check: ::core::option::Option<RepositoryCheck>,
+    #[prost(message, optional, tag = "9")]
+    pub test_restore: ::core::option::Option<TestRestore>,
 }
 /// A restore of the newest backup into a scratch directory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -40,7 +40,7 @@ const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// Memory for a measurement, in bytes.
 const MEASURE_MEMORY: u64 = 64 << 20;
 /// Time between two prunes. A new base backup starts one, too.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Pause after a prune that failed, for example because a restore is running.
 const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
@@ -53,6 +53,8 @@ enum Due {
     First,
     /// The archive has a gap. Without a new base backup, no later write can be restored.
     Gap,
+    /// The repository has lost something that a restore from the newest one needs.
+    Damage,
     /// The schedule says so.
     Scheduled,
     /// Replaying the log since the last one would take too long for the objective `recovery.rto`.
@@ -64,6 +66,7 @@ enum Due {
 struct Facts {
     bases: Bases,
     is_at_gap: bool,
+    is_damaged: bool,
     /// Microseconds since the Unix epoch.
     now_us: u64,
     /// Predicted time to download the newest base backup, and to replay the log after it.
@@ -110,6 +113,7 @@ fn due(schedule: &Schedule, facts: &Facts) -> Option<Due> {
     let age = |base: &BaseInfo| Duration::from_micros(facts.now_us.saturating_sub(base.created_us));
     match &facts.bases {
         _ if facts.is_at_gap => Some(Due::Gap),
+        _ if facts.is_damaged => Some(Due::Damage),
         Bases::None | Bases::Inherited(_) => Some(Due::First),
         Bases::Newest(base) if schedule.is_due(base.created_us, facts.now_us) => Some(Due::Scheduled),
         Bases::Newest(base) if facts.is_log_long() && age(base) >= EARLY_INTERVAL => Some(Due::RecoveryTime),
@@ -153,6 +157,9 @@ impl Archive {
                 if self.take_base(&driver, &store, &repository, due).await {
                     next_prune = Duration::ZERO;
                 } else if matches!(due, Due::Scheduled | Due::RecoveryTime) {
+                    pause = RETRY_PAUSE;
+                }
+                if due == Due::Damage && self.is_damaged() {
                     pause = RETRY_PAUSE;
                 }
             }
@@ -199,6 +206,10 @@ impl Archive {
         let _ = tokio::task::spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
     }
 
+    pub(super) fn is_damaged(&self) -> bool {
+        self.audits().is_some_and(|audits| audits.needs_base())
+    }
+
     /// Returns why a base backup is due now.
     async fn due(&self, repository: &Repository, store: &Store) -> Option<Due> {
         self.look_for_bases(repository, store, false).await;
@@ -207,6 +218,7 @@ impl Archive {
             let facts = Facts {
                 bases: self.bases(),
                 is_at_gap,
+                is_damaged: self.is_damaged(),
                 now_us: store.env().clock.wall().0,
                 prediction: self.prediction(store.committed().get()),
                 rto: self.settings().rto,
@@ -257,6 +269,11 @@ impl Archive {
     /// Lets a replica take a base backup, so that the primary can serve its clients meanwhile. Returns false if that failed.
     async fn take_base_on_replica(&self, driver: &Driver, store: &Store, repository: &Repository) -> bool {
         let Some(addr) = current_replica(driver, store.committed().get()) else { return false };
+        self.audit().await;
+        if self.is_damaged() {
+            // Only this node knows what has to be replaced.
+            return false;
+        }
         let taking = async {
             let mut replica = self.inner.others.admin(&addr)?;
             let request = replica.create_backup(CreateBackupRequest::default());
@@ -317,7 +334,7 @@ impl Archive {
 }
 
 /// Emits an event if backups were deleted. Of several failures in a row, only the first is an event.
-fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool) {
+pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool) {
     let was_failing = std::mem::replace(fails, pruned.is_err());
     match pruned {
         Ok(pruned) => {
@@ -373,6 +390,7 @@ mod tests {
         let facts = |bases: &Bases, is_at_gap, hours: u64| Facts {
             bases: bases.clone(),
             is_at_gap,
+            is_damaged: false,
             now_us: hours * HOUR,
             prediction: None,
             rto: Some(Duration::from_secs(100)),
@@ -384,6 +402,7 @@ mod tests {
         assert_eq!(is_due(&newest, false, 6), None);
         assert_eq!(is_due(&newest, false, 7), Some(Due::Scheduled));
         assert_eq!(is_due(&newest, true, 1), Some(Due::Gap));
+        assert_eq!(due(&schedule, &Facts { is_damaged: true, ..facts(&newest, false, 1) }), Some(Due::Damage));
         // The log may take half of the time that the download leaves. A new base backup does not shorten the download.
         for (download, replay, why) in [(60, 20, None), (60, 21, Some(Due::RecoveryTime)), (100, 500, None)] {
             let prediction = Some((Duration::from_secs(download), Duration::from_secs(replay)));

@@ -22,50 +22,68 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 
-fn key(repository: &Repository) -> Vec<u8> {
-    [&[KEY], repository.url().as_bytes()].concat()
+/// A repository that the cluster may remember.
+#[derive(Clone, Copy)]
+pub(super) enum Known<'a> {
+    First(&'a Repository),
+    Copy(&'a Repository),
 }
 
-/// Returns whether the cluster remembers this repository. May read from the disk.
-fn is_known(store: &Store, repository: &Repository) -> Result<bool> {
-    Ok(store.get(Keyspace::SYSTEM, &key(repository))?.is_some())
+impl Known<'_> {
+    const fn repository(&self) -> &Repository {
+        let (Self::First(repository) | Self::Copy(repository)) = self;
+        repository
+    }
+
+    fn key(self) -> Vec<u8> {
+        let name = match self {
+            Self::First(first) => first.url().to_owned(),
+            // It may differ from the first one only in its endpoint.
+            Self::Copy(copy) => format!("copy {}", copy.address()),
+        };
+        [&[KEY], name.as_bytes()].concat()
+    }
+}
+
+/// Returns whether the cluster has this key. May read from the disk.
+fn is_known(store: &Store, key: &[u8]) -> Result<bool> {
+    Ok(store.get(Keyspace::SYSTEM, key)?.is_some())
 }
 
 /// Tells writers not to create the repository if the cluster remembers it. Returns whether it does.
-pub(super) async fn recall(store: &Arc<Store>, repository: &Repository) -> bool {
-    let store = Arc::clone(store);
-    let known = repository.clone();
+pub(super) async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
+    let (store, key) = (Arc::clone(store), known.key());
     // If the record cannot be read, waiting for a repository is the safe choice.
-    let is_known = !matches!(tokio::task::spawn_blocking(move || is_known(&store, &known)).await, Ok(Ok(false)));
+    let is_known = !matches!(tokio::task::spawn_blocking(move || is_known(&store, &key)).await, Ok(Ok(false)));
     if is_known {
-        repository.expect_existing();
+        known.repository().expect_existing();
     }
     is_known
 }
 
 /// Remembers the repository as soon as it exists, unless the cluster remembers it already.
-pub(super) async fn remember(store: Arc<Store>, epoch: Epoch, repository: Repository) {
+pub(super) async fn remember(store: &Arc<Store>, epoch: Epoch, known: Known<'_>) {
     loop {
-        let (store, known) = (Arc::clone(&store), repository.clone());
-        let write = move || if is_known(&store, &known)? { Ok(()) } else { touch(&store, epoch, &known) };
-        if repository.exists() && matches!(tokio::task::spawn_blocking(write).await, Ok(Ok(()))) {
+        let (store, key) = (Arc::clone(store), known.key());
+        let write = move || if is_known(&store, &key)? { Ok(()) } else { touch(&store, epoch, &key) };
+        if known.repository().exists() && matches!(tokio::task::spawn_blocking(write).await, Ok(Ok(()))) {
             return;
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
 }
 
-/// Writes that the cluster uses the repository. Fails if this node is no longer the primary of `epoch`.
-fn touch(store: &Store, epoch: Epoch, repository: &Repository) -> Result<()> {
+/// Writes that the cluster uses a repository. Fails if this node is no longer the primary of `epoch`.
+fn touch(store: &Store, epoch: Epoch, key: &[u8]) -> Result<()> {
     let mut batch = Batch::new();
-    batch.put_with(Keyspace::SYSTEM, &key(repository), &Value::plain(b""))?;
+    batch.put_with(Keyspace::SYSTEM, key, &Value::plain(b""))?;
     store.append(epoch, &batch, &[]).map(drop)
 }
 
 /// Writes a record, so that the archive shows that this cluster is running.
 pub(super) async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Repository) {
-    let (store, repository) = (Arc::clone(store), repository.clone());
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, &repository)).await {
+    let (store, key) = (Arc::clone(store), Known::First(repository).key());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, &key)).await {
         tracing::debug!(%error, "cannot write a record for the archive");
     }
 }

@@ -4,7 +4,9 @@
 //! By default, writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The
 //! archive continues after a gap only if the operator accepts the gap.
 
+mod audit;
 mod backups;
+mod copy;
 mod known_repository;
 mod merging;
 mod retention;
@@ -42,12 +44,14 @@ use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::{Channels, Tls};
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use audit::Audits;
+pub use audit::Checked;
+use copy::Copying;
 pub(crate) use known_repository::IDLE_MAX;
-use known_repository::{recall, remember, show_life_when_idle};
+use known_repository::{Known, recall, remember, show_life_when_idle};
 pub use settings::Stored as StoredSettings;
 use settings::{Active, Own};
 pub use standby::Standby;
-use test_restore::{TestRestore, Tested, recall as recall_test};
 pub(crate) use timelines::ANSWER_TIMEOUT;
 use timelines::Standing;
 
@@ -77,6 +81,11 @@ pub enum Bases {
 }
 
 impl Bases {
+    /// Returns the newest one of this node's timeline.
+    const fn newest(&self) -> Option<&BaseInfo> {
+        if let Self::Newest(base) = self { Some(base) } else { None }
+    }
+
     /// Returns the commit timestamp of the base backup that a restore would start from, or zero if none is known.
     pub(crate) fn ts(&self) -> CommitTs {
         match self {
@@ -113,6 +122,7 @@ struct Inner {
     is_started: watch::Sender<bool>,
     /// File with the repository's key.
     key_file: Option<PathBuf>,
+    copy_key_file: Option<PathBuf>,
     options: ArchiverOptions,
     archived: Watermark,
     handle: Mutex<Option<ArchiverHandle>>,
@@ -129,7 +139,12 @@ struct Inner {
     standby: OnceLock<Standby>,
     /// Time between two test restores; zero turns them off.
     test_interval: Duration,
-    tested: Mutex<Option<Tested>>,
+    /// Set while this node archives.
+    audits: Mutex<Option<Arc<Audits>>>,
+    /// Set while this node archives, if there is a copy.
+    copying: Mutex<Option<Arc<Copying>>>,
+    /// The timelines in the copy, oldest first. `None` until the first look has ended.
+    copy_timelines: watch::Sender<Option<Vec<TimelineId>>>,
     /// Whether the last base backup failed.
     backup_fails: AtomicBool,
     /// How fast this node restored a part of a backup.
@@ -173,6 +188,7 @@ impl Archive {
             unreachable: Mutex::default(),
             is_started: watch::Sender::default(),
             key_file: config.key_file.clone(),
+            copy_key_file: config.copy_key_file.clone().or_else(|| config.key_file.clone()),
             options,
             archived: Watermark::default(),
             handle: Mutex::default(),
@@ -184,7 +200,9 @@ impl Archive {
             remote: OnceLock::new(),
             standby: OnceLock::new(),
             test_interval: Duration::from_secs(config.test_restore_interval_s),
-            tested: Mutex::default(),
+            audits: Mutex::default(),
+            copying: Mutex::default(),
+            copy_timelines: watch::Sender::default(),
             backup_fails: AtomicBool::new(false),
             speed: Mutex::default(),
             oldest: Mutex::default(),
@@ -272,33 +290,6 @@ impl Archive {
         self.inner.remote.get()?.remaining()
     }
 
-    /// The last test restore.
-    #[must_use]
-    pub fn tested(&self) -> Option<Tested> {
-        self.inner.tested.lock().clone()
-    }
-
-    /// Tests regularly whether the newest backup can be restored.
-    async fn test_restores(self, store: Arc<Store>, repository: Repository, epoch: Epoch) {
-        let from = Arc::clone(&store);
-        let mut last = tokio::task::spawn_blocking(move || recall_test(&from)).await.ok().flatten();
-        self.inner.tested.lock().clone_from(&last);
-        let interval = self.inner.test_interval;
-        if interval.is_zero() {
-            return;
-        }
-        let test = TestRestore { repository, key_file: self.inner.key_file.clone(), store, epoch, interval };
-        loop {
-            test.until_due(last.as_ref()).await;
-            if matches!(self.bases(), Bases::Newest(_)) {
-                last = Some(test.run().await);
-                self.inner.tested.lock().clone_from(&last);
-            } else {
-                tokio::time::sleep(backups::CHECK_INTERVAL).await;
-            }
-        }
-    }
-
     /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
     pub async fn run(self, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
         if let Some(standby) = self.standby() {
@@ -334,7 +325,8 @@ impl Archive {
                 repository.follow_data_format(driver.format());
                 let comparing = end.run_until_cancelled(self.compare_timelines(driver, store, repository));
                 let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
-                tokio::join!(changed, comparing, releasing, self.supervise(driver, store, repository, &end));
+                let listing = end.run_until_cancelled(self.list_copy_timelines());
+                tokio::join!(changed, listing, comparing, releasing, self.supervise(driver, store, repository, &end));
             } else {
                 *self.inner.slot.lock() = None;
                 self.lead_without_repository(driver);
@@ -343,6 +335,7 @@ impl Archive {
             if !stop.is_cancelled() {
                 self.forget_progress();
                 self.inner.may_archive.send_replace(None);
+                self.inner.copy_timelines.send_replace(None);
                 *self.inner.bases.lock() = Bases::Unknown;
                 *self.inner.unreachable.lock() = None;
             }
@@ -370,14 +363,9 @@ impl Archive {
                 }
                 continue;
             }
-            recall(store, repository).await;
+            recall(store, Known::First(repository)).await;
             let (epoch, end) = (view.epoch, stop.child_token());
-            let mut tasks = JoinSet::new();
-            tasks.spawn(self.clone().back_up(Arc::clone(driver), Arc::clone(store), repository.clone()));
-            tasks.spawn(remember(Arc::clone(store), epoch, repository.clone()));
-            tasks.spawn(self.clone().test_restores(Arc::clone(store), repository.clone(), epoch));
-            tasks.spawn(merging::merge_log(repository.clone(), self.writer(driver, store, epoch)));
-            tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
+            let _tasks = self.start_tasks(driver, store, repository, epoch);
             let is_allowed = async {
                 tokio::select! {
                     _ = may_archive.wait_for(|allowed| *allowed != term) => {}
@@ -393,10 +381,40 @@ impl Archive {
         }
     }
 
+    /// Starts what a primary does besides archiving. Dropping the result ends it.
+    fn start_tasks(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+        epoch: Epoch,
+    ) -> JoinSet<()> {
+        let writer = self.writer(driver, store, epoch);
+        let log = Arc::new(LogSource::new(Arc::clone(store.log())));
+        let audits = Arc::new(Audits::new(repository, store.env(), writer, Some(log)));
+        let copying = self.copy().map(|copy| Arc::new(Copying::new(&copy, store, writer)));
+        *self.inner.audits.lock() = Some(Arc::clone(&audits));
+        self.inner.copying.lock().clone_from(&copying);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.clone().back_up(Arc::clone(driver), Arc::clone(store), repository.clone()));
+        let (own, known) = (Arc::clone(store), repository.clone());
+        tasks.spawn(async move { remember(&own, epoch, Known::First(&known)).await });
+        tasks.spawn(self.clone().audit_regularly(Arc::clone(&audits)));
+        tasks.spawn(self.clone().test_restores(Arc::clone(store), epoch, audits, copying.clone()));
+        tasks.spawn(merging::merge_log(repository.clone(), writer));
+        tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
+        if let Some(copying) = copying {
+            tasks.spawn(self.clone().keep_copy(Arc::clone(store), repository.clone(), copying));
+        }
+        tasks
+    }
+
     /// Forgets where the archive ends, because the next primary continues it. If this node leads again, it would otherwise
     /// report everything since as not archived.
     fn forget_progress(&self) {
         *self.inner.handle.lock() = None;
+        *self.inner.audits.lock() = None;
+        *self.inner.copying.lock() = None;
         *self.inner.ended.lock() = None;
         self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
@@ -512,12 +530,17 @@ impl Archive {
             if let Err(refusal) = this.check_own().await {
                 return drop(tx.send(Err(refusal)).await);
             }
+            // A new base backup would hide what the repository has lost.
+            this.audit().await;
             let made = run_base(&repository, &writer, store, &request.restore_point, &tx).await;
             this.report_backup(&made);
             let result = match made {
                 Ok(base) => {
                     let made = created(&base);
                     *this.inner.bases.lock() = Bases::Newest(base);
+                    if this.is_damaged() {
+                        this.audit().await;
+                    }
                     match gap {
                         Some(gap) => this.continue_after(gap, made).await,
                         None => Ok(made),

@@ -17,7 +17,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use serde::{Deserialize, Serialize};
 
 use super::Archive;
-use crate::config::{Backups, Config, REPOSITORY, Texts, default_text};
+use crate::config::{Backups, COPY, Config, REPOSITORY, Texts, default_text};
 use crate::events::{Kind, emit};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, RoleChecks, Service, blocking};
@@ -37,6 +37,8 @@ pub struct Stored {
     disks: Vec<u64>,
     /// ID of the repository's key, or empty.
     key_id: String,
+    /// The same for the copy.
+    copy_key_id: String,
     /// The values that differ from their defaults.
     values: Texts,
 }
@@ -52,10 +54,10 @@ impl Stored {
         Self::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??)
     }
 
-    /// The flags that give a node these settings, except for the repository and its key.
+    /// The flags that give a node these settings, except for the repositories and their keys.
     #[must_use]
     pub fn flags(&self) -> String {
-        let others = self.values.iter().filter(|(path, _)| *path != REPOSITORY);
+        let others = self.values.iter().filter(|(path, _)| ![REPOSITORY, COPY].contains(&path.as_str()));
         others.map(|(path, text)| format!(" --set '{path}={text}'")).collect()
     }
 
@@ -75,6 +77,7 @@ impl Stored {
 pub(super) struct Own {
     pub(super) repository: Option<Repository>,
     key: Option<Key>,
+    copy_key: Option<Key>,
     values: Texts,
     backups: Backups,
 }
@@ -83,6 +86,7 @@ pub(super) struct Own {
 #[derive(Clone, Debug)]
 pub(super) struct Active {
     pub(super) repository: Option<Repository>,
+    pub(super) copy: Option<Repository>,
     pub(super) backups: Backups,
     values: Texts,
 }
@@ -90,7 +94,11 @@ pub(super) struct Active {
 impl Own {
     pub(super) fn new(config: &Config) -> anyhow::Result<Self> {
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
-        let mut own = Self { repository: None, key, values: config.shared_texts(), backups: config.backups.clone() };
+        let copy_key = config.copy_key_file.as_deref().map(Key::read).transpose()?.or_else(|| key.clone());
+        let values = config.shared_texts();
+        let mut own = Self { repository: None, key, copy_key, values, backups: config.backups.clone() };
+        let copy = config.copy.as_deref().map(|url| own.open_copy(url)).transpose()?;
+        own.values.extend(copy.map(|copy| (COPY.to_owned(), copy.address().to_owned())));
         own.repository = config.repository.as_deref().map(|url| own.open(url)).transpose()?;
         own.values.extend(own.repository.as_ref().map(|r| (REPOSITORY.to_owned(), r.address().to_owned())));
         Ok(own)
@@ -100,9 +108,15 @@ impl Own {
         Ok(Repository::open_with(url, self.key.clone())?.with_upload_rate(self.backups.upload_rate))
     }
 
+    fn open_copy(&self, url: &str) -> mainstay_backup::Result<Repository> {
+        Repository::open_copy(url, self.copy_key.clone())
+    }
+
     /// The settings of this node if the cluster has stored none.
     pub(super) fn alone(&self) -> Active {
-        Active { repository: self.repository.clone(), backups: self.backups.clone(), values: self.merge(None) }
+        // `new` has checked the URL.
+        let copy = self.values.get(COPY).and_then(|url| self.open_copy(url).ok());
+        Active { repository: self.repository.clone(), copy, backups: self.backups.clone(), values: self.merge(None) }
     }
 
     fn merge(&self, stored: Option<&Stored>) -> Texts {
@@ -117,7 +131,14 @@ impl Own {
         let inherited = inherited.map(|url| self.open(url)).transpose()?;
         // The path of a directory may mean something else on this machine.
         inherited.iter().for_each(Repository::expect_existing);
-        Ok(Active { repository: inherited.or(self.repository.clone()), backups: self.backups.with(&values)?, values })
+        let copy = values.get(COPY).map(|url| self.open_copy(url)).transpose()?;
+        copy.iter().filter(|_| !self.values.contains_key(COPY)).for_each(Repository::expect_existing);
+        Ok(Active {
+            repository: inherited.or(self.repository.clone()),
+            copy,
+            backups: self.backups.with(&values)?,
+            values,
+        })
     }
 
     /// Says what would change if this node became the primary.
@@ -131,6 +152,10 @@ impl Own {
         }
         let own = self.key.as_ref().map(Key::id).unwrap_or_default();
         let key = &stored.key_id;
+        let copy_key = &stored.copy_key_id;
+        if own == *key && !copy_key.is_empty() && self.copy_key.as_ref().map(Key::id).as_ref() != Some(copy_key) {
+            return Some(format!("the copy needs key {copy_key}, which this node lacks; set copy.key_file"));
+        }
         (!key.is_empty() && own != *key).then(|| match own.is_empty() {
             true => format!(
                 "the cluster encrypts its backups with key {key}, which this node lacks; start it with --key-file"
@@ -172,11 +197,12 @@ async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Store
 }
 
 impl Archive {
-    /// The shared settings that this node uses, where they differ from the defaults. The URL is left out.
+    /// The shared settings that this node uses, where they differ from the defaults. The URLs are left out.
     #[must_use]
     pub fn shared_texts(&self) -> Texts {
         let mut values = self.inner.active.borrow().values.clone();
         values.remove(REPOSITORY);
+        values.remove(COPY);
         values
     }
 
@@ -260,6 +286,9 @@ impl Archive {
             };
             self.inform(service);
         }
+        if own.copy_key.is_none() && stored.is_some_and(|s| !s.copy_key_id.is_empty()) {
+            self.copy().iter().for_each(Repository::expect_existing);
+        }
         let is_own = stored.is_some();
         Some((record, is_own))
     }
@@ -280,7 +309,10 @@ impl Archive {
         let key_id = self.inner.own.key.as_ref().map(Key::id).or(known).unwrap_or_default();
         let cluster = driver.cluster();
         let disks = cluster.configuration.iter().flat_map(|c| &c.rule.members).map(|m| m.disk.0).collect();
-        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, values };
+        let known = kept.filter(|old| old.values.get(COPY) == values.get(COPY)).map(|old| old.copy_key_id.clone());
+        let copy_key_id = self.inner.own.copy_key.as_ref().map(Key::id).or(known);
+        let copy_key_id = copy_key_id.filter(|_| values.contains_key(COPY)).unwrap_or_default();
+        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, copy_key_id, values };
         if Some(&new) == kept || write(driver, store, epoch, &new).await.is_err() {
             return;
         }

@@ -19,7 +19,7 @@ use mainstay_replication::core::{Claim, LogEnd};
 use mainstay_replication::driver::{Driver, RoleName, RoleView};
 
 use super::Archive;
-use super::known_repository::{recall, show_life};
+use super::known_repository::{Known, recall, show_life};
 use crate::directory::identity_written_us;
 use crate::service::{Class, Code, Failure, RoleChecks};
 
@@ -221,7 +221,7 @@ impl Comparison {
             Ok(_) => None,
             Err(Error::NoRepository(_)) => {
                 // No cluster can have taken over from one that is only about to create its repository.
-                self.was_newest |= !recall(store, repository).await;
+                self.was_newest |= !recall(store, Known::First(repository)).await;
                 return Ok(Relation::Missing);
             }
             Err(e @ Error::ForeignCluster { .. }) => return Ok(Relation::Foreign(e.to_string())),
@@ -357,10 +357,15 @@ impl Archive {
             let own = store.identity().timeline;
             let role = roles.borrow_and_update().clone();
             let has_changed = |now: &RoleView| (now.role, now.epoch) != (role.role, role.epoch);
+            let in_copy = self.newer_in_copy(own);
             let compared = async {
                 // The new primary must have applied what the old one remembered.
                 let _ = store.applied().reached(role.epoch_start).await;
-                comparison.relate(driver, store, repository, &role).await
+                self.until_copy_is_listed(driver, store).await;
+                match self.newer_in_copy(own) {
+                    Some(newer) => Ok(Relation::Replaced(newer)),
+                    None => comparison.relate(driver, store, repository, &role).await,
+                }
             };
             let related = tokio::select! {
                 related = compared => related,
@@ -386,7 +391,7 @@ impl Archive {
                 }
             };
             let next = driver.now() + pause;
-            while driver.now() < next && store.identity().timeline == own {
+            while driver.now() < next && store.identity().timeline == own && self.newer_in_copy(own) == in_copy {
                 let changed = tokio::time::timeout(LOOK_INTERVAL.min(pause), roles.wait_for(has_changed));
                 if changed.await.is_ok() {
                     break;

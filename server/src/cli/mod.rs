@@ -69,6 +69,8 @@ pub struct Cli {
     pub command: Command,
 }
 
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+
 /// Options that every subcommand accepts.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
@@ -80,7 +82,7 @@ pub struct Global {
         global = true,
         hide_env_values = true,
         env = "MAINSTAY_ENDPOINTS",
-        default_value = "127.0.0.1:7400",
+        default_value = DEFAULT_ENDPOINT,
         value_delimiter = ','
     )]
     #[arg(value_name = "HOST:PORT", help_heading = "Global options")]

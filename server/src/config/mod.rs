@@ -25,7 +25,7 @@ pub use rules::loopback_only;
 pub use schedule::Schedule;
 pub use schema::{Flag, Key, OBSOLETE, Obsolete};
 pub use settings::{Backups, Config, KEYS};
-pub use shared::{REPOSITORY, Texts, default_text};
+pub use shared::{COPY, REPOSITORY, Texts, default_text};
 pub use sources::{Layers, Value};
 pub(crate) use syntax::{parse_bytes, parse_timeline};
 

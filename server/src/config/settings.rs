@@ -165,6 +165,13 @@ settings! {
     /// maximum rate at which base backups are uploaded, in bytes per second; 0 means no limit
     "backup.upload_rate" = "0" => backups.upload_rate: u64 = transfer_rate();
 
+    /// URL of a second repository, which the primary keeps as a copy of the first one
+    "copy.repository", flag("copy-to", "URL") => config.copy: Option<String> = unless("none", repository_url());
+    /// file with the key of the copy; default: archive.key_file
+    "copy.key_file" => config.copy_key_file: Option<PathBuf> = optional(path());
+    /// backups to keep in the copy, written like backup.keep; by default, and with "all", nothing is ever deleted
+    "copy.keep" => backups.copy_keep: Option<Policy> = unless("all", plain());
+
     /// objective: maximum age of writes that the loss of all nodes may lose, such as 10s
     "recovery.rpo" => backups.rpo: Option<Duration> = unless("none", duration());
     /// slow down writes, and stop them if necessary, before recovery.rpo is violated

@@ -6,9 +6,19 @@ use super::{Backups, Config, ConfigError, KEYS, Layers, Origin};
 
 /// The key of the repository's URL.
 pub const REPOSITORY: &str = "archive.repository";
+/// The key of the copy's URL.
+pub const COPY: &str = "copy.repository";
 /// The keys that are stored. None of them contains a secret.
-const SHARED: [&str; 6] =
-    [REPOSITORY, "backup.schedule", "backup.keep", "recovery.rpo", "recovery.enforce_rpo", "recovery.rto"];
+const SHARED: [&str; 8] = [
+    REPOSITORY,
+    "backup.schedule",
+    "backup.keep",
+    "recovery.rpo",
+    "recovery.enforce_rpo",
+    "recovery.rto",
+    COPY,
+    "copy.keep",
+];
 
 /// Values as text, by key. An empty text turns a setting off.
 pub type Texts = BTreeMap<String, String>;
@@ -20,7 +30,7 @@ pub fn default_text(path: &str) -> &'static str {
 }
 
 impl Config {
-    /// Returns the shared settings that the operator has set for this node. The URL lacks its options.
+    /// Returns the shared settings that the operator has set for this node. The URLs lack their options.
     #[must_use]
     pub fn shared_texts(&self) -> Texts {
         let own = SHARED.into_iter().filter(|path| self.explicit.contains(path));

@@ -148,7 +148,7 @@ function showVerdict(view) {
   // A standby cannot vouch for the cluster that it follows.
   $("verdict").className = view.standby_of && level === "good" ? "" : level;
   setText("survival", sentence.replace(/\.$/, "") + ".");
-  setText("state", [loss, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
+  setText("state", [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
   fill($("attention"), view.attention.map((text) => element("li", text)));
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));

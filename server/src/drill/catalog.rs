@@ -19,6 +19,7 @@ pub(crate) enum Scenario {
     WarmStandby,
     ZoneLoss,
     BucketLoss,
+    AccountLoss,
     DiskFull,
     SlowDisk,
 }
@@ -33,7 +34,7 @@ pub(crate) struct About {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Scenario; 13] = [
+    pub(crate) const ALL: [Scenario; 14] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -45,6 +46,7 @@ impl Scenario {
         Scenario::WarmStandby,
         Scenario::ZoneLoss,
         Scenario::BucketLoss,
+        Scenario::AccountLoss,
         Scenario::DiskFull,
         Scenario::SlowDisk,
     ];
@@ -73,6 +75,7 @@ impl Scenario {
             Scenario::WarmStandby => WARM_STANDBY,
             Scenario::ZoneLoss => ZONE_LOSS,
             Scenario::BucketLoss => BUCKET_LOSS,
+            Scenario::AccountLoss => ACCOUNT_LOSS,
             Scenario::DiskFull => DISK_FULL,
             Scenario::SlowDisk => SLOW_DISK,
         };
@@ -97,7 +100,7 @@ impl Scenario {
 
     /// Whether all nodes and their disks are lost.
     pub(super) const fn loses_region(self) -> bool {
-        matches!(self, Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby)
+        matches!(self, Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby | Scenario::AccountLoss)
     }
 
     /// Returns the file system that the scenario has to mount.
@@ -175,6 +178,12 @@ const BUCKET_LOSS: [&str; 4] = [
     "The bucket is deleted; the nodes are restarted with a new one",
     "the bucket is deleted under load",
     "writes continue, the status shows the loss, and a new bucket gets all data",
+];
+const ACCOUNT_LOSS: [&str; 4] = [
+    "account-loss",
+    "All nodes and the bucket are lost; the cluster is restored from the copy",
+    "all nodes, their disks and the first bucket are gone",
+    "the cluster is restored from the copy, except for writes not yet copied",
 ];
 const DISK_FULL: [&str; 4] = [
     "disk-full",

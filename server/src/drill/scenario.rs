@@ -97,7 +97,9 @@ pub(super) async fn run_once(
             failover::execute(&mut run).await
         }
         Scenario::FatFinger => fat_finger::execute(&mut run).await,
-        Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => region_loss::execute(&mut run).await,
+        Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby | Scenario::AccountLoss => {
+            region_loss::execute(&mut run).await
+        }
         Scenario::Modes => modes::execute(&mut run).await,
         Scenario::ZoneLoss => zone_loss::execute(&mut run).await,
         Scenario::BucketLoss => bucket_loss::execute(&mut run).await,
@@ -462,7 +464,7 @@ impl ScenarioRun<'_> {
 
     fn allowed(&self) -> Allowed {
         match self.scenario {
-            Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby => Allowed::Tail,
+            scenario if scenario.loses_region() => Allowed::Tail,
             Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
             Scenario::Modes if self.mode == "async" => Allowed::Tail,
             _ => Allowed::Nothing,

@@ -30,6 +30,9 @@ pub(super) const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Exit code of a subcommand that succeeded with warnings.
 const EXIT_WARNINGS: i32 = 3;
 
+/// Name of the directory that serves as a second bucket.
+const OTHER_BUCKET: &str = "other-bucket";
+
 /// The drill's directory, which is deleted when the drill ends.
 #[derive(Debug)]
 pub(super) struct ScratchDir {
@@ -81,13 +84,16 @@ impl ScratchDir {
 
     /// From now on, another directory is the bucket.
     pub(super) const fn replace_bucket(&mut self) {
-        self.bucket = "new-bucket";
+        self.bucket = OTHER_BUCKET;
     }
 
     pub(super) fn repository(&self) -> anyhow::Result<String> {
-        let url = url::Url::from_directory_path(self.bucket());
-        let url = url.map_err(|()| anyhow::anyhow!("{} is not an absolute path", self.bucket().display()))?;
-        Ok(url.as_str().trim_end_matches('/').to_owned())
+        file_url(&self.bucket())
+    }
+
+    /// Returns the URL of the bucket that [`ScratchDir::replace_bucket`] switches to.
+    pub(super) fn other_repository(&self) -> anyhow::Result<String> {
+        file_url(&self.join(OTHER_BUCKET))
     }
 
     /// Copies the ledger and the logs of all nodes to `to`, to find the cause of a failure.
@@ -106,6 +112,12 @@ impl ScratchDir {
         }
         Ok(())
     }
+}
+
+fn file_url(dir: &Path) -> anyhow::Result<String> {
+    let url = url::Url::from_directory_path(dir)
+        .map_err(|()| anyhow::anyhow!("{} is not an absolute path", dir.display()))?;
+    Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 impl Drop for ScratchDir {

@@ -189,6 +189,12 @@ kinds! {
     BackupsDeleted "backups_deleted" Info,
     /// Old backups cannot be deleted.
     PruneFailed "prune_failed" Warning,
+    /// A repository has lost objects, or they cannot be read.
+    RepositoryDamaged "repository_damaged" Error,
+    /// It can restore the newest write again.
+    RepositoryRepaired "repository_repaired" Info,
+    /// The copy of the repository has missed records, and continues from a base backup.
+    CopyGap "copy_gap" Warning,
     /// The archive is so far behind that the objective `recovery.rpo` is at risk.
     RpoAtRisk "rpo_at_risk" Warning,
     /// The objective `recovery.rpo` is no longer at risk.

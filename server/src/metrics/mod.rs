@@ -232,6 +232,15 @@ mod tests {
                 rto_ms: 1,
                 predicted_rto_ms: 1,
                 oldest_restorable_us: 1,
+                check: Some(mainstay_proto::v1::RepositoryCheck {
+                    checked_us: 1,
+                    last_loss_us: 1,
+                    ..Default::default()
+                }),
+                copy: Some(mainstay_proto::v1::CopyStatus {
+                    test_restore: Some(TestRestore::default()),
+                    ..Default::default()
+                }),
                 ..ArchiveStatus::default()
             }),
             links: Some(mainstay_proto::v1::ListLinksResponse { links: vec![link], ..Default::default() }),

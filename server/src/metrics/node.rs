@@ -1,10 +1,10 @@
 //! Metrics from the node's status: its role, the other nodes, and what a failure would lose.
 
 use mainstay_engine::limits::records_between;
-use mainstay_proto::v1::{ArchiveStatus, PeerStatus, StatusResponse};
+use mainstay_proto::v1::{ArchiveStatus, PeerStatus, RepositoryCheck, StatusResponse};
 
 use super::samples::Samples;
-use crate::overview::{Loss, primary_loss, site_loss, spares, survives_zone_loss};
+use crate::overview::{Loss, copy_loss, primary_loss, site_loss, spares, survives_zone_loss};
 
 const ROLES: [&str; 6] = ["primary", "replica", "candidate", "joining", "witness", "standby"];
 
@@ -95,14 +95,19 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
     add_losses(m, s);
     if let Some(archive) = &s.archive {
         add_archive(m, s, archive);
+        add_repositories(m, archive);
     }
 }
 
 /// Adds what a failure would lose now.
 fn add_losses(m: &mut Samples<'_>, s: &StatusResponse) {
-    let losses = [("primary", primary_loss(s)), ("all_nodes", site_loss(s))];
+    let losses = [
+        ("primary", Some(primary_loss(s))),
+        ("all_nodes", Some(site_loss(s))),
+        ("all_nodes_and_repository", copy_loss(s)),
+    ];
     let losses = |value: fn(Loss) -> Option<f64>| {
-        losses.into_iter().filter_map(move |(failure, l)| Some((vec![("failure", failure.to_owned())], value(l)?)))
+        losses.into_iter().filter_map(move |(failure, l)| Some((vec![("failure", failure.to_owned())], value(l?)?)))
     };
     m.gauges(
         "rpo_seconds",
@@ -163,6 +168,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
         "Time between the newest base backup and the newest write, whose log a restore has to replay",
         (archive.base_ts_us > 0).then(|| s.commit_ts_us.saturating_sub(archive.base_ts_us) as f64 / 1e6),
     );
+    let damaged = archive.check.as_ref().filter(|check| !check.damage.is_empty());
     let moment =
         |us: u64| (us > 0 && archive.base_ts_us > 0 && !archive.gone && !archive.diverged).then_some(us as f64 / 1e6);
     m.gauge(
@@ -173,7 +179,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
     m.gauge(
         "newest_restorable_timestamp_seconds",
         "Commit time of the newest write that can be restored, as Unix time",
-        moment(archive.archived_ts_us.max(archive.base_ts_us)),
+        moment(damaged.map_or(archive.archived_ts_us.max(archive.base_ts_us), |check| check.restorable_ts_us)),
     );
     let is_failing = !archive.last_error.is_empty();
     m.gauge("archive_failing", "1 if the last upload to the repository failed", if is_failing { 1.0 } else { 0.0 });
@@ -192,6 +198,36 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
         "Predicted time to restore everything from the repository, by the measured speed for a part of it",
         known(archive.predicted_rto_ms),
     );
+}
+
+/// Adds what the audits have found, and the state of the copy.
+fn add_repositories(m: &mut Samples<'_>, archive: &ArchiveStatus) {
+    let copy = archive.copy.as_ref();
+    let checks = [("first", archive.check.as_ref()), ("copy", copy.and_then(|copy| copy.check.as_ref()))];
+    let each = |value: fn(&RepositoryCheck) -> Option<f64>| {
+        checks
+            .into_iter()
+            .filter_map(move |(name, check)| Some((vec![("repository", name.to_owned())], value(check?)?)))
+    };
+    m.gauges(
+        "repository_damaged",
+        "1 if a repository lacks something that a restore to the newest write needs",
+        each(|check| (check.checked_us > 0).then(|| f64::from(!check.damage.is_empty()))),
+    );
+    m.gauges(
+        "repository_check_timestamp_seconds",
+        "When that was last checked, as Unix time",
+        each(|check| (check.checked_us > 0).then_some(check.checked_us as f64 / 1e6)),
+    );
+    m.gauges(
+        "repository_loss_timestamp_seconds",
+        "When this primary last found that a repository had lost something, as Unix time",
+        each(|check| (check.last_loss_us > 0).then_some(check.last_loss_us as f64 / 1e6)),
+    );
+    let is_failing = copy.map(|copy| f64::from(!copy.last_error.is_empty()));
+    m.gauge("copy_failing", "1 if the last attempt to continue the copy of the repository failed", is_failing);
+    let is_ok = copy.and_then(|copy| copy.test_restore.as_ref()).map(|test| f64::from(test.error.is_empty()));
+    m.gauge("copy_test_restore_ok", "1 if the last test restore from the copy succeeded, 0 if it failed", is_ok);
 }
 
 fn seconds(ms: u64) -> f64 {

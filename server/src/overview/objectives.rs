@@ -34,6 +34,9 @@ fn rto(loss: Loss, archive: &ArchiveStatus) -> Figure {
         _ if archive.test_restore.as_ref().is_some_and(|test| !test.error.is_empty()) => {
             unknown("the last test restore failed")
         }
+        _ if archive.check.as_ref().is_some_and(|check| !check.damage.is_empty()) => {
+            unknown("the repository is damaged")
+        }
         _ if !archive.last_error.is_empty() => unknown("the repository is failing"),
         (_, 0) => unknown("the time of a restore is not measured"),
         // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.

@@ -120,6 +120,11 @@ fn a_lost_region_is_restored_from_the_bucket() {
 }
 
 #[test]
+fn a_lost_account_is_restored_from_the_copy() {
+    passes(&["account-loss"]);
+}
+
+#[test]
 fn linked_clusters_keep_their_promise_and_converge_after_a_restore() {
     let (code, report) = drill(&["linked-restore", "--nodes", "1", "--mode", "async"]);
     let run = &report["linked_runs"][0];

@@ -1,8 +1,9 @@
-//! A repository that disappears leaves no gap, and `status` never promises more than can be restored.
+//! A repository that disappears leaves no gap, one that loses objects is repaired, a copy follows it, and `status` never promises more than can be restored.
 
 use std::collections::BTreeMap;
 
-use crate::support::{Cluster, Node, Scratch, assert_same, json, read_jsonl, skip, succeed, until};
+use crate::support::{BINARY, Cluster, Node, Scratch, assert_same, json, read_jsonl, skip, succeed, until};
+use mainstay_bucket::{Answer, Behavior, Bucket};
 use mainstay_client::{Client, Write};
 use serde_json::Value;
 
@@ -65,6 +66,113 @@ async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
     until("no warning", status, |s| s["attention"].as_array().is_some_and(Vec::is_empty)).await;
     node.kill();
     restore_and_compare(&scratch, &written);
+}
+
+/// Gives a node credentials for a [`Bucket`].
+fn with_credentials(node: &mut Node, prefix: &str) {
+    let variables = [("AWS_ACCESS_KEY_ID", format!("{prefix}id")), ("AWS_SECRET_ACCESS_KEY", "secret".to_owned())];
+    node.env.extend(variables.map(|(name, value)| (format!("{prefix}{name}"), value)));
+}
+
+/// Runs a command with the variables of a node.
+fn run_as(node: &Node, args: &[&str], code: i32) -> String {
+    let mut command = std::process::Command::new(BINARY);
+    let out = command.args(args).args(["--endpoints", &node.client]).envs(node.env.clone()).output().unwrap();
+    assert_eq!(out.status.code(), Some(code), "{args:?}: {out:?}");
+    String::from_utf8(out.stdout).unwrap()
+}
+
+fn restored_keys(node: &Node, scratch: &Scratch, name: &str, from: &[&str]) -> BTreeMap<String, String> {
+    let data = scratch.join(name);
+    read_jsonl(&run_as(
+        node,
+        &[&["restore", "--to-latest", "--prefix", "key", "--data", data.to_str().unwrap()], from].concat(),
+        0,
+    ))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_lost() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    bucket.set(Behavior { no_overwrite: true, no_delete: true, ..Behavior::default() });
+    let url = bucket.url();
+    let mut node =
+        Node::new(&scratch, 1, &["--repository", &url, "--archive-interval-ms", "50", "--set", "backup.keep=7d"]);
+    with_credentials(&mut node, "");
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    let mut written = BTreeMap::new();
+    write(&client, &mut written, 5).await;
+    until_loss(&node, "nothing acknowledged would be lost").await;
+    until("the prune to give up", async || node.log(), |log| log.contains("may not delete")).await;
+    run_as(&node, &["backup", "create"], 0);
+
+    // The newest log objects disappear.
+    let before = bucket.names("wal/");
+    write(&client, &mut written, 5).await;
+    client.wait_archived().await.unwrap();
+    bucket.edit(|objects| objects.retain(|name, _| !name.starts_with("wal/") || before.contains(name)));
+    assert!(run_as(&node, &["backup", "verify"], 4).contains("lacks its end"));
+    run_as(&node, &["backup", "create"], 0);
+    assert!(node.log().contains("has written again"), "{}", node.log());
+    assert!(run_as(&node, &["status"], 0).contains("protected again"));
+
+    // A rule deletes by age: everything but the newest log.
+    let old = bucket.names("");
+    write(&client, &mut written, 5).await;
+    client.wait_archived().await.unwrap();
+    bucket.edit(|objects| objects.retain(|name, _| !old.contains(name)));
+    write(&client, &mut written, 1).await;
+    client.wait_archived().await.unwrap();
+    until("a new base backup", async || bucket.names("base/"), |bases| !bases.is_empty()).await;
+    until_loss(&node, "nothing acknowledged would be lost").await;
+    assert_same(&written, &restored_keys(&node, &scratch, "restored", &["--repository", &url]));
+
+    // Frozen tables cannot be replaced here.
+    bucket.edit(|objects| objects.iter_mut().for_each(|(name, object)| object.is_frozen = name.starts_with("sst/")));
+    run_as(&node, &["backup", "create"], 1);
+    let status = until_loss(&node, "everything may be lost").await;
+    assert!(status["attention"].to_string().contains("thaw it"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cluster() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (url, key) = (bucket.url(), scratch.join("copy.key").display().to_string());
+    succeed(&["backup", "create-key", &key]);
+    let mut node = node(&scratch);
+    let settings = [format!("copy.key_file={key}"), "archive.test_restore_interval_s=4".to_owned()];
+    node.args.extend(["--copy-to", &url, "--set", &settings[0], "--set", &settings[1]].map(str::to_owned));
+    with_credentials(&mut node, "MAINSTAY_COPY_");
+    bucket.answer(|_| Some(Answer::refusal(403, "AccessDenied", "Not yet.")));
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    let mut written = BTreeMap::new();
+    write(&client, &mut written, 5).await;
+    until_loss(&node, "nothing acknowledged would be lost").await;
+    node.attention(&["copy:", "Not yet"]).await;
+
+    bucket.answer(|_| None);
+    write(&client, &mut written, 5).await;
+    let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
+    let is_tested = |s: &Value| s["copy"]["test_restore_ok"] == true && s["test_restore_ok"] == true;
+    until("a current and tested copy", status, |s| s["copy"]["rpo_records"] == 0 && is_tested(s)).await;
+    assert!(bucket.requests().iter().all(|r| r.headers["authorization"].contains("MAINSTAY_COPY_id")));
+    let offline = format!("file://{}", scratch.join("offline").display());
+    assert!(run_as(&node, &["backup", "copy", "--to", &offline, "--latest"], 0).contains("can restore up to"));
+    assert_same(&written, &restored_keys(&node, &scratch, "offline-data", &["--repository", &offline]));
+    node.kill();
+
+    let mut restored = Node::new(&scratch, 2, &["--repository", &url, "--key-file", &key, "--take-over"]);
+    with_credentials(&mut restored, "");
+    let data = restored.data.display().to_string();
+    run_as(&restored, &["restore", "--to-latest", "--repository", &url, "--key-file", &key, "--data", &data], 0);
+    restored.start();
+    assert_same(&written, &read_jsonl(&succeed(&["export", "--endpoints", &restored.client])));
+    restored.archived("taken over").await;
+    node.start();
+    let status = node.attention(&["another cluster"]).await;
+    assert!(status["attention"].to_string().contains("no primary"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,6 +3,7 @@
 //! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
 
 pub(super) mod bounded_loss;
+mod repository;
 mod zones;
 
 use std::sync::Arc;
@@ -110,26 +111,39 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
     }
     let age =
         |(ts, store): (CommitTs, &Arc<Store>)| u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX);
+    let lag_ms = unarchived.zip(driver.store()).map_or(0, age);
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
         repository,
-        diverged: archive.is_ahead_of_log(),
-        archived_lsn: archive.archived().get().0,
-        lag_ms: unarchived.zip(driver.store()).map_or(0, age),
-        last_error: s.last_error.unwrap_or_default(),
+        lag_ms,
         no_base: leads && matches!(archive.bases(), Bases::None),
-        base_ts_us: archive.bases().ts().0,
-        gone: s.state == ArchiverState::NoRepository,
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
+        ..archive_status(archive, s, out.commit_lsn)
+    });
+    if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
+        repository::add(archive, store, disk_query, status).await;
+    }
+    set_origin(archive, &mut out);
+    out
+}
+
+/// Returns what the archive knows without the log.
+fn archive_status(archive: &Archive, s: ArchiveStatus, commit_lsn: u64) -> v1::ArchiveStatus {
+    v1::ArchiveStatus {
+        diverged: archive.is_ahead_of_log(),
+        archived_lsn: archive.archived().get().0,
+        last_error: s.last_error.unwrap_or_default(),
+        base_ts_us: archive.bases().ts().0,
+        gone: s.state == ArchiverState::NoRepository,
         test_restore: archive.tested().map(test_restore),
         rpo_ms: archive.objectives().0,
         rto_ms: archive.objectives().1,
-        predicted_rto_ms: predicted_rto(archive, out.commit_lsn),
+        predicted_rto_ms: predicted_rto(archive, commit_lsn),
         oldest_restorable_us: archive.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
-    });
-    set_origin(archive, &mut out);
-    out
+        address: archive.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
+        ..Default::default()
+    }
 }
 
 /// Adds what a primary knows about the other nodes.

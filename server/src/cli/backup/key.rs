@@ -73,6 +73,7 @@ struct Created {
 struct Changed {
     repository: String,
     key: String,
+    old_key_removed: bool,
 }
 
 pub(in crate::cli) fn create(global: &Global, args: &CreateKeyArgs) -> anyhow::Result<Exit> {
@@ -99,13 +100,20 @@ fn exists(file: &Path) -> anyhow::Error {
 pub(in crate::cli) async fn change(global: &Global, args: ChangeKeyArgs) -> anyhow::Result<Exit> {
     let repository = args.repository.open()?;
     let new = Key::read(&args.new)?;
-    repository.change_key(&new).await?;
-    let changed = Changed { repository: repository.url().to_owned(), key: new.id() };
+    let old_key_removed = repository.change_key(&new).await?;
+    let changed = Changed { repository: repository.url().to_owned(), key: new.id(), old_key_removed };
     output::print(global.output, &changed, || {
+        let warning = match old_key_removed {
+            true => "",
+            false => {
+                "\nattention: these credentials may not delete, so the old key still opens what was written until now; \
+                      run this command again with credentials that may"
+            }
+        };
         format!(
-            "{} now needs key {}\nreplace the key file of each node and restart it; until then, it continues to archive",
+            "{} now needs key {}\nreplace the key file of each node and restart it; until then, it continues to archive{warning}",
             changed.repository, changed.key
         )
     })?;
-    Ok(Exit::Ok)
+    Ok(if old_key_removed { Exit::Ok } else { Exit::Warnings })
 }

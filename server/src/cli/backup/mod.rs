@@ -1,6 +1,7 @@
 //! `mainstay backup`: take, list, keep and verify base backups. The node takes the backup; this command shows its
 //! progress.
 
+mod copy;
 pub(super) mod key;
 pub(super) mod restore;
 mod retention;
@@ -21,11 +22,12 @@ use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::config::parse_bytes;
 use crate::format::{size, time};
+use copy::CopyArgs;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 
-/// Take, list, verify and prune snapshot backups (base backups)
+/// Take, list, verify, copy and prune snapshot backups (base backups)
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -41,6 +43,8 @@ pub enum BackupCommand {
     List(ListArgs),
     /// Check that the objects in a repository are there and undamaged
     Verify(VerifyArgs),
+    /// Copy a repository into another one, or continue such a copy
+    Copy(CopyArgs),
     /// Take a base backup and keep it under a name until you remove it
     RestorePoint(RestorePointArgs),
     /// Keep a base backup until you unpin it
@@ -119,7 +123,8 @@ impl ClusterRepositoryArgs {
 async fn repository_of_cluster(global: &Global) -> anyhow::Result<String> {
     let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
     let archive = primary(&answers).and_then(|(_, status)| status.archive.as_ref());
-    let url = archive.map(|a| a.repository.clone()).filter(|url| !url.is_empty());
+    // Older releases name only the URL without its options.
+    let url = archive.and_then(|a| [&a.address, &a.repository].into_iter().find(|url| !url.is_empty())).cloned();
     url.ok_or_else(|| {
         let what = "the running cluster has no repository, or no primary that knows it".to_owned();
         Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
@@ -166,6 +171,7 @@ pub(in crate::cli) async fn run(global: &Global, command: BackupCommand) -> anyh
         BackupCommand::Create(args) => create(global, args).await,
         BackupCommand::List(args) => list(global, args).await,
         BackupCommand::Verify(args) => verify::run(global, args).await,
+        BackupCommand::Copy(args) => copy::run(global, args).await,
         BackupCommand::RestorePoint(args) => restore_point(global, args).await,
         BackupCommand::Pin(args) => retention::pin(global, args).await,
         BackupCommand::Unpin(args) => retention::unpin(global, args).await,

@@ -1,15 +1,18 @@
 //! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
 
 use clap::Args;
-use mainstay_backup::verify::AcceptedGap;
-use mainstay_backup::{Verified, verify};
+use mainstay_backup::verify::{AcceptedGap, missing_end};
+use mainstay_backup::{Repository, Verified, verify};
+use mainstay_engine::{Lsn, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{ClusterRepositoryArgs, RateArgs};
+use crate::cli::observe::status::{ask, primary};
 use crate::cli::progress::Progress;
-use crate::cli::{Global, output};
+use crate::cli::{DEFAULT_ENDPOINT, Global, output};
 use crate::codes::Exit;
+use crate::config::parse_timeline;
 use crate::format::size;
 
 /// Check that the objects in a repository are there and undamaged
@@ -20,10 +23,12 @@ Examples:
   mainstay backup verify --repository s3://bucket/prod
   mainstay backup verify --repository s3://bucket/prod --sample 10%
 
-Without --repository, this verifies the repository of the running cluster. With --sample, it still checks that
-every object exists, but reads only a random part of the data, a different one each time.
+Without --repository, this verifies the repository of the running cluster. Only then, or with --endpoints, it also
+notices that the newest log objects are missing. With --sample, it still checks that every object exists,
+but reads only a random part of the data, a different one each time.
 
-Records that were never archived, because of a full log or a forced promotion, are reported, but are not an error.
+Gaps are reported, but are not an error: records that were never archived, or whose loss the cluster has repaired
+with a base backup.
 
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
@@ -53,16 +58,37 @@ struct VerifyReport<'a> {
 
 pub(in crate::cli) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
     let repository = args.rate.limit(args.repository.open(global).await?);
+    let archived = archived_by_cluster(global, &args.repository, &repository).await;
     let progress = Mutex::new(Progress::bytes("verify", 0));
     let update = |done, total| progress.lock().update(done, total, String::new);
     let verified = verify(&repository, args.sample, update).await;
     let progress = progress.into_inner();
     progress.clear();
     let seconds = progress.seconds();
-    let verified = verified?;
+    let mut verified = verified?;
+    if let Some((timeline, lsn)) = archived {
+        verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
+    }
     let outcome = VerifyReport { repository: repository.url(), verified: &verified, seconds };
     output::print(global.output, &outcome, || text(&outcome))?;
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
+}
+
+/// Returns up to where a running cluster has archived into this repository, if the user has named such a cluster.
+async fn archived_by_cluster(
+    global: &Global,
+    args: &ClusterRepositoryArgs,
+    repository: &Repository,
+) -> Option<(TimelineId, Lsn)> {
+    if args.repository.is_some() && global.endpoints == [DEFAULT_ENDPOINT] {
+        return None;
+    }
+    let answers = ask(global).await.ok()?;
+    let (_, status) = primary(&answers)?;
+    let archive = status.archive.as_ref()?;
+    let is_same =
+        archive.address == repository.address() || archive.address.is_empty() && archive.repository == repository.url();
+    Some((parse_timeline(&status.timeline).ok()?, Lsn(archive.archived_lsn))).filter(|_| is_same)
 }
 
 fn text(o: &VerifyReport<'_>) -> String {
@@ -76,7 +102,7 @@ fn text(o: &VerifyReport<'_>) -> String {
     for gap in accepted_gaps {
         let AcceptedGap { timeline, first_lsn, last_lsn } = gap;
         out.push_str(&format!(
-            "accepted gap: LSN {first_lsn}-{last_lsn} of timeline {timeline} were never archived, so you cannot restore to \
+            "accepted gap: LSN {first_lsn}-{last_lsn} of timeline {timeline} are not in the archive, so you cannot restore to \
              a moment within them\n"
         ));
     }
@@ -86,7 +112,7 @@ fn text(o: &VerifyReport<'_>) -> String {
     out.push_str(&match findings.len() {
         0 if objects_read == objects => "no damage".to_owned(),
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
-        // A base backup does not upload a table or a manifest that exists, even if it is damaged.
+        // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
         n => format!(
             "problems found: {n}; delete damaged objects in sst/ and manifest/, and take a new base backup with `mainstay \
              backup create`, so that restores do not need the objects above"

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
+use mainstay_backup::repository::Rights;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::fs::{File, OpenMode};
 use mainstay_engine::{Env, Error};
@@ -119,7 +120,7 @@ pub(in crate::cli) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Re
         }
     }
     findings.extend(other_nodes(&config).await);
-    findings.push(repository(&config, global.timeout).await);
+    findings.extend(repositories(&config, global.timeout).await);
     let worst = findings.iter().map(|f| f.result).max().unwrap_or(Grade::Ok);
     let report = Report { findings };
     output::print(global.output, &report, || text(&report.findings))?;
@@ -356,25 +357,54 @@ async fn other_nodes(config: &Config) -> Vec<Finding> {
     futures::future::join_all(connecting).await
 }
 
-/// Tests the repository with an object of its own, which it deletes again.
-async fn repository(config: &Config, timeout: Duration) -> Finding {
-    const CHECK: &str = "repository";
+/// Tests the repository and its copy.
+async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     let Some(url) = &config.repository else {
         let fix = "set archive.repository to a bucket; see `mainstay server --help`";
-        return Finding::warning(CHECK, "none: if all disks are lost, all data is lost", fix);
+        return vec![Finding::warning("repository", "none: if all disks are lost, all data is lost", fix)];
     };
-    let key = || config.key_file.as_deref().map(Key::read).transpose();
-    let testing = async { Repository::open_with(url, key()?)?.test().await };
-    match tokio::time::timeout(timeout, testing).await {
-        Ok(Ok(())) => Finding::ok(CHECK, "it can be read, listed and written, and objects cannot be overwritten"),
+    let key = |file: Option<&PathBuf>| file.map(|file| Key::read(file)).transpose();
+    let first = key(config.key_file.as_ref()).and_then(|key| Repository::open_with(url, key));
+    let mut findings = vec![repository("repository", first, config.backups.keep.is_some(), timeout).await];
+    if let Some(url) = &config.copy {
+        let key = key(config.copy_key_file.as_ref().or(config.key_file.as_ref()));
+        let copy = key.and_then(|key| Repository::open_copy(url, key));
+        findings.push(repository("copy", copy, config.backups.copy_keep.is_some(), timeout).await);
+    }
+    findings
+}
+
+/// Tests a repository with objects of its own, which it deletes again if it may.
+async fn repository(
+    check: &'static str,
+    opened: mainstay_backup::Result<Repository>,
+    prunes: bool,
+    timeout: Duration,
+) -> Finding {
+    match tokio::time::timeout(timeout, async { opened?.test().await }).await {
+        Ok(Ok(rights)) if prunes && !rights.delete => Finding::warning(
+            check,
+            "it works, but these credentials may not delete, so this node cannot prune it",
+            "remove the setting `keep`, and run `mainstay backup prune` elsewhere, with other credentials",
+        ),
+        Ok(Ok(Rights { delete, overwrite, parts })) => {
+            let may = |right| if right { "may" } else { "may not" };
+            let rights = format!("these credentials {} delete and {} overwrite", may(delete), may(overwrite));
+            let parts =
+                if parts { "" } else { "; uploads in parts are not exclusive, so the archive uses one connection" };
+            Finding::ok(
+                check,
+                format!("it can be read, listed in order and written, and creates are exclusive; {rights}{parts}"),
+            )
+        }
         Ok(Err(e)) => {
             let e = anyhow::Error::new(e);
             let fix = classify(&e).1.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
-            Finding::problem(CHECK, format!("{e:#}"), fix)
+            Finding::problem(check, format!("{e:#}"), fix)
         }
         Err(_) => {
             let found = format!("no answer within {} s", timeout.as_secs());
-            Finding::problem(CHECK, found, "check the URL, and that the store is reachable from here")
+            Finding::problem(check, found, "check the URL, and that the store is reachable from here")
         }
     }
 }

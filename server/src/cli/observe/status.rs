@@ -78,6 +78,7 @@ fn text(r: &Overview) -> String {
         .chain(r.link_sentences())
         .chain(failover)
         .chain(&r.test_restore)
+        .chain(&r.repository_sentences)
         .chain(&r.upgrade)
         .map(|text| format!("{text}\n"))
         .collect();

@@ -1,18 +1,21 @@
-//! All nodes and their disks are lost. A new cluster is restored from the bucket alone, or a standby takes over.
+//! All nodes and their disks are lost. A new cluster is restored from the bucket alone, or a standby takes over. In
+//! `account-loss`, the bucket is lost with them, and only its copy is left.
 
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_client::Client;
 
 use super::fat_finger::base_backup;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, standby};
-use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_region};
+use crate::drill::catalog::Scenario;
+use crate::drill::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
 use crate::drill::measure::{SampleKind, first};
 use crate::drill::scratch::{Cluster, primary, wait_for};
 use crate::drill::workload::{connect, preload_key};
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let (mut cluster, client) = create_cluster(run).await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
     let standby = standby::prepare(run).await?;
@@ -21,10 +24,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.find_primary(&client).await?;
     let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
-
-    let fault_us = run.fault("SIGKILL to all nodes; their directories are deleted").await?;
-    run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
-    lose_region(&mut cluster).await?;
+    let fault_us = destroy(run, &mut cluster, &client).await?;
     let killed_us = run.clock.us();
     // Calls in flight fail by themselves. Do not wait for them now.
     let ending = tokio::spawn(load.stop());
@@ -65,6 +65,42 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.compare_replicas(&new_cluster, &found, lsn).await?;
     run.check_processes(&mut new_cluster);
     Ok(ReadBack { found, upto: None })
+}
+
+async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, Client)> {
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+    if run.scenario == Scenario::AccountLoss {
+        let copy = run.scratch.other_repository()?;
+        cluster.nodes.iter_mut().for_each(|node| node.set_flag("--copy-to", copy.clone()));
+    }
+    let client = run.start_and_preload(&mut cluster).await?;
+    if run.scenario == Scenario::AccountLoss {
+        wait_for("a base backup in the copy", STEP_TIMEOUT, || copied_lsn(&client)).await?;
+    }
+    Ok((cluster, client))
+}
+
+/// Returns the last record that the primary says can be restored from the copy.
+async fn copied_lsn(client: &Client) -> Option<u64> {
+    Some(primary(client).await?.1.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
+}
+
+/// Destroys what the scenario loses. Returns when that began.
+async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<u64> {
+    let loses_bucket = run.scenario == Scenario::AccountLoss;
+    if loses_bucket {
+        run.archived_before = wait_for("the status of the copy", STEP_TIMEOUT, || copied_lsn(client)).await?;
+    }
+    let bucket = if loses_bucket { " and the first bucket" } else { "" };
+    let fault_us = run.fault(&format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
+    run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
+    lose_region(cluster).await?;
+    if loses_bucket {
+        lose_bucket(&run.scratch.bucket())?;
+        run.scratch.replace_bucket();
+        run.repository = run.scratch.repository()?;
+    }
+    Ok(fault_us)
 }
 
 /// Restores a new cluster and starts it. Also returns when the start began.

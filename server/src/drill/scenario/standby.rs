@@ -10,7 +10,7 @@ use crate::drill::workload::connect;
 
 /// Starts the standby, if the scenario has one, and waits until it has its copy.
 pub(super) async fn prepare(run: &mut ScenarioRun<'_>) -> anyhow::Result<Option<Cluster>> {
-    if run.scenario == Scenario::RegionLoss {
+    if matches!(run.scenario, Scenario::RegionLoss | Scenario::AccountLoss) {
         return Ok(None);
     }
     let options = ClusterOptions { nodes: 1, mode: None, ..run.cluster_options("standby") };
