@@ -136,9 +136,8 @@ async fn upload_base(
     progress(0, total);
     let upload = |table: &TableFile| {
         let table = *table;
-        let access = access.clone();
         let fs = Arc::clone(&repository.env().fs);
-        let (advance, uploaded) = (&advance, &uploaded);
+        let (access, advance, uploaded) = (&access, &advance, &uploaded);
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
             let found = access.size(&name).await?;
@@ -147,7 +146,7 @@ async fn upload_base(
             } else {
                 repository.check_present(writer.cluster).await?;
                 let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
-                upload_table(&access, fs, table_path(&source.dir, table.id), &name, &table, found.is_some(), paced)
+                upload_table(access, fs, table_path(&source.dir, table.id), &name, &table, found.is_some(), paced)
                     .await?;
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
             }
