@@ -17,6 +17,7 @@ const LINE_EVERY: Duration = Duration::from_secs(10);
 enum Unit {
     Bytes,
     Records,
+    Names,
 }
 
 impl Unit {
@@ -24,6 +25,7 @@ impl Unit {
         match self {
             Unit::Bytes => size::bytes(n),
             Unit::Records => format!("{n} records"),
+            Unit::Names => format!("{n} names listed"),
         }
     }
 
@@ -33,6 +35,7 @@ impl Unit {
             (Unit::Bytes, false) => "{prefix} {spinner} {bytes} {bytes_per_sec} {msg}",
             (Unit::Records, true) => "{prefix} {bar:30} {pos}/{len} records {per_sec} ETA {eta} {msg}",
             (Unit::Records, false) => "{prefix} {spinner} {pos} records {per_sec} {msg}",
+            (Unit::Names, _) => "{prefix} {spinner} {pos} names listed {msg}",
         }
     }
 }
@@ -56,6 +59,11 @@ impl Progress {
     /// Starts progress in records. `total` is 0 if unknown.
     pub(super) fn records(label: &'static str, total: u64) -> Self {
         Self::new(label, total, Unit::Records)
+    }
+
+    /// Starts progress of a listing.
+    pub(super) fn names(label: &'static str) -> Self {
+        Self::new(label, 0, Unit::Names)
     }
 
     fn new(label: &'static str, total: u64, unit: Unit) -> Self {

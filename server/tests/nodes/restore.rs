@@ -250,3 +250,23 @@ async fn what_was_restored_counts_as_archived_before_the_next_base_backup() {
     new.start();
     assert_eq!(succeed(&["get", "key", "--endpoints", &new.client]).trim(), "new");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_stops_at_a_signal_and_releases_its_pin() {
+    let scratch = Scratch::new();
+    let mut node = started(&scratch, &[]);
+    let noise: String = (1..6_000u64).map(|n| format!("{:x}", n.pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
+    put(&node.client, "large", &noise);
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    node.stop();
+    let pins = || std::fs::read_dir(scratch.join("bucket/pin")).unwrap().count();
+    let (before, bucket, data) = (pins(), scratch.bucket(), scratch.join("restored"));
+    let restore = ["restore", "--repository", &bucket, "--data", data.to_str().unwrap(), "--to-latest"];
+    let slow = Command::new(BINARY).args(restore).args(["--max-rate", "3000"]).stderr(Stdio::piped()).spawn().unwrap();
+    let _ = until("the download", async || scratch.join("restored.restoring").exists(), |exists| *exists).await;
+    assert_eq!(pins(), before + 1);
+    assert!(Command::new("kill").arg(slow.id().to_string()).status().unwrap().success());
+    check_refusal(&slow.wait_with_output().unwrap(), "a signal", 130, &["interrupted", "same command again"]);
+    assert_eq!(pins(), before);
+    succeed(&restore);
+}

@@ -18,12 +18,14 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio_util::sync::CancellationToken;
 
 use super::wait::{Wait, Wanted, archive_end};
 use super::{RateArgs, RepositoryArgs};
 use crate::archive::StoredSettings;
 use crate::cli::Global;
 use crate::cli::data::export::write_put;
+use crate::cli::drill::signals::interruptible;
 use crate::cli::failure::Hint;
 use crate::cli::output::{self, Format};
 use crate::cli::progress::Progress;
@@ -35,6 +37,8 @@ use crate::service::metadata::Portable;
 
 /// An upload that comes this long after its last write is unusual.
 const LATE_UPLOAD_MS: i64 = 60_000;
+/// Time between two updates of the progress of planning. Most plans are ready before the first one.
+const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
 
 /// Restore a data directory from a repository, as of a point in time
 #[derive(Debug, Args)]
@@ -54,7 +58,7 @@ Examples:
 The command prints how to start the restored node. If the old cluster keeps running, use --new-cluster or --prefix.
 
 The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
-interrupted, run the same command again: it continues with the files that it has verified.
+interrupted, run the same command again: it continues with the tables and the log that it has verified.
 
 If the target is after the end of the archive and the cluster may be running, the command waits for it: up to
 40 s for a time, 10 s for an LSN, and 3 s for newer changes with --before.")]
@@ -148,7 +152,25 @@ impl RestoreArgs {
         planned
     }
 
+    /// Plans the restore, and shows progress if that takes long.
     async fn plan(&self, repository: &Repository) -> anyhow::Result<RestorePlan> {
+        let mut progress: Option<Progress> = None;
+        let show = async {
+            loop {
+                tokio::time::sleep(PLANNING_PROGRESS).await;
+                let names = repository.access().await.map_or(0, |access| access.names_listed());
+                progress.get_or_insert_with(|| Progress::names("locate")).update(names, 0, String::new);
+            }
+        };
+        let planned = tokio::select! {
+            planned = Box::pin(self.find_plan(repository)) => planned,
+            never = show => never,
+        };
+        progress.inspect(Progress::clear);
+        planned
+    }
+
+    async fn find_plan(&self, repository: &Repository) -> anyhow::Result<RestorePlan> {
         if let Some(name) = &self.to_restore_point {
             return plan_restore_point(repository, name).await;
         }
@@ -238,30 +260,56 @@ fn clock() -> Instant {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let stop = CancellationToken::new();
+    match interruptible(&stop, Box::pin(restore(global, args, &stop))).await {
+        Some((done @ Ok(_), _) | (done, false)) => done,
+        Some((Err(_), true)) | None => Err(Hint {
+            what: "the restore was interrupted".to_owned(),
+            next: "run the same command again to continue it".to_owned(),
+            exit: Exit::Interrupted,
+        }
+        .into()),
+    }
+}
+
+/// Prints the plan and its predicted time.
+async fn dry_run(format: Format, repository: &Repository, plan: &RestorePlan) -> anyhow::Result<()> {
+    let estimate = plan.estimate(repository).await?;
+    let outcome = RestoreReport {
+        plan,
+        estimated_download_seconds: Some(estimate.seconds),
+        restored: None,
+        time_offset_us: None,
+    };
+    output::print(format, &outcome, || {
+        let time = size::millis((estimate.seconds * 1000.0) as u64);
+        let rate = size::bytes(estimate.download_rate as u64);
+        let latency = estimate.latency.as_millis();
+        format!(
+            "{plan}\n  estimate  about {time} to download, at the {rate}/s and {latency} ms a request that were measured now\n\
+             nothing was restored (dry run)"
+        )
+    })?;
+    Ok(())
+}
+
+async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -> anyhow::Result<Exit> {
     let started = clock();
     let repository = args.rate.limit(args.repository.open()?);
-    let planned = args.plan_when_archived(&repository, global.output).await;
-    if args.to_time.is_some() {
-        warn_about_time(&repository, &planned, args.timeline).await;
-    }
-    let plan = planned?;
+    let planning = async {
+        let planned = args.plan_when_archived(&repository, global.output).await;
+        if args.to_time.is_some() {
+            warn_about_time(&repository, &planned, args.timeline).await;
+        }
+        let plan = planned?;
+        if args.dry_run {
+            dry_run(global.output, &repository, &plan).await?;
+        }
+        anyhow::Ok(plan)
+    };
+    let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
     let exit = if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
     if args.dry_run {
-        let estimate = plan.estimate(&repository).await?;
-        let outcome = RestoreReport {
-            plan: &plan,
-            estimated_download_seconds: Some(estimate.seconds),
-            restored: None,
-            time_offset_us: None,
-        };
-        output::print(global.output, &outcome, || {
-            let time = size::millis((estimate.seconds * 1000.0) as u64);
-            let rate = estimate.download_rate as u64;
-            format!(
-                "{plan}\n  estimate  about {time} to download, at the {}/s that were measured now\nnothing was restored (dry run)",
-                size::bytes(rate)
-            )
-        })?;
         return Ok(exit);
     }
     if global.output == Format::Table {
@@ -276,12 +324,13 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
         progress: show_progress(),
         instant: args.instant,
         read_only: args.read_only,
+        stop: stop.clone(),
         ..RestoreOptions::default()
     };
     let existed = args.data.is_dir();
     let restored = execute(&repository, &plan, &args.data, &options).await?;
     if let Some(prefix) = args.prefix {
-        let keys = print_and_remove(args.data, prefix, existed).await?;
+        let keys = print_and_remove(args.data, prefix, existed, stop.clone()).await?;
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
@@ -348,10 +397,15 @@ fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&
 }
 
 /// Prints the keys with a prefix, and removes the restored data. Returns their number.
-async fn print_and_remove(data: PathBuf, prefix: String, existed: bool) -> anyhow::Result<u64> {
+async fn print_and_remove(
+    data: PathBuf,
+    prefix: String,
+    existed: bool,
+    stop: CancellationToken,
+) -> anyhow::Result<u64> {
     let printing = tokio::task::spawn_blocking(move || {
         let env = Env::real();
-        let printed = print_keys(&env, &data, &prefix);
+        let printed = print_keys(&env, &data, &prefix, &stop);
         if existed {
             mainstay_backup::destination::clear(&*env.fs, &data)?;
         } else {
@@ -363,13 +417,14 @@ async fn print_and_remove(data: PathBuf, prefix: String, existed: bool) -> anyho
 }
 
 /// Prints the keys with a prefix in the format of `mainstay export`. Returns their number.
-fn print_keys(env: &Env, data: &Path, prefix: &str) -> anyhow::Result<u64> {
+fn print_keys(env: &Env, data: &Path, prefix: &str, stop: &CancellationToken) -> anyhow::Result<u64> {
     let store = Store::open_embedded(env.clone(), data, &Options::default())?;
     let now = env.clock.wall();
     let mut out = output::stdout();
     let mut records = 0u64;
     let mut scan = store.view().scan_prefix(Keyspace::USER, prefix.as_bytes(), false);
     while let Some(entry) = scan.next_entry()? {
+        anyhow::ensure!(!stop.is_cancelled(), "interrupted");
         let value = Value::decode(entry.envelope).map_err(mainstay_engine::Error::from)?;
         if value.expiry.is_none_or(|at| at > now) {
             let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;

@@ -4,7 +4,7 @@ pub(super) mod bench;
 mod chaos;
 pub(super) mod demo;
 mod html;
-mod signals;
+pub(super) mod signals;
 mod spinner;
 mod table;
 

@@ -19,7 +19,10 @@ pub(super) async fn signaled(kind: SignalKind) {
 
 /// Runs `work`. A signal cancels `stop`, so that the work can end its fault and delete its keys. A second signal
 /// abandons the work, and `None` is returned. The flag says whether there was a signal.
-pub(super) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<(T, bool)> {
+pub(in crate::cli) async fn interruptible<T>(
+    stop: &CancellationToken,
+    work: impl Future<Output = T>,
+) -> Option<(T, bool)> {
     let any = || async {
         tokio::select! {
             () = signaled(SignalKind::interrupt()) => {}
