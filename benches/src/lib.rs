@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
+/// Variables for a process that uses the test bucket, which accepts any credentials.
+pub const BUCKET_CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
 /// Builds the server in release mode and returns its path, unless `BENCH_BINARY` names another one.
 ///
 /// # Errors
@@ -126,6 +129,7 @@ impl Nodes {
     fn launch(&mut self, binary: &Path, data: &Path, client: &str, args: &[&str]) -> anyhow::Result<()> {
         let mut command = Command::new(binary);
         command.args(["server", "--listen", client, "--data"]).arg(data).args(args);
+        command.envs(BUCKET_CREDENTIALS);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("starting a node")?;
         let out = child.stdout.take().context("no output")?;
         self.children.push(child);

@@ -81,19 +81,27 @@ fn get(contents: &Contents, request: &Request) -> Answer {
     if *is_frozen && request.method == "GET" {
         return Answer::refusal(403, "InvalidObjectState", "The operation is not valid for the object's storage class");
     }
-    let range = request.headers.get("range").and_then(|r| r.strip_prefix("bytes=")?.split_once('-'));
-    let answer = match range.map(|(first, last)| (first.parse().unwrap_or(0), last.parse().unwrap_or(usize::MAX))) {
-        None => Answer::new(200, bytes.clone()),
-        Some((first, _)) if first >= bytes.len() => {
-            return Answer::refusal(416, "InvalidRange", "The requested range is not satisfiable");
-        }
-        Some((first, last)) => {
-            let last = last.min(bytes.len() - 1);
-            let range = format!("bytes {first}-{last}/{}", bytes.len());
-            Answer::new(206, bytes.slice(first..=last)).with("content-range", range)
-        }
-    };
-    answer.with("etag", ETAG).with("last-modified", written.strftime("%a, %d %b %Y %H:%M:%S GMT"))
+    Answer::content(request, bytes, *written)
+}
+
+impl Answer {
+    /// The response to a read of an object, or of a range of it.
+    #[must_use]
+    pub fn content(request: &Request, bytes: &Bytes, written: Timestamp) -> Self {
+        let range = request.headers.get("range").and_then(|r| r.strip_prefix("bytes=")?.split_once('-'));
+        let answer = match range.map(|(first, last)| (first.parse().unwrap_or(0), last.parse().unwrap_or(usize::MAX))) {
+            None => Answer::new(200, bytes.clone()),
+            Some((first, _)) if first >= bytes.len() => {
+                return Answer::refusal(416, "InvalidRange", "The requested range is not satisfiable");
+            }
+            Some((first, last)) => {
+                let last = last.min(bytes.len() - 1);
+                let range = format!("bytes {first}-{last}/{}", bytes.len());
+                Answer::new(206, bytes.slice(first..=last)).with("content-range", range)
+            }
+        };
+        answer.with("etag", ETAG).with("last-modified", written.strftime("%a, %d %b %Y %H:%M:%S GMT"))
+    }
 }
 
 fn delete_many(contents: &mut Contents, behavior: &Behavior, body: &[u8]) -> Answer {

@@ -1,21 +1,23 @@
 //! Measures backups and imports under load, restores beside `cp`, and the first read after an instant restore. The node and the
-//! commands are real processes, and the repository is a directory on the same disk.
+//! commands are real processes, and the repository is a directory on the same disk. [`far`] compares that with a distant bucket.
 //!
-//! `cargo bench -p mainstay-benches --bench recovery -- [--gib N] [--json FILE]`
+//! `cargo bench -p mainstay-benches --bench recovery -- [--gib N] [--objects N] [--only local|far] [--json FILE]`
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
+
+mod far;
 
 use std::io::{Read, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
-use mainstay_benches::{Nodes, binary, figure, most_memory};
+use mainstay_benches::{BUCKET_CREDENTIALS, Nodes, binary, figure, most_memory};
 use mainstay_client::{Client, Write};
 
 const VALUE_BYTES: usize = 1024;
@@ -35,25 +37,39 @@ struct Bench {
 fn main() -> anyhow::Result<()> {
     let mut gib = 5.0;
     let mut json = None;
+    let mut objects = far::DAY;
+    let mut only = None;
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "--gib" => gib = args.next().context("--gib needs a number")?.parse()?,
+            "--objects" => objects = args.next().context("--objects needs a number")?.parse()?,
+            "--only" => {
+                only = Some(args.next().filter(|o| o == "local" || o == "far").context("--only needs local or far")?)
+            }
             "--json" => json = Some(args.next().context("--json needs a file")?.into()),
             // Cargo passes this to every benchmark.
             "--bench" => {}
-            other => anyhow::bail!("unknown argument {other}; use --gib N or --json FILE"),
+            other => anyhow::bail!("unknown argument {other}; use --gib N, --objects N, --only PART or --json FILE"),
         }
     }
     let binary = binary()?;
     let dir = tempfile::tempdir_in(binary.parent().context("no target directory")?)?;
     let url = format!("file://{}", dir.path().join("repository").display());
-    tokio::runtime::Runtime::new()?.block_on(Bench { binary, json, dir, url, gib }.run())
+    let bench = Bench { binary, json, dir, url, gib };
+    let http = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    let runtime = tokio::runtime::Runtime::new()?;
+    if only.as_deref() != Some("far") {
+        runtime.block_on(bench.run(http.clone()))?;
+    }
+    if only.as_deref() != Some("local") {
+        runtime.block_on(bench.far(objects, &http))?;
+    }
+    Ok(())
 }
 
 impl Bench {
-    async fn run(&self) -> anyhow::Result<()> {
-        let http = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    async fn run(&self, http: String) -> anyhow::Result<()> {
         let data = self.dir.path().join("data");
         let args = ["--repository", &self.url, "--http-listen", &http];
         let node = Nodes::alone(&self.binary, &data, &args)?;
@@ -156,33 +172,34 @@ impl Bench {
     fn restore(&self, name: &str, target: &[&str]) -> anyhow::Result<serde_json::Value> {
         let data = self.dir.path().join("restored");
         let start = Instant::now();
-        let (out, memory) = self.restore_to(&data, target)?;
+        let (out, memory) = self.restore_from(&self.url, &data, target)?;
         ensure!(Command::new("sync").status()?.success(), "sync failed");
         self.figure(name, start.elapsed().as_secs_f64(), "s")?;
         self.figure(&format!("{name}-memory"), memory as f64 / f64::from(1 << 20), "MiB")?;
         std::fs::remove_dir_all(data)?;
-        Ok(serde_json::from_slice(&out.stdout)?)
+        Ok(serde_json::from_slice(&out)?)
     }
 
-    fn restore_to(&self, data: &Path, target: &[&str]) -> anyhow::Result<(Output, u64)> {
+    fn restore_from(&self, url: &str, data: &Path, target: &[&str]) -> anyhow::Result<(Vec<u8>, u64)> {
         let mut command = Command::new(&self.binary);
-        command.args(["restore", "-o", "json", "--repository", &self.url, "--data"]).arg(data).args(target);
-        let mut child = command.stdout(Stdio::piped()).spawn()?;
+        command.args(["restore", "-o", "json", "--repository", url, "--data"]).arg(data).args(target);
+        // The plan of a long log does not fit into a pipe.
+        let printed = self.dir.path().join("restore.json");
+        let mut child = command.envs(BUCKET_CREDENTIALS).stdout(std::fs::File::create(&printed)?).spawn()?;
         let mut memory = 0;
         while child.try_wait()?.is_none() {
             memory = memory.max(most_memory(child.id()).unwrap_or_default());
             std::thread::sleep(Duration::from_millis(10));
         }
-        let out = child.wait_with_output()?;
-        ensure!(out.status.success(), "the restore failed");
-        Ok((out, memory))
+        ensure!(child.wait()?.success(), "the restore failed");
+        Ok((std::fs::read(printed)?, memory))
     }
 
     /// Measures the time until the first read when the tables stay in the repository.
     async fn instant(&self) -> anyhow::Result<()> {
         let data = self.dir.path().join("instant");
         let start = Instant::now();
-        self.restore_to(&data, &["--to-latest", "--instant", "--new-cluster"])?;
+        self.restore_from(&self.url, &data, &["--to-latest", "--instant", "--new-cluster"])?;
         let restored = start.elapsed();
         let node = Nodes::alone(&self.binary, &data, &[])?;
         ensure!(Client::connect(&node.endpoints)?.get(key(0)).await?.is_some(), "the first key is missing");
@@ -244,12 +261,22 @@ fn value(seed: u64, len: usize) -> Vec<u8> {
 
 /// Writes `gib` of new values in batches.
 async fn fill(client: &Client, first: u64, gib: f64) -> anyhow::Result<()> {
+    fill_at(client, first, gib, f64::INFINITY).await
+}
+
+/// As [`fill`], with at most `rate` bytes per second.
+async fn fill_at(client: &Client, first: u64, gib: f64, rate: f64) -> anyhow::Result<()> {
     const BATCH: u64 = 200;
+    let start = tokio::time::Instant::now();
     let batches = (gib * f64::from(1 << 30) / (VALUE_BYTES as f64 * BATCH as f64)).ceil() as u64;
     let writers = (0..8).map(|writer| {
         let client = client.clone();
         tokio::spawn(async move {
             for batch in (writer..batches).step_by(8) {
+                let due = start + Duration::from_secs_f64((batch * BATCH) as f64 * VALUE_BYTES as f64 / rate);
+                if due > tokio::time::Instant::now() {
+                    tokio::time::sleep_until(due).await;
+                }
                 let keys = first + batch * BATCH..first + (batch + 1) * BATCH;
                 client.write(keys.fold(Write::new(), |w, i| w.put(key(i), value(i, VALUE_BYTES)))).await?;
             }
