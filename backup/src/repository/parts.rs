@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{join, try_join_all};
+use futures::future::{join_all, try_join_all};
 use mainstay_engine::Env;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
@@ -29,6 +29,8 @@ use crate::error::{Error, Result, StoreKind, redact};
 pub(crate) const PART_BYTES: usize = 5 << 20;
 /// Larger objects are uploaded in parts, which costs two more round trips.
 pub(crate) const SINGLE_PUT_BYTES: usize = 8 << 20;
+/// Number of uploads that the test of a store completes at the same time.
+const RACERS: u8 = 4;
 /// Time after which a test of the store is repeated, if it ended with an error.
 const TEST_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
@@ -71,9 +73,9 @@ impl HttpService for Client {
 /// What a store does with the condition that an upload in parts must not replace an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartsCondition {
-    /// Only one of two uploads with the same name succeeds.
+    /// Only one of several uploads with the same name succeeds.
     Enforced,
-    /// Both succeed.
+    /// More than one succeeds.
     Ignored,
     /// It rejects a request with the condition.
     Rejected,
@@ -226,31 +228,39 @@ impl Access {
         found
     }
 
-    /// Completes two uploads with the same name at once.
+    /// Completes several uploads with the same name at once.
     async fn race_in_parts(&self, name: &ObjectName) -> Result<PartsCondition> {
-        let send = |body: &'static str| async move {
+        let send = |body: u8| async move {
             let mut parts = self.start_parts(name, true).await?;
-            parts.send_all(body.into()).await.map(|()| parts)
+            parts.send_all(vec![body].into()).await.map(|()| parts)
         };
-        let (mut first, mut second) = match join(send("first"), send("second")).await {
-            (Ok(first), Ok(second)) => (first, second),
-            (Ok(mut started), Err(e)) | (Err(e), Ok(mut started)) => {
-                started.abort().await;
-                return Err(e);
+        let (mut racers, mut failed) = (Vec::new(), None);
+        for sent in join_all((0..RACERS).map(send)).await {
+            match sent {
+                Ok(parts) => racers.push(parts),
+                Err(e) => failed = Some(e),
             }
-            (Err(e), Err(_)) => return Err(e),
-        };
-        let (winner, refusal) = match join(first.finish(), second.finish()).await {
-            (Ok(()), Ok(())) => return Ok(PartsCondition::Ignored),
-            (Ok(()), Err(e)) => ("first", e),
-            (Err(e), Ok(())) => ("second", e),
-            (Err(Error::Store { kind: StoreKind::Unsupported, .. }), Err(_)) => return Ok(PartsCondition::Rejected),
-            (Err(e), Err(_)) => return Err(e),
-        };
-        if !matches!(refusal, Error::Store { kind: StoreKind::AlreadyExists, .. }) {
-            return Err(refusal);
         }
-        let is_kept = self.get(name, 16).await? == winner;
+        if let Some(e) = failed {
+            join_all(racers.iter_mut().map(Parts::abort)).await;
+            return Err(e);
+        }
+        let results = join_all(racers.iter_mut().map(Parts::finish)).await;
+        let winners: Vec<u8> =
+            (0..RACERS).zip(&results).filter_map(|(n, result)| result.is_ok().then_some(n)).collect();
+        if winners.len() > 1 {
+            return Ok(PartsCondition::Ignored);
+        }
+        for refusal in results.into_iter().filter_map(Result::err) {
+            match refusal {
+                Error::Store { kind: StoreKind::AlreadyExists, .. } if !winners.is_empty() => {}
+                Error::Store { kind: StoreKind::Unsupported, .. } if winners.is_empty() => {
+                    return Ok(PartsCondition::Rejected);
+                }
+                e => return Err(e),
+            }
+        }
+        let is_kept = self.get(name, 1).await? == winners;
         Ok(if is_kept { PartsCondition::Enforced } else { PartsCondition::Ignored })
     }
 }

@@ -41,6 +41,17 @@ async fn upload(repository: &Repository, content: &[u8], replace: bool) -> Resul
     upload_table(&access, fs, table_path(dir.path(), 1), &name, &table, replace, |_| async {}).await.map(|()| name)
 }
 
+/// This must hold for any server, whether it enforces the condition or not.
+pub(super) async fn a_large_object_is_not_overwritten(repository: &Repository) {
+    let access = repository.access().await.unwrap();
+    let name = ObjectName::Probe(crate::repository::new_ulid(repository.env()));
+    let first = Bytes::from(vec![1; LARGE]);
+    assert!(access.create_large(&name, first.clone()).await.unwrap() == Created::Done);
+    assert!(access.create_large(&name, vec![2; LARGE].into()).await.unwrap() == Created::Exists(first));
+    println!("condition for uploads in parts: {:?}", access.parts_condition().await);
+    access.discard(&name).await;
+}
+
 #[tokio::test]
 async fn a_log_object_in_parts_is_created_once() {
     let bucket = Bucket::start();
@@ -69,7 +80,7 @@ async fn a_store_that_does_not_enforce_the_condition_gets_each_log_object_in_one
         let access = repository.access().await.unwrap();
         assert!(access.create_large(&log_name(), vec![1; LARGE].into()).await.unwrap() == Created::Done);
         assert_eq!((access.parts_condition().await, log_parts(&bucket)), (expected, 0));
-        assert_eq!(bucket.requests().iter().filter(|r| completes(r)).count(), 2, "one test is enough");
+        assert_eq!(bucket.requests().iter().filter(|r| completes(r)).count(), 4, "one test is enough");
         if expected == PartsCondition::Rejected {
             upload(&repository, &vec![1; LARGE], false).await.unwrap();
         }

@@ -160,6 +160,7 @@ async fn an_s3_bucket_can_be_used_as_a_repository() {
     // Without credentials, a machine in a cloud would use those of its role.
     assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
     archive_back_up_and_restore(&Repository::open(&url).unwrap()).await;
+    super::parts::a_large_object_is_not_overwritten(&Repository::open(&url).unwrap()).await;
     let (bucket, rest) = url.trim_start_matches("s3://").split_once('/').unwrap();
     let missing = format!("s3://{bucket}-missing/{rest}");
     let error = Repository::open(&missing).unwrap().prepare_for(CLUSTER).await.unwrap_err().to_string();
