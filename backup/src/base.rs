@@ -137,14 +137,13 @@ async fn upload_base(
     progress(0, total);
     let upload = |table: &TableFile| {
         let table = *table;
-        let access = access.clone();
         let fs = Arc::clone(&repository.env().fs);
-        let (advance, uploaded) = (&advance, &uploaded);
+        let (access, advance, uploaded) = (&access, &advance, &uploaded);
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
             let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
             let path = table_path(&source.dir, table.id);
-            let send = |replace| upload_table(&access, fs, path, &name, &table, replace, paced);
+            let send = |replace| upload_table(access, fs, path, &name, &table, replace, paced);
             if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
             } else {
