@@ -9,12 +9,24 @@ use mainstay_engine::{CommitTs, TimelineId};
 use crate::catalog::{Catalog, wal_object};
 use crate::error::{Error, Result};
 use crate::log_transfer::fetch_header;
+use crate::remembered::Remembered;
+use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::window::utc;
 
 /// If the document of a timeline was written this much later than its own content says, the repository was copied, and the
 /// times of the store are those of the copy.
 pub(crate) const COPIED_AFTER_US: u64 = 3_600_000_000;
+
+/// Returns the timeline that a restore would choose.
+///
+/// # Errors
+/// `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it began; `NoBase` if
+/// there is none; or one of [`Catalog::load`].
+pub async fn current_timeline(repository: &Repository, documents: &Remembered) -> Result<TimelineId> {
+    let catalog = Catalog::load_with(repository, documents).await?;
+    choose_timeline(&repository.access().await?, &catalog, None).await
+}
 
 /// Returns the wanted timeline if it exists, or the newest one.
 ///

@@ -32,7 +32,7 @@ use crate::wal_object::{WalHeader, WriterId};
 use crate::window::Missing;
 pub use compare::compare_log;
 pub(crate) use end::archive_end;
-pub use end::{archived_lsn, last_upload, time_offset};
+pub use end::{archived_lsn, archived_lsn_with, last_upload, time_offset};
 use object::{PendingObject, read_object};
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;

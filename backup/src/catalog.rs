@@ -9,20 +9,21 @@ pub(crate) mod log_listing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream, try_join};
+use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use crate::base::BaseInfo;
 use crate::error::{Error, Result};
+use crate::remembered::Remembered;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, EpochDoc, RepoDoc, TimelineDoc};
 use crate::repository::listing::{Listed, UnknownNames};
 use crate::repository::names::{Listing, ObjectName, WalName};
 use crate::repository::spelling::number;
 use crate::repository::{Repository, read_document};
-use crate::timeline::read_timeline;
+use crate::timeline::read_listed_timeline;
 use crate::window::Missing;
 use log_listing::LogListing;
 
@@ -81,8 +82,18 @@ impl TimelineArchive {
     /// # Errors
     /// An error of the store; `Damaged` if the document of an epoch is invalid.
     pub async fn load(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Self> {
+        Self::load_with(access, cluster, timeline, &Remembered::default()).await
+    }
+
+    /// As [`TimelineArchive::load`], but downloads only new documents.
+    pub(crate) async fn load_with(
+        access: &Access,
+        cluster: ClusterId,
+        timeline: TimelineId,
+        documents: &Remembered,
+    ) -> Result<Self> {
         let (listed, _) = access.list(Listing::EpochsOf(timeline)).await?;
-        let epochs = read_epochs(access, cluster, listed).await?;
+        let epochs = read_epochs(access, cluster, listed, documents).await?;
         Ok(Self { epochs: epochs.into_iter().map(|f| (f.epoch, f)).collect(), ..Self::default() })
     }
 
@@ -168,9 +179,14 @@ impl TimelineArchive {
     }
 }
 
-async fn read_epochs(access: &Access, cluster: ClusterId, listed: Vec<Listed>) -> Result<Vec<EpochDoc>> {
+async fn read_epochs(
+    access: &Access,
+    cluster: ClusterId,
+    listed: Vec<Listed>,
+    documents: &Remembered,
+) -> Result<Vec<EpochDoc>> {
     let read = |l: Listed| async move {
-        let doc: EpochDoc = read_document(access, &l.name).await?;
+        let doc: EpochDoc = documents.read(access, l).await?;
         if doc.cluster != cluster || ObjectName::Epoch(doc.timeline, doc.epoch) != l.name {
             return Err(Error::damaged(l.name, "it belongs to another cluster, timeline or epoch"));
         }
@@ -219,6 +235,11 @@ impl Catalog {
     /// # Errors
     /// `NoRepository`, an error of the store, or `Damaged` if the document of an epoch or a timeline is invalid.
     pub async fn load(repository: &Repository) -> Result<Self> {
+        Self::load_with(repository, &Remembered::default()).await
+    }
+
+    /// As [`Catalog::load`], but downloads only new documents of epochs and timelines.
+    pub(crate) async fn load_with(repository: &Repository, documents: &Remembered) -> Result<Self> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
         let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
@@ -240,13 +261,13 @@ impl Catalog {
         for l in timelines {
             if let ObjectName::Timeline(timeline) = l.name {
                 written.entry(timeline).or_default().began_us = l.written_us;
-                reads.push(read_timeline(&access, repo.cluster, timeline).map_ok(move |doc| (timeline, doc)));
+                reads.push(read_listed_timeline(&access, repo.cluster, l, documents));
             }
         }
         let times: BTreeMap<_, _> = bases.iter().map(|l| (l.name, l.written_us)).collect();
         let (docs, epochs, bases) = try_join!(
-            stream::iter(reads).buffered(PARALLEL_READS).try_collect(),
-            read_epochs(&access, repo.cluster, epochs),
+            stream::iter(reads).buffered(PARALLEL_READS).try_collect::<Vec<_>>(),
+            read_epochs(&access, repo.cluster, epochs, documents),
             read_bases(&access, repo.cluster, bases, &mut problems),
         )?;
         let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
@@ -257,6 +278,7 @@ impl Catalog {
             let last = &mut written.entry(base.timeline).or_default().last_us;
             *last = (*last).max(times.get(&ObjectName::Base(base.id)).copied().unwrap_or_default());
         }
+        let docs = docs.into_iter().flatten().map(|doc| (doc.timeline, doc)).collect();
         Ok(Self { url: repository.url().to_owned(), repo, timelines: docs, archives, bases, written, problems })
     }
 

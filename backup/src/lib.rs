@@ -4,7 +4,7 @@
 //! a restore combines the two. Never archives a record above the commit LSN \[I9\], never overwrites a named object
 //! \[I10\], and never reports a restore as done before it is verified \[I11\].
 
-mod activity;
+pub mod activity;
 pub mod archive;
 pub mod audit;
 pub mod base;
@@ -26,6 +26,7 @@ mod pace;
 pub mod pin;
 pub mod plan;
 pub mod prune;
+mod remembered;
 pub mod remote;
 pub mod repository;
 pub mod restore;
@@ -52,6 +53,7 @@ pub use log_source::LogSource;
 pub use merge::{Merged, Merger};
 pub use pace::Pace;
 pub use plan::{Coverage, LastChange, RestorePlan, Target, coverage, coverage_of, last_change, oldest_moment, plan};
+pub use remembered::Remembered;
 pub use remote::RemoteTables;
 pub use repository::{Key, Repository};
 pub use restore::{RestoreOptions, Restored, execute};

@@ -5,9 +5,11 @@
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 
 use crate::error::{Error, Result};
+use crate::remembered::Remembered;
 use crate::repository::access::Access;
 pub use crate::repository::documents::Cause;
 use crate::repository::documents::{EpochDoc, FORMAT, TimelineDoc};
+use crate::repository::listing::Listed;
 use crate::repository::names::ObjectName;
 use crate::repository::{create_document, read_document};
 use crate::wal_object::WriterId;
@@ -35,6 +37,17 @@ pub(crate) async fn read_timeline(access: &Access, cluster: ClusterId, timeline:
     let name = ObjectName::Timeline(timeline);
     let doc: TimelineDoc = read_document(access, &name).await?;
     check_names(doc, cluster, timeline)
+}
+
+/// As [`read_timeline`], for an object in a listing. Returns `None` if that is not the document of a timeline.
+pub(crate) async fn read_listed_timeline(
+    access: &Access,
+    cluster: ClusterId,
+    listed: Listed,
+    documents: &Remembered,
+) -> Result<Option<TimelineDoc>> {
+    let ObjectName::Timeline(timeline) = listed.name else { return Ok(None) };
+    check_names(documents.read(access, listed).await?, cluster, timeline).map(Some)
 }
 
 fn check_names(doc: TimelineDoc, cluster: ClusterId, timeline: TimelineId) -> Result<TimelineDoc> {

@@ -4,6 +4,7 @@ use mainstay_engine::{ClusterId, Lsn, Position, TimelineId};
 
 use crate::catalog::TimelineArchive;
 use crate::error::{Error, Result};
+use crate::remembered::Remembered;
 use crate::repository::access::Access;
 use crate::repository::documents::BaseDoc;
 use crate::repository::listing::Listed;
@@ -22,8 +23,22 @@ pub async fn archived_lsn(
     timeline: TimelineId,
     known: Lsn,
 ) -> Result<Option<Lsn>> {
+    archived_lsn_with(repository, cluster, timeline, known, &Remembered::default()).await
+}
+
+/// As [`archived_lsn`], for a caller that asks regularly.
+///
+/// # Errors
+/// The same.
+pub async fn archived_lsn_with(
+    repository: &Repository,
+    cluster: ClusterId,
+    timeline: TimelineId,
+    known: Lsn,
+    documents: &Remembered,
+) -> Result<Option<Lsn>> {
     let access = repository.access().await?;
-    let mut archive = TimelineArchive::load(&access, cluster, timeline).await?;
+    let mut archive = TimelineArchive::load_with(&access, cluster, timeline, documents).await?;
     Ok(archive_end(&access, &mut archive, timeline, known).await?.map(|end| end.lsn))
 }
 

@@ -273,7 +273,12 @@ async fn a_standby_continues_after_the_objects_that_it_listed_were_deleted() {
     let mut tail = ArchiveTail::new(world.repository(), CLUSTER, T1);
     assert!(!tail.next(Lsn(3)).await.unwrap().is_empty());
     assert_eq!(deleted_after(&world, async || ()).await, 55);
-    // The standby reports this error and tries again.
-    assert!(tail.next(Lsn(4)).await.unwrap_err().is_not_found());
-    assert!(!tail.next(Lsn(4)).await.unwrap().is_empty());
+    for after in (4..world.history.end().lsn.0).map(Lsn) {
+        // An object may have been downloaded ahead. If not, the standby reports the error and tries again.
+        let records = match tail.next(after).await {
+            Err(e) if e.is_not_found() => tail.next(after).await,
+            other => other,
+        };
+        assert_eq!(Record::decode(&records.unwrap()).unwrap().header.lsn, after.next());
+    }
 }

@@ -9,6 +9,7 @@ mod distance;
 mod encrypting;
 mod engine;
 mod far_store;
+mod following;
 mod formats;
 mod instant;
 mod locked;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::{Repository, archived_lsn};
+use mainstay_backup::archive::archived_lsn_with;
+use mainstay_backup::{Remembered, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
@@ -31,6 +32,7 @@ impl Archive {
         let mut at = self.inner.archived.get();
         let mut pause = Duration::ZERO;
         let mut has_failed = false;
+        let documents = Remembered::default();
         // The slot may be at the end of another repository's archive.
         *self.inner.slot.lock() = Some(store.log().slot("archiver", at));
         loop {
@@ -44,7 +46,7 @@ impl Archive {
                     let identity = store.identity();
                     let listed = async {
                         repository.check_present(identity.cluster).await?;
-                        archived_lsn(repository, identity.cluster, identity.timeline, at).await
+                        archived_lsn_with(repository, identity.cluster, identity.timeline, at, &documents).await
                     };
                     match listed.await {
                         Ok(found) => at = at.max(found.unwrap_or_default()),

@@ -11,8 +11,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::activity::current_timeline;
 use mainstay_backup::archive::{compare_log, last_upload};
-use mainstay_backup::{Error, LogSource, Repository, Target, plan};
+use mainstay_backup::{Error, LogSource, Remembered, Repository};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::core::{Claim, LogEnd};
@@ -132,6 +133,7 @@ struct Comparison {
     checked: Option<(TimelineId, Epoch)>,
     /// By how much the clock of the object store is ahead of that of this machine.
     store_ahead_us: Option<i64>,
+    documents: Remembered,
 }
 
 impl Comparison {
@@ -241,7 +243,7 @@ impl Comparison {
         let relation = match unreadable {
             Some(unreadable) => return Ok(by_names(unreadable)),
             None if timelines.len() == 1 => Relation::Newest,
-            None => match plan(repository, Target::Latest, None).await.map(|plan| plan.timeline) {
+            None => match current_timeline(repository, &self.documents).await {
                 Ok(newest) | Err(Error::NoBase { timeline: newest }) if newest == own.timeline => Relation::Newest,
                 Ok(newer) | Err(Error::NoBase { timeline: newer }) => Relation::Replaced(newer),
                 Err(Error::Ambiguous(which)) => Relation::Disputed(which),

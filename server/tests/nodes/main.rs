@@ -13,6 +13,7 @@ mod archive_lag;
 mod backup_settings;
 mod bad_input;
 mod balancers;
+mod bill;
 mod bounded_loss;
 mod causes;
 mod certificates;
