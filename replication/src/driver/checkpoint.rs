@@ -96,7 +96,9 @@ impl Driver {
         let all_came = Arc::clone(&whole);
         let receive = tokio::task::spawn_blocking(move || {
             let _receiving = receiving;
-            receive(&this, &mut rx, &all_came)
+            let received = receive(&this, &mut rx, &all_came);
+            *this.long_step.lock() = None;
+            received
         });
         let cut = loop {
             match tokio::time::timeout(PART_TIMEOUT, parts.recv()).await {
@@ -238,7 +240,12 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
     let tables = dir.join("tables");
     env.fs.create_dir_all(&tables).map_err(|e| Error::io("create", &tables, e))?;
     let mut open = None;
+    let mut done = 0;
     while let Some(part) = parts.blocking_recv() {
+        if let CheckpointPart::Data(data) = &part {
+            done += data.len() as u64;
+        }
+        *driver.long_step.lock() = Some(super::LongStep::Copying { done, total: total_bytes });
         match part {
             CheckpointPart::Table { id, bytes, blake3 } => {
                 finish_table(open.replace(Incoming::create(env, &tables, id, bytes, blake3)?))?;

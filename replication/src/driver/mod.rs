@@ -47,7 +47,7 @@ pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
 pub use signs::Sign;
 pub use staged_copy::kept_data;
-pub use status::{ClusterView, PeerProgress, RoleName, RoleView};
+pub use status::{ClusterView, LongStep, PeerProgress, RoleName, RoleView};
 pub use transport::{
     Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL, Transport, TransportError, Welcome,
 };
@@ -128,6 +128,7 @@ pub struct Driver {
     failed_copies: AtomicU32,
     /// Held while a copy of the primary's data is being received.
     receiving: Arc<tokio::sync::Mutex<()>>,
+    long_step: Mutex<Option<LongStep>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
     is_open: AtomicBool,
     /// Whether the data is damaged, or the disk too full for writes.
@@ -198,6 +199,7 @@ impl Driver {
             freshness: Mutex::default(),
             failed_copies: AtomicU32::new(0),
             receiving: Arc::default(),
+            long_step: Mutex::default(),
             is_open: AtomicBool::new(false),
             is_unfit: AtomicBool::new(false),
             used_lsn: AtomicU64::new(0),
@@ -225,6 +227,12 @@ impl Driver {
     #[must_use]
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
+    }
+
+    /// What the node is doing to get its data, if anything.
+    #[must_use]
+    pub fn long_step(&self) -> Option<LongStep> {
+        *self.long_step.lock()
     }
 
     /// This node.

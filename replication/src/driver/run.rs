@@ -118,6 +118,7 @@ impl Driver {
 
     /// Gives the node its data: opened, created, or received.
     async fn open_store(self: &Arc<Self>, open: impl FnOnce(&Self) -> Result<Store> + Send + 'static) -> Result<()> {
+        *self.long_step.lock() = Some(super::LongStep::Opening);
         let this = Arc::clone(self);
         let store = blocking(move || {
             {
@@ -150,6 +151,7 @@ impl Driver {
         *self.history.lock() = Some(history);
         self.pass_time_to(&store);
         let _ = self.store.set(store);
+        *self.long_step.lock() = None;
         self.recall_commit();
         self.set_trouble(None);
         self.publish(&self.inner());

@@ -14,6 +14,20 @@ use crate::configuration::Configuration;
 use crate::core::{Role, Times};
 use crate::rule::{MemberKind, NodeId, Rule};
 
+/// Work that takes longer the more data a node has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LongStep {
+    /// The node opens its data and replays its log.
+    Opening,
+    /// The node copies the data of the primary.
+    Copying {
+        /// Bytes that have arrived.
+        done: u64,
+        /// Size of the copy in bytes.
+        total: u64,
+    },
+}
+
 /// What a node is, for clients and `status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleView {

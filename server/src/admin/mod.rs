@@ -2,6 +2,7 @@
 //!
 //! [`Node`] has all parts of a running node that protocols and the console use.
 
+mod activity;
 mod cluster;
 mod losses;
 mod lost;

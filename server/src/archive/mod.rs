@@ -271,8 +271,13 @@ impl Archive {
     ///
     /// # Errors
     /// Those of [`Standby::open`].
-    pub(crate) async fn open_standby(&self, config: &Config, env: &Env) -> anyhow::Result<()> {
-        if let Some(standby) = Standby::open(config, env, self.inner.own.repository.as_ref()).await? {
+    pub(crate) async fn open_standby(
+        &self,
+        config: &Config,
+        env: &Env,
+        step: &watch::Sender<String>,
+    ) -> anyhow::Result<()> {
+        if let Some(standby) = Standby::open(config, env, self.inner.own.repository.as_ref(), step).await? {
             let _ = self.inner.standby.set(standby);
         }
         Ok(())

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mainstay_backup::destination::is_unfinished;
-use mainstay_backup::follow::{ArchiveTail, STANDBY};
+use mainstay_backup::follow::{ArchiveTail, STANDBY, plan_seed};
+use mainstay_backup::restore::Phase;
 use mainstay_backup::{Repository, RestoreOptions, Target, execute, plan};
 use mainstay_engine::fs::{read_file, write_atomic};
-use mainstay_engine::limits::{TIMELINE_LSN_JUMP, first_lsn_of_timeline};
+use mainstay_engine::limits::{TIMELINE_LSN_JUMP, first_lsn_of_timeline, records_between};
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Position, TimelineId};
@@ -26,6 +27,7 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::timelines::PROMOTION_TIMEOUT;
@@ -36,6 +38,15 @@ use crate::service::{Class, Code, Failure, blocking};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum time between two checks while they fail. Such checks need more requests, and may fail for weeks.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// A standby that had everything this recently is not reported as catching up.
+const CURRENT_FOR: Duration = Duration::from_secs(10);
+
+/// Bytes of records after which the standby waits until they are applied.
+const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum time that a promotion waits for the data to be open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,13 +78,25 @@ struct Inner {
 #[derive(Clone, Debug, Default)]
 struct Progress {
     /// The last moment at which the node had everything that was archived.
-    current_at: Option<Duration>,
+    current_at: Option<Instant>,
+    /// The last record that this process has seen in the archive since then.
+    archive_end: Lsn,
+    /// Number of promotions that wait for the rest of the archive.
+    promotions: usize,
     error: Option<String>,
 }
 
 impl Standby {
-    /// Prepares the data directory of a standby. Restores it from the newest base backup if it is empty. Returns `None` for
-    /// an ordinary node, which includes a promoted standby.
+    /// Whether this node is a standby that has no data yet.
+    ///
+    /// # Errors
+    /// The data directory cannot be used.
+    pub(crate) fn needs_seed(config: &Config, env: &Env) -> anyhow::Result<bool> {
+        Ok(config.standby && (is_unfinished(&*env.fs, &config.data) || !directory::has_node(env, &config.data)?))
+    }
+
+    /// Prepares the data directory of a standby. Restores it from the newest base backup if it is empty, and writes what it is
+    /// doing to `step`. Returns `None` for an ordinary node, which includes a promoted standby.
     ///
     /// # Errors
     /// The repository cannot be restored, or the directory belongs to a standby and the node is not started as one.
@@ -81,6 +104,7 @@ impl Standby {
         config: &Config,
         env: &Env,
         repository: Option<&Repository>,
+        step: &watch::Sender<String>,
     ) -> anyhow::Result<Option<Self>> {
         let marker = config.data.join(STANDBY);
         let is_standby = || env.fs.exists(&marker).with_context(|| format!("cannot look for {}", marker.display()));
@@ -95,22 +119,13 @@ impl Standby {
             return Ok(None);
         }
         let repository = repository.context("a standby needs a repository")?.clone();
-        if is_unfinished(&*env.fs, &config.data) || !directory::has_node(env, &config.data)? {
-            let plan = plan(&repository, Target::Latest, config.timeline).await?;
-            let options = RestoreOptions {
-                instant: true,
-                standby: true,
-                engine: config.engine_options(),
-                ..RestoreOptions::default()
-            };
-            let restored = execute(&repository, &plan, &config.data, &options).await?;
-            tracing::info!(lsn = restored.lsn.0, "created a standby");
-        }
+        let archive_end =
+            if Self::needs_seed(config, env)? { seed(config, &repository, step).await? } else { Lsn::ZERO };
         if !is_standby()? {
             return Ok(None);
         }
         let appending = tokio::sync::Mutex::default();
-        let progress = Mutex::default();
+        let progress = Mutex::new(Progress { archive_end, ..Progress::default() });
         let promoted = watch::Sender::new(false);
         let named = config.timeline;
         let inner = Inner {
@@ -158,7 +173,9 @@ impl Standby {
             return;
         }
         let mut tail = self.tail(store);
+        let mut pause = LOOK_INTERVAL;
         while !*self.inner.promoted.borrow() {
+            let before = store.log().last().lsn;
             let followed = {
                 let _appending = self.inner.appending.lock().await;
                 self.catch_up(&mut tail, store).await
@@ -167,8 +184,10 @@ impl Standby {
             if let Some(error) = &error {
                 tracing::debug!(%error, "cannot follow the archive");
             }
+            let is_stuck = error.is_some() && store.log().last().lsn == before;
             self.progress().error = error;
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(if is_stuck { pause } else { LOOK_INTERVAL }).await;
+            pause = if is_stuck { (pause * 2).min(RETRY_PAUSE_MAX) } else { LOOK_INTERVAL };
         }
     }
 
@@ -180,33 +199,76 @@ impl Standby {
 
     /// Appends and applies everything in the archive.
     async fn catch_up(&self, tail: &mut ArchiveTail, store: &Arc<Store>) -> anyhow::Result<()> {
+        let mut unapplied = 0;
         loop {
-            let looked_at = self.inner.env.clock.monotonic();
-            let records = tail.next(store.log().last().lsn).await?;
+            let records = tail.next(store.log().last().lsn).await;
+            {
+                let mut progress = self.progress();
+                progress.archive_end = progress.archive_end.max(tail.listed_end());
+            }
+            let records = records?;
             if records.is_empty() {
-                self.progress().current_at = Some(looked_at);
+                until_applied(store).await?;
+                let mut progress = self.progress();
+                progress.current_at = Some(tail.listed_at());
+                // A new epoch may have cut off records that were listed.
+                progress.archive_end = Lsn::ZERO;
                 return Ok(());
             }
+            unapplied += records.len();
             let to = Arc::clone(store);
             let appended = tokio::task::spawn_blocking(move || {
                 // Everything in the archive is committed [I2].
                 to.append_replicated(&records).inspect(|last| to.set_committed(last.lsn))
             });
-            let last = appended.await?.map_err(|e| match e {
+            appended.await?.map_err(|e| match e {
                 Error::Record(e) => anyhow!(
                     "the archive does not continue the log of this standby ({e}); start it with an empty data directory"
                 ),
                 e => e.into(),
             })?;
-            // Reading ahead of this would only fill the memory.
-            store.applied().reached(last.lsn).await.map_err(|_| anyhow!("the node is stopping"))?;
+            // The rest of this attempt may take long, and the error of the last one no longer applies.
+            self.progress().error = None;
+            if unapplied >= UNAPPLIED_BYTES_MAX {
+                until_applied(store).await?;
+                unapplied = 0;
+            }
         }
+    }
+
+    /// Applies the rest of the archive before a promotion. Relies on nothing that was read from the repository before.
+    async fn finish_following(&self, store: &Arc<Store>) -> Result<(), Failure> {
+        let error = loop {
+            let before = store.log().last().lsn;
+            match self.catch_up(&mut self.tail(store), store).await {
+                Ok(()) if store.log().last().lsn == before => return Ok(()),
+                Ok(()) => {}
+                Err(error) => break error,
+            }
+        };
+        let lacking = records_between(store.log().last().lsn.0, self.progress().archive_end.0);
+        let text = if !is_unreachable(&error) {
+            format!(
+                "this standby was not promoted, because it may lack archived writes: {error}. `mainstay restore --to-latest` \
+                 creates a node that has them"
+            )
+        } else if lacking > 0 {
+            format!(
+                "this standby was not promoted, because it lacks {lacking} archived records and cannot read them: {error}. Try \
+                 again when the repository is back. To give up these records, restart the standby and promote it again"
+            )
+        } else {
+            tracing::warn!(%error, "promoting the standby without the end of the archive");
+            return Ok(());
+        };
+        Err(Failure::new(Code::Refused, Class::NotExecuted, text))
     }
 
     /// Ends following, and starts a new timeline after the last archived record. The process then restarts as an ordinary
     /// node. Returns the epoch that it will lead. As an exercise, the node becomes a cluster of its own.
     ///
-    /// If the repository cannot be reached any more, the promotion goes on with the records that this node has.
+    /// If the repository cannot be reached any more, the promotion goes on with the records that this node has, unless it
+    /// has seen later ones in the archive.
     ///
     /// # Errors
     /// The node has no data yet, the archive has records that it cannot append, or the new timeline cannot be written. The
@@ -220,7 +282,12 @@ impl Standby {
         })?;
         // The promotion must not stop halfway if the client does not wait for its end.
         let this = self.clone();
-        let promoting = tokio::spawn(async move { this.take_over(store, is_exercise).await });
+        let promoting = tokio::spawn(async move {
+            this.progress().promotions += 1;
+            let promoted = this.take_over(store, is_exercise).await;
+            this.progress().promotions -= 1;
+            promoted
+        });
         promoting.await.unwrap_or_else(|e| {
             let text = format!("the promotion ended unexpectedly: {e}; `mainstay status` shows the role of this node");
             Err(Failure::new(Code::Stopped, Class::Indeterminate, text))
@@ -233,17 +300,8 @@ impl Standby {
             // An earlier request has done this, and the process is about to restart.
             return Ok(store.log().last().epoch.next());
         }
-        if self.started_timeline(&store)?.is_none()
-            && let Err(error) = self.catch_up(&mut self.tail(&store), &store).await
-        {
-            if !is_unreachable(&error) {
-                let text = format!(
-                    "this standby was not promoted, because it may lack archived writes: {error}. `mainstay restore \
-                     --to-latest` creates a node that has them"
-                );
-                return Err(Failure::new(Code::Refused, Class::NotExecuted, text));
-            }
-            tracing::warn!(%error, "promoting the standby without the end of the archive");
+        if self.started_timeline(&store)?.is_none() {
+            self.finish_following(&store).await?;
         }
         // An interrupted promotion may have been an exercise.
         let takes_over = !is_exercise && self.started_timeline(&store)?.is_none();
@@ -316,11 +374,24 @@ impl Standby {
         Ok(epoch)
     }
 
+    /// Returns what the standby is doing, or `None` while it keeps up with the archive.
+    pub(crate) fn activity(&self, applied: Lsn) -> Option<String> {
+        let progress = self.progress();
+        if progress.promotions == 0 && progress.current_at.is_some_and(|at| at.elapsed() <= CURRENT_FOR) {
+            return None;
+        }
+        let what = match records_between(applied.0, progress.archive_end.0) {
+            _ if progress.error.is_some() => "cannot follow the archive; `mainstay status` says why".to_owned(),
+            0 => "looking for the end of the archive".to_owned(),
+            left => format!("catching up with the archive: {left} records left"),
+        };
+        Some(if progress.promotions > 0 { format!("{what}; a promotion is waiting") } else { what })
+    }
+
     /// Returns the state for `status`.
     pub(crate) fn status(&self) -> v1::StandbyStatus {
         let progress = self.progress().clone();
-        let now = self.inner.env.clock.monotonic();
-        let lag = progress.current_at.map(|at| u64::try_from(now.saturating_sub(at).as_millis()).unwrap_or(u64::MAX));
+        let lag = progress.current_at.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
         v1::StandbyStatus {
             repository: self.inner.repository.url().to_owned(),
             lag_ms: lag,
@@ -328,6 +399,35 @@ impl Standby {
             can_exercise: true,
         }
     }
+}
+
+/// Restores the newest base backup, without its tables and without the log after it. The standby fetches both while its ports
+/// are open, and keeps what it has fetched if it stops. Returns where the archive ends.
+async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<String>) -> anyhow::Result<Lsn> {
+    step.send_replace("looking for the newest base backup in the repository".to_owned());
+    let whole = plan(repository, Target::Latest, config.timeline).await?;
+    let archive_end = whole.landing_lsn;
+    let plan = plan_seed(repository, whole).await?;
+    step.send_replace("restoring the newest base backup, as soon as no prune is running".to_owned());
+    let step = step.clone();
+    let progress = Arc::new(move |phase: Phase, done: u64, total: u64| {
+        if phase == Phase::Replay {
+            step.send_replace(format!("replaying the log of earlier timelines: {done} of {total} records"));
+        }
+    });
+    let engine = config.engine_options();
+    let options = RestoreOptions { instant: true, standby: true, engine, progress, ..RestoreOptions::default() };
+    let restored = execute(repository, &plan, &config.data, &options).await?;
+    tracing::info!(lsn = restored.lsn.0, "created a standby");
+    Ok(archive_end)
+}
+
+/// Waits until the whole log is applied.
+async fn until_applied(store: &Store) -> anyhow::Result<()> {
+    // After a crash, the log may end with records that are not marked as committed. They came from the archive, too.
+    let last = store.log().last().lsn;
+    store.set_committed(last);
+    store.applied().reached(last).await.map(drop).map_err(|_| anyhow!("the node is stopping"))
 }
 
 /// Whether the repository could not be reached. Any other error shows that this node cannot append what is archived.

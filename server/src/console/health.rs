@@ -18,7 +18,7 @@ pub(super) async fn live() -> &'static str {
     "ok\n"
 }
 
-/// Whether this node can do its part in the cluster. With `?verbose`, lists the checks.
+/// Whether this node can do its part in the cluster. If not, says what it is doing. With `?verbose`, lists the checks.
 pub(super) async fn ready(State(node): State<Node>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let checks = node.checks().await;
     let is_ready = checks.iter().all(|(_, problem)| problem.is_none());
@@ -31,6 +31,9 @@ pub(super) async fn ready(State(node): State<Node>, RawQuery(query): RawQuery) -
             }
             None => {}
         }
+    }
+    if let Some(activity) = node.activity().filter(|_| !is_ready) {
+        text.push_str(&format!("{activity}\n"));
     }
     text.push_str(if is_ready { "ready\n" } else { "not ready\n" });
     (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)

@@ -14,8 +14,11 @@ use mainstay_engine::{Env, Error};
 use mainstay_replication::core::{Promise, Times};
 use mainstay_replication::driver::{ExitReason, give_up_disk, readable_promise};
 use mainstay_replication::rule::MemberKind;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::ports::HttpPort;
+use super::progress::before_ports;
 use crate::config::Config;
 use crate::directory;
 use crate::events;
@@ -57,15 +60,19 @@ pub(super) async fn after(
         return Err(error);
     };
     tracing::warn!("{error:#}. Waiting for a primary to copy the data from");
-    let transport = GrpcTransport::new(config.tls.as_ref().map(Tls::load).transpose()?);
+    let tls = config.tls.as_ref().map(Tls::load).transpose()?;
+    let transport = GrpcTransport::new(tls.clone());
     let identity = identity.ok().flatten();
     let is_own = |s: &Identified| match &promise {
         Some(promise) => s.disks.contains(&promise.disk),
         None => identity == Some(Identity { cluster: s.cluster, timeline: s.timeline }),
     };
-    let found = tokio::select! {
-        found = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own)) => found,
-        () = stop.cancelled() => return Ok(ExitReason::Stopped),
+    let step = watch::Sender::new("the data is damaged; waiting for a primary to copy it from".to_owned());
+    // The node can repair itself without health checks.
+    let http = HttpPort::bind(config).await.unwrap_or_default();
+    let waiting = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own));
+    let Some(found) = before_ports(waiting, step.subscribe(), http.as_ref(), tls, &stop).await else {
+        return Ok(ExitReason::Stopped);
     };
     let Ok(primary) = found else {
         bail!(

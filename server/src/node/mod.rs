@@ -12,6 +12,7 @@ mod lost_writes;
 mod new_cluster;
 mod observer;
 mod ports;
+mod progress;
 mod servers;
 mod signs;
 mod stop;
@@ -31,6 +32,7 @@ use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, give_up_disk};
 use mainstay_replication::policy::Policy;
 use mainstay_replication::rule::{MemberKind, NodeId};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -46,7 +48,7 @@ use crate::protocols::links::follow_links;
 use crate::service::Service;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
-use ports::{Listeners, bind_and_lock};
+use ports::{HttpPort, Listeners, bind_and_lock};
 pub use ports::{PORTS, PortEntry};
 use servers::Servers;
 
@@ -149,8 +151,14 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     let env = Env::real();
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
     let archive = Archive::new(config, tls.clone())?;
-    archive.open_standby(config, &env).await?;
-    let (listeners, _lock) = bind_and_lock(config, &env).await?;
+    let http = if Standby::needs_seed(config, &env)? { HttpPort::bind(config).await? } else { None };
+    let step = watch::Sender::new("starting".to_owned());
+    let opening = archive.open_standby(config, &env, &step);
+    let opened = progress::before_ports(opening, step.subscribe(), http.as_ref(), tls.clone(), &stop).await;
+    if opened.transpose()?.is_none() {
+        return Ok(ExitReason::Stopped);
+    }
+    let (listeners, _lock) = bind_and_lock(config, &env, http).await?;
     events::open(&env, &config.data, config.node_id);
     let (env, _fetching) = archive.open_remote_tables(env, &config.data)?;
     let settings = settings(config, replication_start(config, &listeners, &env, archive.standby().is_some()));
@@ -192,6 +200,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
         ended = data_check.repeat(&archive) => ended,
         ended = addresses.warn_if_unreachable(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
+        never = progress::report(|| activity(&node, &driver)) => match never {},
         () = until_promoted(archive.standby(), how) => Ok(ExitReason::Replaced),
         () = follow_certificate(tls.as_deref()) => Err(anyhow::anyhow!("stopped checking the certificate files")),
     };
@@ -202,13 +211,26 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
         directory::clear(&env, &config.data);
     }
     let outcome = outcome?;
+    close(&driver, how).await?;
+    Ok(outcome)
+}
+
+/// Closes the store after the driver has ended.
+async fn close(driver: &Driver, how: &Ending) -> anyhow::Result<()> {
     if let Some(store) = driver.store().cloned() {
         tokio::task::spawn_blocking(move || store.close()).await??;
     }
     if how.is_last_primary.load(Ordering::Relaxed) {
-        stop::check_left_behind(&driver)?;
+        stop::check_left_behind(driver)?;
     }
-    Ok(outcome)
+    Ok(())
+}
+
+/// Returns what the node is doing, and what keeps it from going on.
+fn activity(node: &Node, driver: &Driver) -> Option<String> {
+    let activity = node.activity()?;
+    let trouble = driver.role().borrow().trouble.clone().filter(|_| node.archive.standby().is_none());
+    Some(trouble.map_or_else(|| activity.clone(), |trouble| format!("{activity} ({trouble})")))
 }
 
 async fn until_stopped<T>(driving: JoinHandle<T>, tasks: impl Iterator<Item = JoinHandle<()>>) {

@@ -1,6 +1,7 @@
 //! The table of a node's ports, and their sockets. A new protocol needs an entry in [`PORTS`], and its setting.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
@@ -11,7 +12,7 @@ use tokio::net::TcpListener;
 use super::servers::Servers;
 use crate::config::{Config, KEYS};
 use crate::directory;
-use crate::net::{Addresses, H2, HTTP1, Listener, Port};
+use crate::net::{Addresses, H2, HTTP1, Listener, Port, Tls};
 
 /// Everything that a node must know about one of its ports.
 #[derive(Debug)]
@@ -30,6 +31,8 @@ pub struct PortEntry {
     /// Returns the work that serves the connections until the node stops.
     pub(super) serve: fn(&Servers, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
 }
+
+const HTTP: &str = "listen.http";
 
 /// All ports. Every node opens the first three.
 pub static PORTS: &[PortEntry] = &[
@@ -53,7 +56,7 @@ pub static PORTS: &[PortEntry] = &[
         serve: Servers::peers,
     },
     PortEntry {
-        setting: "listen.http",
+        setting: HTTP,
         address: |config| config.http_listen,
         fallback: Some(7402),
         scheme: Some("http"),
@@ -99,6 +102,26 @@ impl PortEntry {
     }
 }
 
+/// The HTTP port alone, for health checks before the node can open the others. Clients are refused meanwhile, so they try
+/// another node at once.
+pub(super) struct HttpPort {
+    entry: &'static PortEntry,
+    socket: std::net::TcpListener,
+}
+
+impl HttpPort {
+    pub(super) async fn bind(config: &Config) -> anyhow::Result<Option<Self>> {
+        let Some(entry) = PORTS.iter().find(|entry| entry.setting == HTTP) else { return Ok(None) };
+        let Some(socket) = entry.bind(config).await? else { return Ok(None) };
+        Ok(Some(Self { entry, socket: socket.into_std()? }))
+    }
+
+    /// Accepts connections. The port stays open when the listener is dropped.
+    pub(super) fn listen(&self, tls: Option<Arc<Tls>>) -> std::io::Result<Listener> {
+        Listener::new(self.entry.port, self.socket.try_clone()?, tls, self.entry.connections_max.unwrap_or(1))
+    }
+}
+
 /// The open ports of a node, in the order of [`PORTS`].
 pub(super) struct Listeners {
     pub(super) open: Vec<(&'static PortEntry, SocketAddr, std::net::TcpListener)>,
@@ -128,10 +151,12 @@ impl Listeners {
     }
 }
 
-async fn bind(config: &Config) -> anyhow::Result<Listeners> {
+async fn bind(config: &Config, mut http: Option<HttpPort>) -> anyhow::Result<Listeners> {
     let mut open = Vec::new();
     for entry in PORTS {
-        if let Some(socket) = entry.bind(config).await? {
+        if let Some(HttpPort { socket, .. }) = http.take_if(|_| entry.setting == HTTP) {
+            open.push((entry, socket.local_addr()?, socket));
+        } else if let Some(socket) = entry.bind(config).await? {
             open.push((entry, socket.local_addr()?, socket.into_std()?));
         }
     }
@@ -141,15 +166,19 @@ async fn bind(config: &Config) -> anyhow::Result<Listeners> {
     Ok(Listeners { open, client_addr, peer_addr })
 }
 
-/// Binds the ports and locks the data directory.
-pub(super) async fn bind_and_lock(config: &Config, env: &Env) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
+/// Binds the ports, except `http` if that is open already, and locks the data directory.
+pub(super) async fn bind_and_lock(
+    config: &Config,
+    env: &Env,
+    http: Option<HttpPort>,
+) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
     // Check the directory lock before binding the ports, so that starting a node twice reports "directory in use" and not
     // "address in use". Create the directory only after the ports are bound.
     let mut lock = None;
     if directory::has_node(env, &config.data)? {
         lock = Some(directory::lock(env, &config.data)?);
     }
-    let listeners = bind(config).await?;
+    let listeners = bind(config, http).await?;
     let lock = match lock {
         Some(lock) => lock,
         None => directory::lock(env, &config.data)?,

@@ -1,9 +1,16 @@
-//! Tells systemd that the node is ready, that it is still alive, and that it stops. Without systemd, nothing happens.
+//! Tells systemd what the node is doing, that it is ready, that it is still alive, and that it stops. Without systemd, nothing happens.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
+
+/// Time that each call of [`extend_start`] asks for, in microseconds.
+const EXTENSION_US: u32 = 30_000_000;
+
+/// Whether systemd still waits for the start.
+static IS_STARTING: AtomicBool = AtomicBool::new(true);
 
 fn notify(state: NotifyState<'_>) {
     if let Err(e) = sd_notify::notify(&[state]) {
@@ -11,13 +18,27 @@ fn notify(state: NotifyState<'_>) {
     }
 }
 
+/// Sets the line that `systemctl status` shows.
+pub(super) fn status(text: &str) {
+    notify(NotifyState::Status(&text.replace(char::is_control, " ")));
+}
+
+/// Asks for more time to start. Does nothing after the start, because the request would then also delay the watchdog.
+pub(super) fn extend_start() {
+    if IS_STARTING.load(Ordering::Relaxed) {
+        notify(NotifyState::ExtendTimeoutUsec(EXTENSION_US));
+    }
+}
+
 /// Reports that the node has started.
 pub(super) fn ready() {
+    IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Ready);
 }
 
 /// Reports that the node is about to end.
 pub(super) fn stopping() {
+    IS_STARTING.store(false, Ordering::Relaxed);
     notify(NotifyState::Stopping);
 }
 
