@@ -23,6 +23,7 @@ use crate::catalog::Catalog;
 use crate::error::{Error, Result};
 use crate::history::{bases, history};
 use crate::plan::{Target, plan};
+use crate::remembered::Remembered;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TimelineDoc};
 use crate::repository::names::ObjectName;
@@ -119,6 +120,7 @@ pub struct Copier {
     /// The chosen timeline.
     timeline: TimelineDoc,
     progress: CopyProgress,
+    documents: Remembered,
 }
 
 /// The base backups of a timeline itself, oldest first.
@@ -147,7 +149,15 @@ impl Copier {
         let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
         to.prepare_for(catalog.repo.cluster).await?;
         let target = to.access().await?;
-        let this = Self { from: from.clone(), to: to.clone(), source, target, timeline, progress };
+        let this = Self {
+            from: from.clone(),
+            to: to.clone(),
+            source,
+            target,
+            timeline,
+            progress,
+            documents: Remembered::default(),
+        };
         this.check_distinct().await?;
         let copy = Catalog::load(to).await?;
         let scope = match scope {

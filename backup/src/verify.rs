@@ -11,9 +11,10 @@ use serde::Serialize;
 use ulid::Ulid;
 
 use crate::archive::archived_lsn;
-use crate::catalog::{PARALLEL_READS, TimelineArchive, wal_object};
+use crate::catalog::{PARALLEL_READS, Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::log_transfer::fetch_object;
+use crate::in_flight::TABLES_MAX;
+use crate::log_transfer::fetch_ahead;
 use crate::pin::has_unfinished_prune;
 use crate::repository::access::{Access, Found};
 use crate::repository::documents::{BaseDoc, Document, EpochDoc, GapDoc, TimelineDoc};
@@ -22,10 +23,9 @@ use crate::repository::names::{ContentHash, Listing, ObjectName, WalName};
 use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, read_document};
 use crate::table_copy::{check_size, read_content};
+use crate::wal_object::WalObject;
 use crate::window::Missing;
 
-/// Number of objects that are read at the same time.
-const PARALLEL_OBJECTS: usize = 4;
 /// Maximum number of further listings while the findings change.
 const LOOKS_MAX: usize = 3;
 
@@ -329,18 +329,14 @@ impl Verifier {
     }
 
     async fn read_log(&mut self, objects: Vec<(WalName, u64)>, progress: &(impl Fn(u64) + Send + Sync)) -> Result<()> {
-        let access = self.access.clone();
-        let read = |(name, bytes)| {
-            let access = &access;
-            async move { (name, bytes, fetch_object(access, &name).await.map(|o| o.header)) }
-        };
-        let mut read = stream::iter(objects).map(read).buffered(PARALLEL_OBJECTS);
+        let whole = |&(name, bytes): &(WalName, u64)| Piece { name, bytes, from: name.first, to: name.last };
+        let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
         let mut before = Position::default();
-        while let Some((name, bytes, result)) = read.next().await {
+        while let Some((result, (name, bytes))) = read.next().await {
             self.out.bytes_read += bytes;
             progress(self.out.bytes_read);
             match result {
-                Ok(header) => {
+                Ok((_, WalObject { header, .. })) => {
                     let continues = header.prev_lsn != before.lsn || header.prev_chain == before.chain;
                     if header.cluster != self.cluster {
                         self.report(name, "belongs to another cluster");
@@ -370,7 +366,7 @@ impl Verifier {
                 (c, result)
             }
         };
-        let mut read = stream::iter(all).map(read).buffer_unordered(PARALLEL_OBJECTS);
+        let mut read = stream::iter(all).map(read).buffer_unordered(TABLES_MAX);
         while let Some((c, result)) = read.next().await {
             self.out.bytes_read += c.bytes;
             progress(self.out.bytes_read);

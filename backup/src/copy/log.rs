@@ -55,7 +55,7 @@ impl Copier {
         let timeline = doc.timeline;
         loop {
             let after = self.progress.of(timeline).log.ok_or(Error::NoBase { timeline })?;
-            let mut archive = TimelineArchive::load(&self.source, doc.cluster, timeline).await?;
+            let mut archive = TimelineArchive::load_with(&self.source, doc.cluster, timeline, &self.documents).await?;
             archive.list(&self.source, timeline, after.lsn.next(), Lsn::MAX).await?;
             let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), Lsn::MAX);
             pieces.retain(|piece| missing.first().is_none_or(|gap| piece.to < gap.first));

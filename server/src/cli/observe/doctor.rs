@@ -394,7 +394,7 @@ async fn repository(
                 if parts { "" } else { "; uploads in parts are not exclusive, so the archive uses one connection" };
             Finding::ok(
                 check,
-                format!("it can be read, listed in order and written, and creates are exclusive; {rights}{parts}"),
+                format!("it can be read, listed and written, and creates are exclusive; {rights}{parts}"),
             )
         }
         Ok(Err(e)) => {
