@@ -285,6 +285,17 @@ impl Batch {
         self.ranges
     }
 
+    /// Whether the batch adds data of a client. In a batch with deletes, keys without data outside of [`Keyspace::USER`]
+    /// do not count, because they may describe the deletes.
+    pub(crate) fn adds_data(&self) -> bool {
+        let deletes = self.iter().any(|op| !matches!(op, Op::Put { .. }));
+        self.iter().any(|op| match op {
+            Op::Put { keyspace: Keyspace::SYSTEM, .. } | Op::Delete { .. } | Op::DeleteRange { .. } => false,
+            Op::Put { keyspace: Keyspace::USER, .. } => true,
+            Op::Put { envelope, .. } => !(deletes && Value::decode(envelope).is_ok_and(|value| value.data.is_empty())),
+        })
+    }
+
     /// Decodes and validates a batch.
     ///
     /// # Errors

@@ -1,10 +1,13 @@
 //! Decides who may still use disk space when little is left, so that the store never runs into a full disk by
 //! surprise.
 //!
-//! Work stops in three stages: first compaction, which temporarily needs twice its space; then flushes that no writer
-//! is waiting for; finally new log segments, and with them writes. In the last stage, flushes may use the disk
-//! reserve, because they allow old log to be deleted. Refused work has not started and is tried again later, so
-//! everything resumes by itself when there is space.
+//! Compaction stops first, because it temporarily needs twice its space. Then writes that add data are rejected, while
+//! all memtables can still be flushed, and a log segment and the disk reserve are left. Deletes may use half of that
+//! segment's space. The rest is for the flushes and rewrites that free the space of deleted values.
+//!
+//! Records from a primary are rejected only when there is no space for a log segment or a flush. So a replica whose disk
+//! is as full as the primary's accepts all that the primary has accepted. Refused work has not started and is tried again
+//! later, so everything resumes by itself when there is space.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +20,8 @@ use crate::limits::{Options, SEGMENT_BYTES_MAX};
 
 /// Space that a flush needs in addition to the size of its memtable, for table metadata and the manifest.
 const FLUSH_SLACK_BYTES: u64 = 8 << 10;
+/// A rewrite that frees space leaves this fraction of the reserve to the manifest and other small files.
+const SMALL_FILES_PART: u64 = 16;
 
 /// What is waiting for disk space. Each stage includes the previous ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +33,7 @@ pub enum Room {
     CompactionWaits,
     /// A flush is waiting.
     FlushWaits,
-    /// Writes that need another log segment or memtable are rejected. Reads continue.
+    /// Writes that add data are rejected. Reads continue, and deletes as long as there is space for them.
     WritesRefused,
 }
 
@@ -49,6 +54,7 @@ enum Work {
     Merge = 0,
     Flush = 1,
     Segment = 2,
+    Write = 3,
 }
 
 /// See the module.
@@ -62,10 +68,12 @@ pub(crate) struct Space {
     reserve: u64,
     segment: u64,
     /// For each kind of [`Work`], the space that was missing when it was last refused; 0 if it is not waiting.
-    waits: [AtomicU64; 3],
+    waits: [AtomicU64; 4],
     /// Space reserved for the current flush and for the segment being prepared.
     flushing: AtomicU64,
     making: AtomicU64,
+    /// Size of the outputs of the running merge.
+    merged: AtomicU64,
     refusals: AtomicU64,
 }
 
@@ -76,6 +84,32 @@ pub(crate) struct Granted<'a>(&'a Space);
 impl Drop for Granted<'_> {
     fn drop(&mut self) {
         self.0.flushing.store(0, Ordering::Relaxed);
+    }
+}
+
+/// The space that the outputs of a merge occupy. It is not missing for writes, because it is free again when the merge
+/// ends or is canceled.
+#[derive(Debug)]
+pub(crate) struct Borrowed {
+    space: Arc<Space>,
+    bytes: u64,
+}
+
+impl Borrowed {
+    pub(crate) fn new(space: &Arc<Space>) -> Self {
+        Self { space: Arc::clone(space), bytes: 0 }
+    }
+
+    /// Sets the size of the outputs so far.
+    pub(crate) fn set(&mut self, bytes: u64) {
+        self.space.merged.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Borrowed {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 
@@ -93,6 +127,7 @@ impl Space {
             waits: Default::default(),
             flushing: AtomicU64::new(0),
             making: AtomicU64::new(0),
+            merged: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
         }
     }
@@ -100,7 +135,7 @@ impl Space {
     /// The directory that the work writes to.
     fn place(&self, work: Work) -> &Path {
         match work {
-            Work::Merge | Work::Flush => &self.tables_dir,
+            Work::Merge | Work::Flush | Work::Write => &self.tables_dir,
             Work::Segment => &self.log_dir,
         }
     }
@@ -115,11 +150,12 @@ impl Space {
     }
 
     fn wait(&self, work: Work) -> &AtomicU64 {
-        let [merge, flush, segment] = &self.waits;
+        let [merge, flush, segment, write] = &self.waits;
         match work {
             Work::Merge => merge,
             Work::Flush => flush,
             Work::Segment => segment,
+            Work::Write => write,
         }
     }
 
@@ -155,6 +191,52 @@ impl Space {
         self.free(Work::Merge).saturating_sub(others + self.segment + self.reserve)
     }
 
+    /// Refuses to continue a rewrite that frees space if the bytes it still has to write do not fit. It may use the
+    /// reserve.
+    pub(crate) fn for_rewrite(&self, left: u64) -> Result<()> {
+        let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
+        let needed = left + others + self.small_files_bytes();
+        let free = self.free(Work::Merge);
+        if free >= needed { Ok(()) } else { Err(self.refusal(Work::Merge, needed, free)) }
+    }
+
+    /// Space that stays free for small files, in bytes.
+    fn small_files_bytes(&self) -> u64 {
+        (self.reserve / SMALL_FILES_PART).max(FLUSH_SLACK_BYTES)
+    }
+
+    /// Size of a log segment in bytes.
+    pub(crate) const fn segment_bytes(&self) -> u64 {
+        self.segment
+    }
+
+    /// Returns the space that is free for the tables, and how much writes must leave of it if `unflushed` bytes are not
+    /// in tables yet.
+    pub(crate) fn for_writes(&self, unflushed: u64) -> Shortage {
+        let free = self.free(Work::Write).saturating_add(self.merged.load(Ordering::Relaxed));
+        let kept = FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed) + self.segment + self.reserve;
+        Shortage { free, needed: if planted(Bug::IgnoreReserve) { 0 } else { unflushed + kept } }
+    }
+
+    /// Records whether writes that add data are rejected.
+    pub(crate) fn set_writes_refused(&self, are_refused: bool) {
+        self.wait(Work::Write).store(u64::from(are_refused), Ordering::Relaxed);
+    }
+
+    pub(crate) fn writes_refused(&self) -> bool {
+        self.wait(Work::Write).load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns the error for a write that would leave too little space for the tables.
+    pub(crate) fn write_refusal(&self, Shortage { free, needed }: Shortage) -> Error {
+        self.refusal(Work::Write, needed, free)
+    }
+
+    /// Returns the error for a write that would use the end of the last log segment for which there is space.
+    pub(crate) fn segment_refusal(&self) -> Error {
+        self.refusal(Work::Segment, self.segment + self.reserve, self.free(Work::Segment))
+    }
+
     /// Whether the waiting merge could continue if `bytes` more were free.
     pub(crate) fn merge_waits_for(&self, bytes: u64) -> bool {
         let needed = self.wait(Work::Merge).load(Ordering::Relaxed);
@@ -171,7 +253,8 @@ impl Space {
     pub(crate) fn for_flush(&self, bytes: u64, awaited: bool) -> Result<Granted<'_>> {
         let own = bytes + FLUSH_SLACK_BYTES;
         let making = self.making.load(Ordering::Relaxed);
-        let kept = if awaited || self.segment_refused() { 0 } else { self.segment + self.reserve };
+        let is_urgent = awaited || self.segment_refused() || self.writes_refused();
+        let kept = if is_urgent { 0 } else { self.segment + self.reserve };
         self.ask(Work::Flush, own + making + kept)?;
         self.flushing.store(own, Ordering::Relaxed);
         Ok(Granted(self))
@@ -229,10 +312,10 @@ impl Space {
         }
     }
 
-    /// Returns the statistics. `stuck` means that the maximum number of memtables is waiting.
-    pub(crate) fn stats(&self, stuck: bool) -> SpaceStats {
+    /// Returns what waits. `stuck` means that the maximum number of memtables is waiting.
+    pub(crate) fn room(&self, stuck: bool) -> Room {
         let waits = |work| self.wait(work).load(Ordering::Relaxed) > 0;
-        let room = if waits(Work::Segment) || (waits(Work::Flush) && stuck) {
+        if waits(Work::Write) || waits(Work::Segment) || (waits(Work::Flush) && stuck) {
             Room::WritesRefused
         } else if waits(Work::Flush) {
             Room::FlushWaits
@@ -240,7 +323,12 @@ impl Space {
             Room::CompactionWaits
         } else {
             Room::Enough
-        };
+        }
+    }
+
+    /// Returns the statistics. `stuck` is as for [`Space::room`].
+    pub(crate) fn stats(&self, stuck: bool) -> SpaceStats {
+        let room = self.room(stuck);
         let refusals = self.refusals.load(Ordering::Relaxed);
         let places = [&self.dir, &self.tables_dir, &self.log_dir];
         let free_bytes = places.map(|dir| self.free_at(dir)).into_iter().min().unwrap_or(u64::MAX);
@@ -256,7 +344,7 @@ impl SpaceStats {
             Room::Enough => return None,
             Room::CompactionWaits => "compaction is waiting",
             Room::FlushWaits => "compaction and flushes are waiting",
-            Room::WritesRefused => "writes that need another log segment or memtable are rejected, reads continue",
+            Room::WritesRefused => "writes that add data are rejected, reads and deletes continue",
         };
         let free = crate::error::bytes(self.free_bytes);
         Some(format!("the disk is almost full ({free} free): {what}; free some space, and work resumes by itself"))

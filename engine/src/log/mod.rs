@@ -415,6 +415,12 @@ impl Log {
         lock(&self.shared.prepare).spares.len() as u64 * self.shared.segment_bytes
     }
 
+    /// Unused space in the current segment, in bytes.
+    pub(crate) fn segment_room(&self) -> u64 {
+        let head = lock(&self.shared.head);
+        head.segment.bytes.saturating_sub(head.offset)
+    }
+
     /// Whether the log above the tables has become so long that a flush is due even if the memtables are small. This
     /// happens with many records that contain no entries.
     #[must_use]

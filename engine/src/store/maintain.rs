@@ -32,11 +32,12 @@ impl Store {
     }
 
     /// Deletes all log that nobody needs. Returns the number of files deleted.
-    fn delete_unneeded_log(&self) -> Result<usize> {
+    pub(super) fn delete_unneeded_log(&self) -> Result<usize> {
         Ok(self.log.release(self.tree.flushed().lsn)? + self.log.remove_spares()?)
     }
 
     fn housekeep(&self) -> Result<Progress> {
+        self.measure_headroom(0)?;
         let flushed = self.tree.flushed().lsn;
         let applied = self.tree.applied().lsn;
         if !self.tree.has_frozen() && self.log.log_flush_is_due(flushed, applied) {

@@ -8,10 +8,12 @@ mod cluster_clock;
 #[cfg(feature = "sim")]
 mod decoders;
 mod evidence;
+mod headroom;
 mod identity;
 mod maintain;
 mod pace;
 mod pending;
+mod reclaim;
 mod repair;
 mod room;
 mod scrub;
@@ -93,6 +95,7 @@ pub struct Store {
     wake_apply: Wake,
     pace: pace::Pace,
     space: Arc<Space>,
+    headroom: headroom::Headroom,
     scrub: scrub::Scrub,
     wake_flush: Wake,
     wake_compaction: Wake,
@@ -264,6 +267,7 @@ impl Store {
             wake_apply: Wake::new(),
             pace: pace::Pace::default(),
             space: Arc::new(Space::new(&env.fs, dir, options)),
+            headroom: headroom::Headroom::default(),
             scrub: scrub::Scrub::default(),
             wake_flush: Wake::new(),
             wake_compaction: Wake::new(),

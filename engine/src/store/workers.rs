@@ -142,6 +142,10 @@ impl Compaction {
     }
 
     fn compact_or_settle(&mut self) -> Result<Progress> {
+        // Under steady writes a merge is always due, so this must come first.
+        if self.store.reclaim(false)? == Progress::Worked {
+            return Ok(Progress::Worked);
+        }
         let progress = self.store.compact_step()?;
         if progress != Progress::Idle {
             return Ok(progress);
@@ -153,6 +157,9 @@ impl Compaction {
         }
         if now.saturating_sub(self.idle_since) < IDLE_AFTER {
             return Ok(Progress::Sleep(PAUSE));
+        }
+        if self.store.reclaim(true)? == Progress::Worked {
+            return Ok(Progress::Worked);
         }
         Ok(match self.store.tree.settle_step()? {
             Progress::Idle => Progress::Sleep(PAUSE),

@@ -64,6 +64,21 @@ impl Store {
 
     /// Appends a batch after `last`. The caller holds the `order` lock.
     pub(super) fn append_next(&self, id: WriteId, last: &Position, now: CommitTs, batch: &Batch) -> Result<Position> {
+        self.check_headroom(batch)?;
+        self.append_to_reserve(id, last, now, batch)
+    }
+
+    /// [`Store::append`] for a small record that must be written although the disk is nearly full, because it leads to
+    /// free space. It may use the disk reserve.
+    ///
+    /// # Errors
+    /// As [`Store::append`].
+    pub fn append_urgent(&self, epoch: Epoch, batch: &Batch) -> Result<Position> {
+        let order = self.order_if(Some(epoch), &[])?;
+        self.append_to_reserve(WriteId::default(), &order.last, order.now, batch)
+    }
+
+    fn append_to_reserve(&self, id: WriteId, last: &Position, now: CommitTs, batch: &Batch) -> Result<Position> {
         self.check_room()?;
         let result = id.result(last.epoch, now)?;
         let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
@@ -235,6 +250,7 @@ impl Store {
             self.committed.raise(last.lsn);
             self.apply_up_to(last.lsn)?;
         }
+        self.check_headroom(batch)?;
         // Keep other writers from applying this record between the append and `apply_batch`.
         let applier = self.applier.lock().unwrap_or_else(PoisonError::into_inner);
         let fill = |out: &mut Vec<u8>| batch.encode(out);

@@ -5,8 +5,8 @@
 //! run `flush_step` and `compact_step`. Callers must only add committed records, because nothing can be removed from a
 //! table again \[I2\].
 //!
-//! Lock order: flushing, compacting, manifest, published version. The applier comes before the published version. The
-//! damage list comes last, and its lock is never held during I/O.
+//! Lock order: flushing, sweeping, compacting, manifest, published version. The applier comes before the published version.
+//! The damage list comes last, and its lock is never held during I/O.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -53,6 +53,7 @@ mod view;
 
 pub use changes::{Changes, KeyChange};
 pub use checkpoint::{Checkpoint, PinnedTables, install_manifest};
+pub(crate) use compaction::Swept;
 pub use damage::DamagedTable;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
@@ -65,7 +66,7 @@ pub(crate) use scrub::TableScrub;
 pub use stats::{DroppedStats, HeldStats, LevelStats, TreeStats};
 pub use view::{Entry, Found, Scan, ScanEntry, View};
 
-use compaction::Compacting;
+use compaction::{Compacting, Sweeper};
 use damage::Damage;
 use manifest::{EpochStart, Event, HISTORY, Placed, State};
 use manifest_file::Manifest;
@@ -95,6 +96,7 @@ pub struct Tree {
     manifest: Mutex<Manifest>,
     flushing: Mutex<()>,
     compacting: Mutex<Compacting>,
+    sweeper: Sweeper,
     damaged: Damage,
     counters: Counters,
     pressure: Pressure,
@@ -223,6 +225,7 @@ impl Tree {
         let version =
             open_tables(&env, &tables_dir, &cache, &removal, state, active).map_err(|e| manifest.explain(e))?;
         let applier = Applier { epochs: state.epochs.clone(), timeline: state.timeline };
+        let sweeper = Sweeper::new(state.floor.0);
         let published = Published::new(version, state.flushed);
         let tree = Self {
             env,
@@ -236,6 +239,7 @@ impl Tree {
             manifest: Mutex::new(manifest),
             flushing: Mutex::new(()),
             compacting: Mutex::default(),
+            sweeper,
             damaged: Damage::default(),
             counters: Counters::default(),
             pressure: Pressure::default(),
@@ -340,6 +344,11 @@ impl Tree {
     /// Returns the size in bytes of the next memtable to flush. This is the active one if none is frozen.
     pub(crate) fn next_flush_bytes(&self) -> u64 {
         self.published.with(|v| v.frozen.last().unwrap_or(&v.active).bytes()) as u64
+    }
+
+    /// Returns the size of all memtables in bytes.
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.published.with(|v| v.memtables().map(|m| m.bytes() as u64).sum())
     }
 
     /// Freezes the active memtable if a scan had to skip many hidden entries in a row there. The flush drops them.

@@ -79,6 +79,28 @@ impl Version {
         }
     }
 
+    /// Returns a version without this main table and the tables below it. It has all newer versions of the table's keys.
+    pub(super) fn above(&self, id: u128) -> Self {
+        let mut above = self.clone();
+        let mut is_passed = false;
+        for (n, level) in above.levels.iter_mut().enumerate() {
+            let at = level.iter().position(|t| t.id() == id);
+            if is_passed || at.is_some() {
+                let newer = at.filter(|_| n == 0).and_then(|at| level.get(..at));
+                *level = Arc::new(newer.unwrap_or_default().to_vec());
+                is_passed = true;
+            }
+        }
+        above
+    }
+
+    /// Returns whether a read at `at` finds something newer than the version `lsn` of `key`. What cannot be read does
+    /// not count.
+    pub(super) fn hides(&self, key: &[u8], lsn: Lsn, at: Lsn) -> bool {
+        self.covering(key, at) > lsn
+            || matches!(self.get_counted(key, at, &mut GetCounts::default()), Ok(Some(hit)) if hit.lsn > lsn)
+    }
+
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         std::iter::once(&self.active).chain(&self.frozen)
     }
@@ -91,6 +113,11 @@ impl Version {
     /// Iterates over all tables, including history tables.
     pub(crate) fn all_tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.tables().chain(&self.history)
+    }
+
+    /// Returns the level of a main table.
+    pub(super) fn level_of(&self, id: u128) -> Option<u8> {
+        (0..).zip(&self.levels).find(|(_, tables)| tables.iter().any(|t| t.id() == id)).map(|(level, _)| level)
     }
 
     /// Returns whether this is a history table.

@@ -257,7 +257,7 @@ fn a_node_rejects_records_that_it_could_not_apply() {
     let append = |n: u64| {
         let mut batch = Batch::new();
         batch.put(format!("key-{n}").as_bytes(), &[n as u8; 1000]).unwrap();
-        let position = store.append(Epoch(0), &batch, &[])?;
+        let position = store.append_urgent(Epoch(0), &batch)?;
         store.log().sync_to(position.lsn)?;
         store.set_committed(position.lsn);
         while store.apply_step()? == Progress::Worked {}
@@ -300,15 +300,15 @@ fn a_durable_write_is_visible_even_if_a_flush_lacks_disk_space() {
     }
     while store.log().prepare_step().unwrap() == Progress::Worked {}
     world.fs.set_capacity(world.fs.allocated());
-    let written = store.write(&batch(b"mine"), &[], Durability::Synced).unwrap();
+    let written = store.write(Batch::new().delete(&[0, 0]).unwrap(), &[], Durability::Synced).unwrap();
     assert_eq!(store.view().lsn(), written.position.lsn);
-    assert!(store.view().get(Keyspace::USER, b"mine").unwrap().is_some());
+    assert!(store.view().get(Keyspace::USER, &[0, 0]).unwrap().is_none());
     assert!(store.tree().needs_flush());
     assert!(store.write(&batch(b"more"), &[], Durability::Synced).is_err_and(|e| e.is_kept_back()));
     world.fs.set_capacity(8 << 20);
     world.maintain();
     assert!(!store.tree().needs_flush());
-    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count(), 1201);
+    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count(), 1199);
 }
 
 /// Writers and background threads run into a full disk together. None of them stops for good, the disk itself never
@@ -379,7 +379,9 @@ fn no_flush_is_done_that_cannot_free_log() {
     for n in 0..40_u32 {
         let mut batch = Batch::new();
         batch.put(&n.to_be_bytes(), b"v").unwrap();
-        world.store().write(&batch, &[], Durability::Written).unwrap();
+        let lsn = world.store().append_urgent(Epoch(0), &batch).unwrap().lsn;
+        world.store().log().sync_to(lsn).unwrap();
+        world.store().commit(lsn);
         world.maintain();
     }
     let stats = world.store().stats();
@@ -457,13 +459,16 @@ fn level0(world: &World) -> u64 {
 }
 
 #[test]
-fn spare_segments_are_deleted_only_if_that_helps_the_waiting_merge() {
+fn spare_segments_are_deleted_only_if_their_space_is_needed() {
     let world = deep(12);
     let had = spares(&world);
     assert!(had > 0, "this tests nothing");
+    world.fs.set_capacity(world.fs.allocated() + (512 << 10));
+    world.maintain();
+    assert_eq!((world.room(), spares(&world)), (Room::Enough, had), "gone for nothing");
     world.fs.set_capacity(world.fs.allocated() + (8 << 10));
     world.maintain();
-    assert_eq!((world.room(), spares(&world)), (Room::CompactionWaits, had), "gone for nothing");
+    assert_eq!((world.room(), spares(&world)), (Room::WritesRefused, 0));
 }
 
 #[test]

@@ -23,6 +23,7 @@ mod open_files;
 mod options;
 mod planted;
 mod reads;
+mod reclaim;
 mod repair;
 mod restore;
 mod scrub;

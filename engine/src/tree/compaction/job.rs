@@ -50,13 +50,15 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Creates a job that merges the tables `ids` into `level`, and its parts.
+    /// Creates a job that merges the tables `ids` into `level`, and its parts. With `above`, it also drops the versions
+    /// that those tables hide.
     pub(super) fn new(
         tree: &Tree,
         version: &Version,
         ids: &[u128],
         level: u8,
         floor: (Lsn, CommitTs),
+        above: Option<&Arc<Version>>,
     ) -> (Self, Vec<Subcompaction>) {
         let inputs: Vec<Arc<Table>> = version.all_tables().filter(|t| ids.contains(&t.id())).cloned().collect();
         let max_ts = inputs.iter().map(|t| t.properties().max_ts).max().unwrap_or_default();
@@ -68,7 +70,8 @@ impl Job {
             let kind = if level == HISTORY {
                 Kind::History(floor.0)
             } else {
-                Kind::Main(Rule::new(Arc::clone(&version.ranges), floor, below(version, usize::from(level), ids)))
+                let rule = Rule::new(Arc::clone(&version.ranges), floor, below(version, usize::from(level), ids));
+                Kind::Main(rule.with_above(above.cloned()))
             };
             let outputs = Outputs::new(tree, Origin::Compaction, level, max_ts);
             Subcompaction::new(number, kind, merge(version, ids, &bounds), outputs, !ranges.is_empty())

@@ -6,6 +6,7 @@
 //! - An older version goes into a history table if it was superseded above the history floor. The history table records
 //!   which LSN superseded it, so reads at an older LSN need no delete to hide it.
 //! - An older version that was superseded at or below the floor is dropped, because reads below the floor are rejected.
+//! - The rewrite of a single table also drops the versions that other tables have superseded at or below the floor.
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use crate::fault::{Bug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::EntryRef;
 use crate::tree::range_index::RangeIndex;
+use crate::tree::version::Version;
 use crate::value::Value;
 
 /// What to do with a version.
@@ -56,6 +58,8 @@ pub(crate) struct Rule {
     key: Vec<u8>,
     /// LSN of the previous version of `key`.
     newer: Option<Lsn>,
+    /// The tables above the input, if their newer versions count.
+    above: Option<Arc<Version>>,
 }
 
 impl Rule {
@@ -63,7 +67,12 @@ impl Rule {
     pub(crate) fn new(ranges: Arc<RangeIndex>, floor: (Lsn, CommitTs), below: Vec<KeySpans>) -> Self {
         let below = below.into_iter().map(|spans| (spans, 0)).collect();
         // Keys start with a keyspace byte, so the initial, empty key equals none.
-        Self { ranges, floor, below, key: Vec::new(), newer: None }
+        Self { ranges, floor, below, key: Vec::new(), newer: None, above: None }
+    }
+
+    /// Also drops the versions that `above` hides from all reads at or above the floor.
+    pub(super) fn with_above(self, above: Option<Arc<Version>>) -> Self {
+        Self { above, ..self }
     }
 
     pub(crate) fn judge(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
@@ -83,6 +92,10 @@ impl Rule {
 
     fn newest(&mut self, entry: EntryRef<'_>) -> Result<Fate> {
         let (floor, floor_ts) = self.floor;
+        if entry.lsn < floor && self.above.as_ref().is_some_and(|above| above.hides(entry.key, entry.lsn, floor)) {
+            let is_ranged = self.ranges.first_above(entry.key, entry.lsn).is_some_and(|l| l <= floor);
+            return Ok(Fate::Drop(if is_ranged { Reason::RangeDeleted } else { Reason::Superseded }));
+        }
         let Some(envelope) = entry.value else {
             let useless = self.nothing_below(entry.key) || planted(Bug::DropHidingDeletes);
             return Ok(if useless { Fate::Drop(Reason::Delete) } else { Fate::Keep });

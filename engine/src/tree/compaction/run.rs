@@ -11,6 +11,7 @@ use std::sync::{Arc, MutexGuard};
 use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::{CommitTs, Lsn};
+use crate::space::Borrowed;
 use crate::tree::manifest::{Edit, Placed};
 use crate::tree::manifest::{HISTORY, LAST_LEVEL};
 use crate::tree::version::Version;
@@ -52,6 +53,9 @@ struct Running {
     merged: Vec<Subcompaction>,
     /// Bytes that each part had written after its last step.
     written: Vec<u64>,
+    borrowed: Option<Borrowed>,
+    /// The expected size of the outputs, if the job is the rewrite of a table that frees space.
+    rewrite_bytes: Option<u64>,
 }
 
 /// A part that a thread is working on.
@@ -67,6 +71,12 @@ impl Running {
         self.job.input_bytes().saturating_sub(self.written.iter().sum())
     }
 
+    /// Returns the number of bytes that a rewrite is expected to write, but at least those of the next step.
+    fn rewrite_left(&self) -> Option<u64> {
+        let left = self.rewrite_bytes?.saturating_sub(self.written.iter().sum());
+        Some(left.max((STEP_BYTES * self.written.len()) as u64).min(self.bytes_left()))
+    }
+
     fn is_merged(&self) -> bool {
         self.merged.len() == self.written.len()
     }
@@ -75,6 +85,9 @@ impl Running {
     fn put_back(&mut self, part: Subcompaction, merged: bool) {
         if let Some(written) = self.written.get_mut(part.number) {
             *written = part.outputs.written_bytes();
+        }
+        if let Some(borrowed) = &mut self.borrowed {
+            borrowed.set(self.written.iter().sum());
         }
         if merged {
             self.merged.push(part);
@@ -100,12 +113,13 @@ impl Compacting {
         }
     }
 
-    fn run(&mut self, (job, parts): (Job, Vec<Subcompaction>)) {
+    fn run(&mut self, tree: &Tree, (job, parts): (Job, Vec<Subcompaction>), rewrite_bytes: Option<u64>) {
         self.started += 1;
         self.reserved = false;
         let written = vec![0; parts.len()];
         let waiting = parts.into();
-        self.running = Some(Running { number: self.started, job: Arc::new(job), waiting, merged: Vec::new(), written });
+        let (number, job, borrowed) = (self.started, Arc::new(job), tree.space.get().map(Borrowed::new));
+        self.running = Some(Running { number, job, waiting, merged: Vec::new(), written, borrowed, rewrite_bytes });
     }
 
     /// Returns whether the compaction thread has something to do.
@@ -298,6 +312,34 @@ impl Tree {
         Ok(floor)
     }
 
+    /// Lets compaction drop what no read at or above `floor` can see, and deletes the tables that have nothing else.
+    /// `floor` must be flushed. With `at_once`, reads below it are rejected even if nothing was dropped.
+    pub(super) fn raise_floor(&self, floor: (Lsn, CommitTs), at_once: bool) -> Result<()> {
+        let mut state = lock(&self.compacting);
+        state.floor.1 = state.floor.1.max(floor);
+        let version = self.version();
+        let rules = self.rules(&mut state, &version, false)?;
+        let nothing = (at_once && version.floor < floor).then(|| Plan::Delete(Vec::new()));
+        let plan = choose_useless(&Shape::of(&version), &rules).or(nothing).filter(|_| state.running.is_none());
+        plan.map_or(Ok(()), |plan| self.start(&mut state, &version, plan, rules.floor))
+    }
+
+    /// Starts to rewrite a table in its level, without the versions that no read can see. About `bytes` will be left.
+    /// Does nothing if the table is gone, another job is running, or there is too little disk space.
+    pub(super) fn start_rewrite(&self, id: u128, bytes: u64) -> Result<()> {
+        let mut state = lock(&self.compacting);
+        let version = self.version();
+        let rules = self.rules(&mut state, &version, false)?;
+        let level = version.level_of(id).filter(|_| state.running.is_none() && !rules.avoid.contains(&id));
+        if let Some(level) = level {
+            let above = Arc::new(version.above(id));
+            state.run(self, Job::new(self, &version, &[id], level, rules.floor, Some(&above)), Some(bytes));
+            // A later sweep finds the table again.
+            let _ = self.check_room(&mut state);
+        }
+        Ok(())
+    }
+
     /// Starts a merge, or immediately does what needs no merge.
     fn start(&self, state: &mut Compacting, version: &Version, plan: Plan, floor: (Lsn, CommitTs)) -> Result<()> {
         let found = |id: u128| version.all_tables().find(|t| t.id() == id).cloned();
@@ -329,8 +371,8 @@ impl Tree {
                 }
                 self.counters.moved.fetch_add(1, Ordering::Relaxed);
             }
-            Plan::Merge(ids, level) => state.run(Job::new(self, version, &ids, level, floor)),
-            Plan::MergeHistory(ids) => state.run(Job::new(self, version, &ids, HISTORY, floor)),
+            Plan::Merge(ids, level) => state.run(self, Job::new(self, version, &ids, level, floor, None), None),
+            Plan::MergeHistory(ids) => state.run(self, Job::new(self, version, &ids, HISTORY, floor, None), None),
         }
         Ok(())
     }
@@ -342,7 +384,11 @@ impl Tree {
             // Each part that a thread works on is checked when it is returned. Merged parts need no more space.
             return Ok(());
         }
-        space.for_merge(running.bytes_left()).inspect_err(|_| state.running = None)
+        let room = match running.rewrite_left() {
+            Some(left) => space.for_rewrite(left),
+            None => space.for_merge(running.bytes_left()),
+        };
+        room.inspect_err(|_| state.running = None)
     }
 
     /// Does a step of a part, and finishes the job after its last part. Returns `Idle` if other threads work on all
@@ -381,6 +427,7 @@ impl Tree {
         let mut state = lock(&self.compacting);
         let Some(running) = &mut state.running else { return Ok(Progress::Idle) };
         let Some(mut parts) = running.take_merged() else { return Ok(Progress::Idle) };
+        let borrowed = running.borrowed.take();
         let number = running.number;
         let job = Arc::clone(&running.job);
         drop(state);
@@ -391,6 +438,8 @@ impl Tree {
         }
         state.running = None;
         let done = finished.and_then(|()| self.install_job(&job, &mut parts));
+        // The space is borrowed until the files of the inputs are removed.
+        drop((state, parts, job, borrowed));
         done.or_else(|e| self.note_error(e)).map(|()| Progress::Worked)
     }
 

@@ -1,0 +1,133 @@
+//! Rejects writes early enough that the store can still free space by deletes. `crate::space` describes the stages.
+//!
+//! Internal records count as deletes. Asking the file system takes too long for every write, so each measurement
+//! allows some bytes to be written.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use super::Store;
+use crate::batch::Batch;
+use crate::error::{Result, Shortage};
+use crate::lsn::Lsn;
+
+/// The free space is measured again after writes of this fraction of a log segment.
+const MEASURE_PART: u64 = 16;
+/// Deletes may use this fraction of a log segment after other writes are rejected, on the disk of the tables and in the log.
+const DELETES_PART: u64 = 2;
+/// Deletes of this fraction of a log segment are accepted however full the disk is, because the log has allocated their
+/// space. Another program may have filled the disk.
+const GRACE_PART: u64 = 16;
+/// Approximate size of a record's header, and of an entry in a memtable, without keys and values.
+const OVERHEAD_BYTES: u64 = 64;
+
+/// What may be written until the next measurement.
+#[derive(Debug, Default)]
+pub(super) struct Headroom {
+    allowed_bytes: AtomicU64,
+    /// Size of the last write that added data, if it was rejected.
+    refused_bytes: AtomicU64,
+    /// Size of the deletes since there was last enough space for them.
+    grace_bytes: AtomicU64,
+    /// Some recent LSNs, each with the size of the log up to it. All but the first are not applied yet.
+    marks: Mutex<VecDeque<(Lsn, u64)>>,
+}
+
+impl Store {
+    /// Fails while writes that add data are rejected for lack of disk space. Internal records are still accepted then, so
+    /// call this before writing one that a client could ask for again and again.
+    ///
+    /// # Errors
+    /// `DiskFull`.
+    pub fn check_disk_space(&self) -> Result<()> {
+        if self.space.writes_refused() {
+            return Err(self
+                .space
+                .write_refusal(self.space.for_writes(self.tree.unflushed_bytes() + self.next_bytes())));
+        }
+        Ok(())
+    }
+
+    /// The size of a write that must fit before writes count as accepted.
+    fn next_bytes(&self) -> u64 {
+        self.headroom.refused_bytes.load(Ordering::Relaxed).max(self.space.segment_bytes() / MEASURE_PART)
+    }
+
+    /// Rejects a batch if it would leave too little disk space. The caller holds the `order` lock.
+    ///
+    /// # Errors
+    /// `DiskFull`, and those of the log.
+    pub(super) fn check_headroom(&self, batch: &Batch) -> Result<()> {
+        let bytes = batch.encoded_len() as u64 + (batch.len() as u64 + 1) * OVERHEAD_BYTES;
+        let take = |allowed: u64| allowed.checked_sub(bytes);
+        if self.headroom.allowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+            return Ok(());
+        }
+        let room = self.measure_headroom(bytes)?;
+        let segment = self.space.segment_bytes();
+        let needed = room.needed + bytes;
+        if batch.adds_data() {
+            self.headroom.refused_bytes.store(if room.free < needed { bytes } else { 0 }, Ordering::Relaxed);
+            if room.free < needed {
+                self.space.set_writes_refused(true);
+                return Err(self.space.write_refusal(Shortage { needed, ..room }));
+            }
+            return if self.log_is_ending(bytes) { Err(self.space.segment_refusal()) } else { Ok(()) };
+        }
+        let needed = needed.saturating_sub(segment / DELETES_PART);
+        if room.free >= needed {
+            return Ok(());
+        }
+        let take = |used: u64| Some(used + bytes).filter(|used| *used <= segment / GRACE_PART);
+        let taken = self.headroom.grace_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        taken.map(drop).map_err(|_| self.space.write_refusal(Shortage { needed, ..room }))
+    }
+
+    /// Finds out whether there is space for writes, and how much may be written after `bytes` without asking again.
+    ///
+    /// # Errors
+    /// Those of deleting log that nobody needs.
+    pub(super) fn measure_headroom(&self, bytes: u64) -> Result<Shortage> {
+        let segment = self.space.segment_bytes();
+        let step = segment / MEASURE_PART;
+        let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());
+        let next = self.next_bytes();
+        let mut room = measure();
+        if room.free < room.needed + bytes + next && self.log.remove_spares()? > 0 {
+            room = measure();
+        }
+        self.space.set_writes_refused(room.free < room.needed + next);
+        if room.free >= room.needed {
+            self.headroom.grace_bytes.store(0, Ordering::Relaxed);
+        }
+        let allowed = if self.space.segment_refused() { 0 } else { room.free.saturating_sub(room.needed + bytes) };
+        self.headroom.allowed_bytes.store(allowed.min(step), Ordering::Relaxed);
+        Ok(room)
+    }
+
+    /// Whether a write would use the log that is left for deletes, because there is no space for another segment.
+    fn log_is_ending(&self, bytes: u64) -> bool {
+        self.space.segment_refused()
+            && self.log.segment_room() < bytes + self.space.segment_bytes() / DELETES_PART
+            && self.log.prepare_step().is_err()
+    }
+
+    /// Returns the size of the records that are not applied yet. It may be too high by about `step`.
+    fn unapplied_bytes(&self, step: u64) -> u64 {
+        let mut marks = self.headroom.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        let applied = self.tree.applied().lsn;
+        let (last, bytes) = self.log.last_with_bytes();
+        // The log counts from zero after a truncation.
+        if applied >= last.lsn || marks.back().is_some_and(|(_, before)| *before > bytes) {
+            marks.clear();
+        }
+        if marks.back().is_none_or(|(_, before)| bytes >= before + step) {
+            marks.push_back((last.lsn, bytes));
+        }
+        while marks.get(1).is_some_and(|(lsn, _)| *lsn <= applied) {
+            marks.pop_front();
+        }
+        marks.front().map_or(0, |(_, before)| bytes.saturating_sub(*before))
+    }
+}

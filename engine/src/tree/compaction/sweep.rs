@@ -1,0 +1,303 @@
+//! Frees the space of deleted, overwritten and expired values that no merge would reach.
+//!
+//! Merges are caused by writes, and need space for all their inputs. A *sweep* needs neither. It samples each table to
+//! estimate how much of it is hidden from all reads within the history window, and rewrites the worthwhile tables one by
+//! one, each in its level. The estimate uses the rule of the rewrite, so no table is rewritten twice for the same reason.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::error::Result;
+use crate::lsn::{CommitTs, Lsn};
+use crate::table::Bounds;
+use crate::table::cache::Caching;
+use crate::table::cursor::TableCursor;
+use crate::table::reader::Table;
+use crate::tree::version::Version;
+use crate::tree::{Tree, lock};
+
+use super::job::below;
+use super::rule::{Fate, Rule};
+
+/// Number of blocks that are sampled in each table.
+const SAMPLES: usize = 64;
+/// A flush is worthwhile if it lets a sweep free this fraction of a memtable. Each flush adds a table to level 0, and so
+/// causes merges.
+const FLUSH_PART: u64 = 16;
+/// Minimum time between two sweeps.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// How hard a sweep tries.
+#[derive(Clone, Copy, Debug)]
+struct Effort {
+    /// A table is rewritten if this fraction of it is useless.
+    useless_part: u64,
+    /// The pause before the sweep is this fraction of the history window.
+    window_part: u64,
+    /// The pause is also this many times as long as the last sweep took to sample the tables.
+    pause_factor: u32,
+}
+
+const RELAXED: Effort = Effort { useless_part: 4, window_part: 4, pause_factor: 100 };
+/// The disk is nearly full, or the history is given up.
+const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor: 10 };
+
+/// The result of a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Swept {
+    Nothing,
+    Worked,
+    /// The sweep waits until the memtables are flushed.
+    NeedsFlush,
+    /// An urgent sweep has sampled all tables. The caller should delete the log that nobody needs.
+    NeedsSpace,
+    Finished,
+}
+
+/// The sweeps of a tree.
+#[derive(Debug)]
+pub(in crate::tree) struct Sweeper {
+    sweeping: Mutex<Sweeping>,
+    /// The LSN before which the history is given up, and the last one for which a sweep has finished.
+    to_drop: AtomicU64,
+    dropped: AtomicU64,
+}
+
+impl Sweeper {
+    /// `floor` is the history floor of the tree that is opened.
+    pub(in crate::tree) fn new(floor: Lsn) -> Self {
+        Self { sweeping: Mutex::default(), to_drop: AtomicU64::new(0), dropped: AtomicU64::new(floor.0) }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Sweeping {
+    sweep: Option<Sweep>,
+    /// The last applied record, and the monotonic time when it was first seen.
+    newest: Option<(Lsn, Duration)>,
+    /// What the last sweep has looked at, and how much disk space it has left.
+    last: Option<(Subject, u64)>,
+    /// When the need for a sweep was last checked, and how long the last one took to sample the tables.
+    checked: Option<Duration>,
+    took: Duration,
+}
+
+/// All that the findings of a sweep depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Subject {
+    /// The oldest position that must stay readable. It may not be flushed yet.
+    horizon: (Lsn, CommitTs),
+    /// A checksum of the IDs of all tables on this machine.
+    tables: u128,
+    is_urgent: bool,
+}
+
+#[derive(Debug)]
+struct Sweep {
+    subject: Subject,
+    /// The LSN before which it gives up the history, or zero.
+    drops: Lsn,
+    /// The end of the tables when it began.
+    flushed: Lsn,
+    /// The tables that are not sampled yet.
+    unsampled: Vec<u128>,
+    /// The tables to rewrite, each with its expected size afterwards.
+    worthwhile: Vec<(u64, u128)>,
+    /// Expected number of bytes that this frees.
+    gain: u64,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Sampling,
+    Flushing,
+    Rewriting,
+}
+
+impl Tree {
+    /// See [`Store::drop_history`](crate::store::Store::drop_history).
+    pub(crate) fn drop_history(&self, lsn: Lsn) {
+        self.sweeper.to_drop.fetch_max(lsn.min(self.applied().lsn).0, Ordering::Relaxed);
+    }
+
+    /// See [`Store::dropped_history`](crate::store::Store::dropped_history).
+    pub(crate) fn dropped_history(&self) -> Lsn {
+        Lsn(self.sweeper.dropped.load(Ordering::Relaxed))
+    }
+
+    /// Does a step of a sweep. One begins only if the tree is idle, the disk space is short, or history is given up.
+    /// [`Tree::compact_step`] runs the rewrites that this starts.
+    ///
+    /// # Errors
+    /// As [`Tree::compact_step`].
+    pub(crate) fn sweep_step(&self, is_idle: bool, is_short: bool) -> Result<Swept> {
+        self.stop.check()?;
+        let mut state = lock(&self.sweeper.sweeping);
+        let (applied, now) = (self.applied().lsn, self.env.clock.monotonic());
+        state.newest = state.newest.filter(|(lsn, _)| *lsn == applied).or(Some((applied, now)));
+        if self.merging().0 {
+            return Ok(Swept::Nothing);
+        }
+        let drops = Lsn(self.sweeper.to_drop.load(Ordering::Relaxed));
+        let must_drop = drops > self.dropped_history();
+        match state.sweep.take().filter(|sweep| !must_drop || sweep.drops == drops) {
+            // After an error, a later sweep starts from the beginning.
+            Some(sweep) => self.continue_sweep(&mut state, sweep),
+            None if must_drop => self.begin_sweep(&mut state, drops, true),
+            None if (is_idle || is_short) && self.pause_has_ended(&state, is_short) => {
+                self.begin_sweep(&mut state, Lsn::ZERO, is_short)
+            }
+            None => Ok(Swept::Nothing),
+        }
+    }
+
+    fn pause_has_ended(&self, state: &Sweeping, is_urgent: bool) -> bool {
+        let effort = if is_urgent { URGENT } else { RELAXED };
+        let of_window = Duration::from_micros(self.options.history_window_us / effort.window_part);
+        let pause = of_window.max(state.took.saturating_mul(effort.pause_factor)).max(PAUSE_MIN);
+        state.checked.is_none_or(|at| self.env.clock.monotonic().saturating_sub(at) >= pause)
+    }
+
+    fn begin_sweep(&self, state: &mut Sweeping, drops: Lsn, is_urgent: bool) -> Result<Swept> {
+        state.checked = Some(self.env.clock.monotonic());
+        let horizon = self.horizon(state, drops);
+        let flushed = self.flushed();
+        self.raise_floor(horizon.min((flushed.lsn, flushed.ts)), false)?;
+        let version = self.version();
+        let tables = version.all_tables().filter(|t| t.is_local()).fold(0, |sum, t| sum ^ t.id());
+        let subject = Subject { horizon, tables, is_urgent };
+        // With more space, a rewrite may fit that did not before.
+        let has_more_space = |before: u64| is_urgent && self.free_bytes() > before.saturating_add(self.gain_min());
+        if drops == Lsn::ZERO && state.last.is_some_and(|(last, free)| last == subject && !has_more_space(free)) {
+            return Ok(Swept::Nothing);
+        }
+        // Sampling would download the tables that are not on this machine yet.
+        let is_local = version.all_tables().all(|t| t.is_local());
+        let unsampled = version.tables().filter(|_| is_local).map(|t| t.id()).collect();
+        state.took = Duration::ZERO;
+        let (flushed, worthwhile) = (version.flushed.lsn, Vec::new());
+        state.sweep = Some(Sweep { subject, drops, flushed, unsampled, worthwhile, gain: 0, stage: Stage::Sampling });
+        Ok(Swept::Worked)
+    }
+
+    /// Returns the newest record that is older than the history window, or the record `drops` if that is newer.
+    fn horizon(&self, state: &Sweeping, drops: Lsn) -> (Lsn, CommitTs) {
+        let (applied, version) = (self.applied(), self.version());
+        // No wall clock is involved, so a wrong one cannot shorten the window.
+        let seen = state.newest.filter(|(lsn, _)| *lsn == applied.lsn);
+        let quiet = seen.map(|(_, at)| self.env.clock.monotonic().saturating_sub(at)).unwrap_or_default();
+        let now = applied.ts.0.saturating_add(u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX));
+        let old_enough = CommitTs(now.saturating_sub(self.options.history_window_us).min(applied.ts.0));
+        // Without the timestamps of some tables the horizon stays lower, which is safe.
+        let tables = || version.all_tables().filter(|t| t.is_local());
+        let in_tables = tables().flat_map(|t| [t.lsn_at(old_enough), t.time_at(drops)]).filter_map(|r| r.ok()?);
+        let in_memtables = version.memtables().flat_map(|m| [m.lsn_at(old_enough), m.time_at(drops)]).flatten();
+        in_tables.chain(in_memtables).fold(version.floor, Ord::max)
+    }
+
+    fn continue_sweep(&self, state: &mut Sweeping, mut sweep: Sweep) -> Result<Swept> {
+        let Subject { horizon, is_urgent, .. } = sweep.subject;
+        let is_flushed = horizon.0 <= self.flushed().lsn;
+        let mut swept = Swept::Worked;
+        match sweep.stage {
+            Stage::Sampling => match sweep.unsampled.pop() {
+                Some(id) => {
+                    let began = self.env.clock.monotonic();
+                    self.sample(&mut sweep, id)?;
+                    state.took += self.env.clock.monotonic().saturating_sub(began);
+                }
+                None if is_flushed || self.is_worth_a_flush(&sweep) => sweep.stage = Stage::Flushing,
+                None => return Ok(self.end_sweep(state, &sweep)),
+            },
+            Stage::Flushing if !is_flushed => swept = Swept::NeedsFlush,
+            Stage::Flushing => {
+                self.raise_floor(horizon, sweep.drops > Lsn::ZERO)?;
+                // The flush has added tables.
+                let version = self.version();
+                let new = version.tables().filter(|t| t.properties().max_lsn > sweep.flushed && t.is_local());
+                sweep.unsampled = new.map(|t| t.id()).collect();
+                sweep.stage = Stage::Rewriting;
+                swept = if is_urgent { Swept::NeedsSpace } else { Swept::Worked };
+            }
+            Stage::Rewriting => {
+                if let Some(id) = sweep.unsampled.pop() {
+                    self.sample(&mut sweep, id)?;
+                } else {
+                    // The smallest first: it frees the space that the next one needs.
+                    sweep.worthwhile.sort_unstable_by(|a, b| b.cmp(a));
+                    let Some((bytes, id)) = sweep.worthwhile.pop() else { return Ok(self.end_sweep(state, &sweep)) };
+                    self.start_rewrite(id, bytes)?;
+                }
+            }
+        }
+        state.sweep = Some(sweep);
+        Ok(swept)
+    }
+
+    fn is_worth_a_flush(&self, sweep: &Sweep) -> bool {
+        // Memtables count toward the space that writes must leave, and may be full of deleted values.
+        let unflushed = if sweep.subject.is_urgent { self.unflushed_bytes() } else { 0 };
+        sweep.drops > Lsn::ZERO || sweep.gain.max(unflushed) >= self.gain_min()
+    }
+
+    const fn gain_min(&self) -> u64 {
+        self.options.memtable_bytes as u64 / FLUSH_PART
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.env.fs.free_bytes(&self.tables_dir).unwrap_or_default()
+    }
+
+    fn end_sweep(&self, state: &mut Sweeping, sweep: &Sweep) -> Swept {
+        state.last = Some((sweep.subject, self.free_bytes()));
+        self.sweeper.dropped.fetch_max(sweep.drops.0, Ordering::Relaxed);
+        Swept::Finished
+    }
+
+    /// Notes a table if it is worth a rewrite.
+    fn sample(&self, sweep: &mut Sweep, id: u128) -> Result<()> {
+        let version = self.version();
+        let table = version.tables().find(|t| t.id() == id).filter(|_| !self.damaged.ids().contains(&id));
+        let Some(table) = table else { return Ok(()) };
+        let effort = if sweep.subject.is_urgent { URGENT } else { RELAXED };
+        match self.useless_bytes(&version, table, sweep.subject.horizon) {
+            Ok(useless) if useless > 0 && useless >= table.bytes() / effort.useless_part => {
+                sweep.worthwhile.push((table.bytes().saturating_sub(useless), id));
+                sweep.gain += useless;
+                Ok(())
+            }
+            Ok(_) => Ok(()),
+            Err(e) => self.note_error(e),
+        }
+    }
+
+    /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.
+    fn useless_bytes(&self, version: &Version, table: &Arc<Table>, floor: (Lsn, CommitTs)) -> Result<u64> {
+        let properties = table.properties();
+        if properties.entries == 0 || properties.min_lsn > floor.0 {
+            return Ok(0);
+        }
+        let level = usize::from(version.level_of(table.id()).unwrap_or_default());
+        let rule = Rule::new(Arc::clone(&version.ranges), floor, below(version, level, &[table.id()]));
+        let mut rule = rule.with_above(Some(Arc::new(version.above(table.id()))));
+        let (mut all, mut useless) = (0_u64, 0_u64);
+        let mut start = Vec::new();
+        for (end, _) in table.sample_keys(SAMPLES)? {
+            // A zero byte makes the next higher key. The rule must not see a key twice.
+            let end = [end.as_slice(), &[0]].concat();
+            let bounds = Bounds::new(std::mem::replace(&mut start, end.clone()), end);
+            let mut cursor = TableCursor::new(Arc::clone(table), bounds, false, Caching::Bypass);
+            let enough = all + self.options.block_bytes as u64;
+            while all < enough && cursor.advance()? {
+                let Some(entry) = cursor.entry() else { break };
+                let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
+                all += bytes;
+                useless += if matches!(rule.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
+            }
+        }
+        let share = u128::from(table.bytes()) * u128::from(useless) / u128::from(all.max(1));
+        Ok(u64::try_from(share).unwrap_or_default())
+    }
+}
