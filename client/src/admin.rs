@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use mainstay_proto::v1::{
     BoundedModeChange, ChangeClusterRequest, CopyFrom, CorrectTimeRequest, CorrectTimeResponse, CreateBackupProgress,
-    CreateBackupRequest, ListDamageRequest, ListDamageResponse, ListLostWritesRequest, LostWrites, MaxLag, ModeChange,
-    PromoteRequest, PromoteResponse, RepairTableRequest, RepairTableResponse, RepairTableStart, ScrubProgress,
-    ScrubRequest, StatusRequest, StatusResponse, SwitchOverRequest, TurnOffBackupsRequest, WaitArchivedRequest,
-    change_cluster_request, repair_table_request,
+    CreateBackupRequest, DropHistoryRequest, ListDamageRequest, ListDamageResponse, ListLostWritesRequest, LostWrites,
+    MaxLag, ModeChange, PromoteRequest, PromoteResponse, RepairTableRequest, RepairTableResponse, RepairTableStart,
+    ScrubProgress, ScrubRequest, StatusRequest, StatusResponse, SwitchOverRequest, TurnOffBackupsRequest,
+    WaitArchivedRequest, change_cluster_request, repair_table_request,
 };
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -188,6 +188,16 @@ impl Client {
     pub async fn correct_time(&self, dry_run: bool) -> Result<CorrectTimeResponse> {
         let call = |a: Attempt| async move { a.admin().correct_time(a.request(CorrectTimeRequest { dry_run })).await };
         Ok(self.at_primary(Kind::Change, call).await?.into_inner())
+    }
+
+    /// Makes all nodes give up the old versions of keys, to free their disk space. Returns the oldest LSN that stays readable.
+    /// A node has finished when `dropped_history_lsn` in its status has reached it.
+    ///
+    /// # Errors
+    /// The cluster has no primary, or the primary runs a release before 0.4.0.
+    pub async fn drop_history(&self) -> Result<u64> {
+        let call = |a: Attempt| async move { a.admin().drop_history(a.request(DropHistoryRequest {})).await };
+        Ok(self.at_primary(Kind::Change, call).await?.into_inner().lsn)
     }
 
     /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.

@@ -128,7 +128,7 @@ codes! {
         "it may have been done: read the key back (`mainstay get --settled`), or look at `mainstay cluster members`, before you try again";
     /// The disk is full.
     DiskFull: "DISK_FULL", RESOURCE_EXHAUSTED, 507, Failed,
-        "free some space on the disk of the data directory; the node then continues by itself";
+        "free some space on the disk of the data directory, or delete keys and run `mainstay cluster drop-history`; the node then continues by itself";
     /// The store has stopped after an error.
     Stopped: "STOPPED", INTERNAL, 500, Failed, "look in the node's log for the cause, then restart it";
     /// The log no longer contains the requested records.

@@ -35,6 +35,7 @@ const APPENDS: [&str; 12] = [
     "service/read/acknowledged.rs",
     // The node's own records. No client waits for them, and nothing may hold them back: they free space, or keep the archive going.
     "service/expiry.rs",
+    "service/drop_history.rs",
     "links/upkeep.rs",
     "admin/losses.rs",
     "admin/time.rs",

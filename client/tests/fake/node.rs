@@ -333,6 +333,13 @@ impl Admin for FakeApi {
         Err(Status::unimplemented(""))
     }
 
+    async fn drop_history(
+        &self,
+        _: Request<v1::DropHistoryRequest>,
+    ) -> Result<Response<v1::DropHistoryResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn turn_off_backups(
         &self,
         _: Request<v1::TurnOffBackupsRequest>,

@@ -2998,6 +2998,9 @@ pub struct StatusResponse {
     /// On a primary: how the time of the cluster relates to the clocks of its machines.
     #[prost(message, optional, tag = "36")]
     pub time: ::core::option::Option<ClusterTime>,
+    /// The node has finished every DropHistory up to this LSN. Absent if it has no data, or its release lacks that call.
+    #[prost(uint64, optional, tag = "200")]
+    pub dropped_history_lsn: ::core::option::Option<u64>,
     /// In mode sync, the minimum number of copies of an acknowledged write.
     #[prost(uint32, tag = "37")]
     pub min_in_sync: u32,
@@ -3031,6 +3034,14 @@ pub struct CorrectTimeResponse {
     /// The count has ended at its limit, so there may be more.
     #[prost(bool, tag = "3")]
     pub more: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropHistoryRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropHistoryResponse {
+    /// The oldest LSN that stays readable.
+    #[prost(uint64, tag = "1")]
+    pub lsn: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TurnOffBackupsRequest {}
@@ -3772,6 +3783,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mainstay.v1.Admin", "CorrectTime"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes all nodes give up the old versions of keys, to free their disk space. Returns when the request is committed.
+        /// A node has finished when `dropped_history_lsn` in its status has reached the LSN of the response.
+        pub async fn drop_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DropHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DropHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/DropHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "DropHistory"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
         pub async fn turn_off_backups(
             &mut self,
@@ -4043,6 +4080,15 @@ pub mod admin_server {
             request: tonic::Request<super::CorrectTimeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CorrectTimeResponse>,
+            tonic::Status,
+        >;
+        /// Makes all nodes give up the old versions of keys, to free their disk space. Returns when the request is committed.
+        /// A node has finished when `dropped_history_lsn` in its status has reached the LSN of the response.
+        async fn drop_history(
+            &self,
+            request: tonic::Request<super::DropHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DropHistoryResponse>,
             tonic::Status,
         >;
         /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
@@ -4419,6 +4465,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CorrectTimeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/DropHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct DropHistorySvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::DropHistoryRequest>
+                    for DropHistorySvc<T> {
+                        type Response = super::DropHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DropHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::drop_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DropHistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -145,6 +145,8 @@ kinds! {
     TimeAgrees "time_agrees" Info,
     /// An operator corrects the time of the cluster.
     TimeCorrected "time_corrected" Info,
+    /// The node gives up old versions of keys, as an operator requested.
+    HistoryDropped "history_dropped" Info,
     /// Another cluster continues the same data.
     OtherCluster "other_cluster" Error,
     /// No other cluster continues the same data any more.

@@ -239,6 +239,7 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &Cancell
         tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),
         tokio::spawn(events::store(end.clone())),
         tokio::spawn(service.clone().delete_expired_keys(end.clone())),
+        tokio::spawn(service.clone().drop_history_on_request(end.clone())),
         tokio::spawn(archive.clone().run(Arc::clone(driver), service.clone(), end.clone())),
     ]
 }

@@ -184,7 +184,8 @@ impl Observer {
         self.disk_steps = self.disk_steps.max(steps).min(rearmed);
         match self.refuses_writes.update(disk.refuses_writes, now, Duration::ZERO) {
             Some(true) => {
-                let text = "this node rejects writes, because its disk is full; free some space";
+                let text = "this node rejects writes, because its disk is full; free some space, or delete keys and run \
+                            `mainstay cluster drop-history`";
                 out.push((Kind::WritesRefused, text.to_owned()));
             }
             Some(false) => out.push((Kind::WritesAccepted, "this node accepts writes again".to_owned())),

@@ -28,8 +28,14 @@ pub struct ClusterHeader {
 
 /// Whether a call is only executed if it names the right cluster. Operators choose a node by its address for the others.
 fn is_bound(path: &str) -> bool {
-    let bound =
-        ["/mainstay.v1.Kv/", "/mainstay.v1.Users/", "/mainstay.v1.Links/", "/mainstay.v1.Admin/ChangeCluster", "/v1/"];
+    let bound = [
+        "/mainstay.v1.Kv/",
+        "/mainstay.v1.Users/",
+        "/mainstay.v1.Links/",
+        "/mainstay.v1.Admin/ChangeCluster",
+        "/mainstay.v1.Admin/DropHistory",
+        "/v1/",
+    ];
     bound.iter().any(|prefix| path.starts_with(prefix))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! It relies on the replication driver to know whether this node is the primary.
 
+mod drop_history;
 mod expiry;
 mod failure;
 mod history;

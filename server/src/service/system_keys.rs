@@ -15,6 +15,8 @@ pub enum SystemKey {
     Expiry = b'e',
     /// What the last failovers in mode `async` have lost.
     FailoverLosses = b'f',
+    /// The request to give up the history before this key's version.
+    DropHistory = b'h',
     /// An invitation to link another cluster.
     Invitation = b'i',
     /// A key that is deleted with its lease.

@@ -9,12 +9,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use crate::support::{
     BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, read_jsonl, refused, skip, skip_unless_set, succeed,
     until,
 };
 use mainstay_client::{Client, ErrorClass, Write};
+use mainstay_engine::rng::{Rng, SeededRng};
 use serde_json::Value;
 
 /// Small segments are created quickly and fit on a small disk.
@@ -306,7 +308,7 @@ async fn a_full_disk_rejects_writes_until_there_is_space() {
         assert!(taken.len() < 100, "the disk never filled up");
     };
     let (key, out) = refused;
-    let says = ["disk full while writing", node.data.to_str().unwrap(), "next: free some space"];
+    let says = ["disk full while writing", node.data.to_str().unwrap(), "next: free some space", "drop-history"];
     check_refusal(&out, "a write to a full disk", 1, &says);
     // The rejected write must not exist, and all acknowledged writes must.
     let missing = mainstay(&["get", &key, "--endpoints", &node.client]);
@@ -326,6 +328,50 @@ async fn a_full_disk_rejects_writes_until_there_is_space() {
     assert_eq!(get(&node, &key), value);
     until("status to be content", ask, |s| trouble(s).is_empty()).await;
     node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletes_free_the_full_disks_of_a_cluster() {
+    let scratch = Scratch::new();
+    let sizes = ["--set", "storage.memtable_bytes=4MiB", "--set", "storage.disk_reserve=8MiB"];
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[&SMALL[..], &sizes].concat());
+    for node in &mut cluster.nodes {
+        let Some(under) = own_disk(&node.data, "90m") else { return };
+        node.under = under;
+    }
+    cluster.start();
+    cluster.whole().await;
+    let (client, all) = (cluster.client(), cluster.endpoint_list());
+    let lease = client.lease(Duration::from_secs(600)).await.unwrap();
+    client.write(Write::new().put("kept", "1").put_leased("leased", "1", &lease)).await.unwrap();
+    let impatient = Client::builder().endpoints(cluster.endpoints()).timeout(Duration::from_secs(3)).connect().unwrap();
+    // Random bytes cannot be compressed.
+    let random = SeededRng::new(1);
+    let value: Vec<u8> = (0..1 << 17).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let mut count = 0;
+    while !impatient.put(format!("junk/{count}"), value.clone()).await.is_err_and(|e| e.code() == "DISK_FULL") {
+        count += 1;
+        assert!(count < 100, "the disks never filled up");
+    }
+    let full = cluster.primary().await.commit_lsn.to_string();
+    client.revoke(lease).await.unwrap();
+    client.delete("junk/0").await.unwrap();
+    succeed(&["delete", "--prefix", "junk/", "--yes", "--endpoints", &all]);
+    let old = ["get", "junk/1", "--at", &full, "--endpoints", &all];
+    assert!(mainstay(&old).status.success());
+    let unconfirmed = mainstay(&["cluster", "drop-history", "--endpoints", &all]);
+    check_refusal(&unconfirmed, "a drop without confirmation", 2, &["`undo`", "--yes"]);
+
+    let report = json(&["cluster", "drop-history", "--yes", "--endpoints", &all], &[0]);
+    let is_freed =
+        |node: &Value| node["freed_bytes"].as_u64() > Some(8 << 20) && node["table_bytes"].as_u64() < Some(1 << 20);
+    assert_eq!(report["nodes"].as_array().unwrap().iter().filter(|node| is_freed(node)).count(), 3, "{report}");
+    let gone = mainstay(&old);
+    assert!(!gone.status.success() && String::from_utf8_lossy(&gone.stderr).contains("history"), "{gone:?}");
+    for n in 0..8 {
+        client.put(format!("new/{n}"), value.clone()).await.unwrap();
+    }
+    assert!(client.get("kept").await.unwrap().is_some() && client.get("leased").await.unwrap().is_none());
 }
 
 /// The server must also check the limits, because other clients may not.

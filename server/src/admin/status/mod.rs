@@ -195,6 +195,7 @@ fn set_position(store: &Store, out: &mut v1::StatusResponse) {
     out.durable_lsn = store.durable().get().0;
     out.commit_lsn = store.committed().get().0;
     out.applied_lsn = store.applied().get().0;
+    out.dropped_history_lsn = Some(store.dropped_history().0);
 }
 
 fn storage(store: &Store) -> v1::StorageStatus {

@@ -2,6 +2,7 @@
 //! whether a change is safe. Recovery from a failure does not need these commands.
 
 mod correct_time;
+mod drop_history;
 mod lost_writes;
 mod prefer_zones;
 mod votes;
@@ -59,6 +60,8 @@ Examples:
     Promote(PromoteArgs),
     /// Correct the time of the cluster if it differs from the clocks of its machines
     CorrectTime(correct_time::CorrectTimeArgs),
+    /// Free the disk space of deleted and overwritten values now; `undo` can no longer bring them back
+    DropHistory(drop_history::DropHistoryArgs),
     /// List or export writes that a failover lost
     LostWrites(LostWritesArgs),
     /// No longer needed: a node with damaged data copies it from the others by itself
@@ -220,6 +223,7 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
         ClusterCommand::PreferZones(args) => prefer_zones::run(global, args).await,
         ClusterCommand::Promote(args) => promote(global, args).await,
         ClusterCommand::CorrectTime(args) => correct_time::run(global, args).await,
+        ClusterCommand::DropHistory(args) => drop_history::run(global, args).await,
         ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
         ClusterCommand::Reseed(args) => {
             output::eprint(format!(

@@ -1,6 +1,7 @@
 //! Decides which revisions clients may read.
 //!
 //! `Compact` only stores a revision. The history window removes old versions, so `undo` still works after a compaction.
+//! Only `Defragment` on a nearly full disk gives them up earlier.
 
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;

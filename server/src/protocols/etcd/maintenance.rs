@@ -67,7 +67,10 @@ impl Maintenance for Etcd {
     }
 
     async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
-        // The store frees disk space by itself.
+        // The store frees disk space by itself. Many operators call this regularly, which must not cost them `undo`.
+        if let Some(revision) = self.compact_revision()? {
+            self.service().drop_history_if_full(revision).await;
+        }
         Ok(Response::new(DefragmentResponse { header: self.header_now() }))
     }
 

@@ -97,6 +97,14 @@ impl Admin for AdminApi {
         Ok(Response::new(self.0.correct_time(request.dry_run).await.map_err(status)?))
     }
 
+    async fn drop_history(
+        &self,
+        _: Request<v1::DropHistoryRequest>,
+    ) -> Result<Response<v1::DropHistoryResponse>, Status> {
+        let lsn = self.0.service.drop_history().await.map_err(status)?;
+        Ok(Response::new(v1::DropHistoryResponse { lsn: lsn.0 }))
+    }
+
     async fn turn_off_backups(
         &self,
         _: Request<v1::TurnOffBackupsRequest>,

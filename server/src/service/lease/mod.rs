@@ -99,7 +99,12 @@ impl Service {
             return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
         }
         let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
-            Ok(stored::grant(newest.view(), batch, id, ttl)?.then_some(Lease { id, ttl }))
+            let is_new = stored::grant(newest.view(), batch, id, ttl)?;
+            if is_new {
+                // On a full disk, new leases must not use up the space for deletes.
+                store.check_disk_space()?;
+            }
+            Ok(is_new.then_some(Lease { id, ttl }))
         };
         let granted = self.transact(Demand::control(), grant).await;
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
