@@ -71,6 +71,8 @@ impl Store {
             self.headroom.refused_bytes.store(if room.free < needed { bytes } else { 0 }, Ordering::Relaxed);
             if room.free < needed {
                 self.space.set_writes_refused(true);
+                // A flush may release log.
+                self.wake_flush.wake();
                 return Err(self.space.write_refusal(Shortage { needed, ..room }));
             }
             return if self.log_is_ending(bytes) { Err(self.space.segment_refusal()) } else { Ok(()) };

@@ -38,6 +38,9 @@ impl Store {
 
     fn housekeep(&self) -> Result<Progress> {
         self.measure_headroom(0)?;
+        if self.space.writes_refused() {
+            self.freeze_to_release_log();
+        }
         let flushed = self.tree.flushed().lsn;
         let applied = self.tree.applied().lsn;
         if !self.tree.has_frozen() && self.log.log_flush_is_due(flushed, applied) {

@@ -52,14 +52,15 @@ impl Store {
         self.space.flush_waits() || self.tree.flush_file().waits()
     }
 
-    /// After the log was refused a new segment: whether a flush would release log and fits into the disk reserve.
+    /// After a new segment or a write was refused: whether a flush would release log and fits into the disk reserve.
     /// Freezes the active memtable if none is waiting.
     pub(super) fn freeze_to_release_log(&self) -> bool {
         let flushed = self.tree.flushed().lsn;
         let held = self.log.slots().iter().any(|s| !s.lost && s.at <= flushed);
         // The newest segment is never released, so a flush that would release only this one does not help.
         let goes = self.log.would_release(self.tree.applied().lsn);
-        if held || !goes || !self.space.segment_refused() || !self.space.reserve_holds(self.tree.next_flush_bytes()) {
+        let is_short = self.space.segment_refused() || self.space.writes_refused();
+        if held || !goes || !is_short || !self.space.reserve_holds(self.tree.next_flush_bytes()) {
             return false;
         }
         if !self.tree.has_frozen() {

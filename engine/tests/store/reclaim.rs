@@ -236,6 +236,25 @@ fn deletes_free_a_full_disk_after_the_history_window_or_on_request() {
     }
 }
 
+/// The log may have allocated a third segment just before the first one became unnecessary.
+#[test]
+fn writes_are_not_rejected_for_log_that_a_flush_would_release() {
+    for capacity in (420..620).step_by(20) {
+        let mut world = World::new(capacity);
+        world.fs.set_capacity(capacity << 10);
+        for n in 0.. {
+            if world.put(key(n), 4000, None).is_err() {
+                world.maintain();
+                if world.put(key(n), 4000, None).is_err() {
+                    break;
+                }
+            }
+        }
+        let segments = world.fs.files().into_iter().filter(|f| f.parent().is_some_and(|dir| dir.ends_with("log")));
+        assert!(segments.count() <= 2, "{capacity} KiB: {:?}", world.fs.files());
+    }
+}
+
 #[test]
 fn deletes_leave_the_space_that_it_takes_to_free_their_values() {
     let mut world = World::new(1);
