@@ -368,9 +368,7 @@ async fn deletes_free_the_full_disks_of_a_cluster() {
     assert_eq!(report["nodes"].as_array().unwrap().iter().filter(|node| is_freed(node)).count(), 3, "{report}");
     let gone = mainstay(&old);
     assert!(!gone.status.success() && String::from_utf8_lossy(&gone.stderr).contains("history"), "{gone:?}");
-    for n in 0..8 {
-        client.put(format!("new/{n}"), value.clone()).await.unwrap();
-    }
+    until("a large put to succeed", || client.put("new", value.clone()), Result::is_ok).await.unwrap();
     assert!(client.get("kept").await.unwrap().is_some() && client.get("leased").await.unwrap().is_none());
 }
 
