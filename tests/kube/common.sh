@@ -77,11 +77,11 @@ eventually() {
 
 # free_ports N: prints ports below those that the system gives to outgoing connections.
 free_ports() {
-  python3 - "$1" <<'END'
+  python3 - "$1" "${FIRST_PORT:-21000}" <<'END'
 import random, socket, sys
 ports = set()
 while len(ports) < int(sys.argv[1]):
-    port = random.randrange(21000, 22000)
+    port = int(sys.argv[2]) + random.randrange(1000)
     with socket.socket() as s:
         try:
             s.bind(("127.0.0.1", port))

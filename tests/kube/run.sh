@@ -8,8 +8,13 @@
 source "$(dirname "$0")/common.sh"
 need kube-apiserver kube-controller-manager
 if [ $# = 0 ]; then
-  for scenario in one three kill restore; do "$0" $scenario; done
-  exit
+  # They wait half of the time, so two run at once, each with ports of its own.
+  (export FIRST_PORT=22000; "$0" one && "$0" restore) >"$dir/others.log" 2>&1 &
+  others=$! status=0
+  { "$0" three && "$0" kill; } || status=1
+  wait "$others" || status=1
+  cat "$dir/others.log"
+  exit $status
 fi
 
 check() { python3 -B "$here/checks.py" "$@"; }
