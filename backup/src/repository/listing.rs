@@ -147,7 +147,8 @@ impl Access {
     /// Returns at most [`LIST_PAGE`] of them, and the names that are unknown. The epoch must be listed in order.
     pub(crate) async fn list_log_onward(&self, epoch: &EpochDoc, from: Lsn) -> Result<(Vec<Listed>, UnknownNames)> {
         let before = WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev());
-        self.list_until(Listing::Log(epoch.timeline), Some(before), true, |_| Some(true), |_| true).await
+        self.list_until(Listing::Log(epoch.timeline), Some(ObjectName::Wal(before)), true, |_| Some(true), |_| true)
+            .await
     }
 
     /// Whether the log objects of an epoch are listed in order of their last records. Otherwise, every listing reads all
