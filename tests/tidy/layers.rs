@@ -27,7 +27,7 @@ const SERVER: [&str; 19] = [
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 12] = [
+const APPENDS: [&str; 13] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
     "links/copy.rs",
