@@ -69,6 +69,8 @@ pub struct Auditor {
     documents: Documents,
     /// Position of the newest base backup that was seen.
     base_lsn: Lsn,
+    /// The last record that has ever counted as restorable. The end of a copy goes back while it is repaired.
+    reached: Lsn,
     /// Records that are lost. They become a gap when a base backup is beyond them.
     lost: Vec<Missing>,
 }
@@ -89,7 +91,15 @@ impl Auditor {
     /// Creates an auditor. It can write documents again only if an earlier run has seen them.
     #[must_use]
     pub fn new(repository: Repository, writer: WriterId, log: Option<Arc<dyn RecordSource>>) -> Self {
-        Self { repository, writer, log, documents: Documents::default(), base_lsn: Lsn::ZERO, lost: Vec::new() }
+        Self {
+            repository,
+            writer,
+            log,
+            documents: Documents::default(),
+            base_lsn: Lsn::ZERO,
+            reached: Lsn::ZERO,
+            lost: Vec::new(),
+        }
     }
 
     /// Checks that everything up to `archived` can be restored, and repairs what it can. Reads all of the `suspects` that are needed.
@@ -98,7 +108,8 @@ impl Auditor {
     /// `NewerEpoch`, `RepositoryGone` or an error of the store. The state of the repository is unknown then.
     pub async fn run(&mut self, archived: Lsn, suspects: &[ObjectName]) -> Result<Audit> {
         let mut audit = Audit::default();
-        audit.damage = match self.check(archived, suspects, &mut audit.repaired).await {
+        self.reached = self.reached.max(archived);
+        audit.damage = match self.check(self.reached, suspects, &mut audit.repaired).await {
             Ok(damage) => damage,
             Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
                 let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
@@ -135,17 +146,20 @@ impl Auditor {
         let (mut pieces, missing) = catalog.archive(timeline).cover(timeline, from, archived);
         let mut lost = Vec::new();
         for range in missing {
-            if self.write_again(&access, range).await? {
-                repaired.push(format!("the log of LSN {}-{}", range.first, range.last));
-            } else {
-                lost.push(range);
+            match self.write_again(&access, range).await {
+                Ok(true) => repaired.push(format!("the log of LSN {}-{}", range.first, range.last)),
+                Ok(false) => lost.push(range),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot archive lost records again");
+                    lost.push(range);
+                }
             }
         }
         self.lost.clone_from(&lost);
         if let Some(damage) = self.check_tables(&access, &base, suspects).await? {
             return Ok(Some(damage));
         }
-        let hole = lost.first().map(|m| (m.first, format!("the archive has lost LSN {}-{}", m.first, m.last)));
+        let hole = lost.first().map(|m| (m.first, format!("it has lost LSN {}-{}", m.first, m.last)));
         pieces.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
         let Some((first, what)) = self.check_log(&access, &pieces, suspects).await?.or(hole) else { return Ok(None) };
         // The object before may be unreadable, too. Only the base backup is known to be good then.

@@ -10,6 +10,7 @@ mod log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
@@ -18,7 +19,7 @@ use serde::Serialize;
 
 use crate::activity::choose_timeline;
 use crate::archive::archive_end;
-use crate::audit::record_gap;
+use crate::audit::{Auditor, record_gap};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result};
 use crate::history::{bases, history};
@@ -26,7 +27,7 @@ use crate::plan::{Target, plan};
 use crate::remembered::Remembered;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TimelineDoc};
-use crate::repository::names::ObjectName;
+use crate::repository::names::{Listing, ObjectName};
 use crate::repository::{Repository, create_document, new_ulid};
 use crate::verify::AcceptedGap;
 use crate::wal_object::WriterId;
@@ -58,6 +59,8 @@ pub struct Copied {
 
 /// Number of gaps that [`Copied`] lists.
 const GAPS_MAX: usize = 100;
+/// Minimum time between two checks whether another cluster writes to the copy.
+const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the copy has of a timeline.
 #[derive(Clone, Debug, Default)]
@@ -121,6 +124,9 @@ pub struct Copier {
     timeline: TimelineDoc,
     progress: CopyProgress,
     documents: Remembered,
+    /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
+    known: BTreeSet<TimelineId>,
+    known_at: Mutex<Duration>,
 }
 
 /// The base backups of a timeline itself, oldest first.
@@ -147,19 +153,20 @@ impl Copier {
         let source = from.access().await?;
         let chosen = choose_timeline(&source, &catalog, timeline).await?;
         let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
+        if is_inside(from, to) || is_inside(to, from) {
+            return Err(Error::NoCopy {
+                url: to.url().to_owned(),
+                what: "one repository is inside the other".to_owned(),
+            });
+        }
         to.prepare_for(catalog.repo.cluster).await?;
         let target = to.access().await?;
-        let this = Self {
-            from: from.clone(),
-            to: to.clone(),
-            source,
-            target,
-            timeline,
-            progress,
-            documents: Remembered::default(),
-        };
-        this.check_distinct().await?;
+        check_distinct(from, to).await?;
+        let known_at = Mutex::new(to.env().clock.monotonic());
         let copy = Catalog::load(to).await?;
+        let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
+        let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
+        let this = Self { from, to, source, target, timeline, progress, documents, known, known_at };
         let scope = match scope {
             Scope::Continue if copy.bases.is_empty() => Scope::Latest,
             scope => scope,
@@ -168,7 +175,7 @@ impl Copier {
         let newest = copy.timelines.values().max_by_key(|doc| doc.created_us);
         if let Some(newest) = newest.filter(|doc| doc.timeline != chosen && doc.created_us > this.timeline.created_us) {
             let what = format!("it has timeline {}, which is newer than timeline {chosen}", newest.timeline);
-            return Err(Error::NoCopy { url: to.url().to_owned(), what });
+            return Err(Error::NoCopy { url: this.to.url().to_owned(), what });
         }
         let since = newest.map_or(0, |doc| doc.created_us);
         let is_wanted =
@@ -197,10 +204,10 @@ impl Copier {
         self.timeline.timeline
     }
 
-    /// Copies the log up to the end of the archive. If the source no longer has what follows the copy, continues from a base backup.
+    /// Copies the log up to the end of the archive. If what follows the copy is missing or unusable, continues from a base backup.
     ///
     /// # Errors
-    /// `Gap` if there is no such base backup yet; `Diverged`, `NewerData`, `Damaged`, `RepositoryGone`, or an error of a store.
+    /// `Gap` or `Uncopied` if there is no such base backup yet; `Diverged`, `NewerData`, `NoCopy`, `RepositoryGone`, or an error of a store.
     pub async fn copy_log(&self) -> Result<()> {
         self.log_of(&self.timeline).await
     }
@@ -208,7 +215,7 @@ impl Copier {
     /// Copies the base backups that are newer than those of the copy, and the restore points.
     ///
     /// # Errors
-    /// `Damaged`, `RepositoryGone`, or an error of a store.
+    /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
     pub async fn copy_bases(&self) -> Result<()> {
         self.bases_of(&self.timeline).await
     }
@@ -224,18 +231,41 @@ impl Copier {
         self.continue_from(&self.timeline, &newest).await
     }
 
-    /// Fails if both URLs name the same place.
-    async fn check_distinct(&self) -> Result<()> {
-        let name = ObjectName::Probe(new_ulid(self.to.env()));
-        self.target.create(&name, Bytes::from_static(b"copy")).await?;
-        let seen = self.source.size(&name).await;
-        self.target.discard(&name).await;
-        match seen? {
-            None => Ok(()),
-            Some(_) => {
-                Err(Error::NoCopy { url: self.to.url().to_owned(), what: "it is the repository itself".to_owned() })
+    /// Makes sure that the copy can restore all that it is taken to have, because an earlier run may have left less.
+    ///
+    /// # Errors
+    /// `Uncopied` if it cannot, even after [`Copier::start_over`]; or those of that call.
+    pub async fn check(&self) -> Result<()> {
+        let mut auditor = Auditor::new(self.to.clone(), writer(&self.timeline, Epoch(u64::MAX)), None);
+        let end = self.progress.end(self.timeline()).unwrap_or_default().lsn;
+        let mut damage = auditor.run(end, &[]).await?.damage;
+        if damage.as_ref().is_some_and(|damage| damage.needs_base) {
+            self.start_over().await?;
+            self.copy_log().await?;
+            damage = auditor.run(end, &[]).await?.damage;
+        }
+        damage.map_or(Ok(()), |damage| {
+            Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
+        })
+    }
+
+    /// Fails if the copy has disappeared, or if a cluster that was restored from it has begun to write there.
+    async fn check_target(&self) -> Result<()> {
+        self.to.check_present(self.timeline.cluster).await?;
+        let now = self.to.env().clock.monotonic();
+        if now < *self.known_at.lock() + TIMELINES_INTERVAL {
+            return Ok(());
+        }
+        for listed in self.target.list(Listing::Timelines).await?.0 {
+            if let ObjectName::Timeline(other) = listed.name
+                && !self.known.contains(&other)
+            {
+                let what = format!("another cluster has begun timeline {other} there");
+                return Err(Error::NoCopy { url: self.to.url().to_owned(), what });
             }
         }
+        *self.known_at.lock() = now;
+        Ok(())
     }
 
     /// Finds out where the copy of a timeline continues. Copies a base backup if it has no start.
@@ -291,7 +321,7 @@ impl Copier {
 
     /// Creates the document of a timeline. From then on, a restore from the copy chooses that timeline.
     async fn state_timeline(&self, doc: &TimelineDoc) -> Result<()> {
-        self.to.check_present(doc.cluster).await?;
+        self.check_target().await?;
         let name = ObjectName::Timeline(doc.timeline);
         match create_document(&self.target, &name, doc).await? {
             Some(other) if (other.parent, other.fork_lsn) != (doc.parent, doc.fork_lsn) => {
@@ -300,6 +330,23 @@ impl Copier {
             _ => Ok(()),
         }
     }
+}
+
+fn is_inside(outer: &Repository, inner: &Repository) -> bool {
+    let options = |repository: &Repository| repository.address().split_once('?').map(|(_, options)| options.to_owned());
+    let rest = inner.url().strip_prefix(outer.url().trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.starts_with('/') && rest.len() > 1) && options(outer) == options(inner)
+}
+
+/// Fails if both URLs name the same place.
+async fn check_distinct(from: &Repository, to: &Repository) -> Result<()> {
+    let (source, target) = (from.access().await?, to.access().await?);
+    let name = ObjectName::Probe(new_ulid(to.env()));
+    target.create(&name, Bytes::from_static(b"copy")).await?;
+    let seen = source.size(&name).await;
+    target.discard(&name).await;
+    let what = "it is the repository itself; choose another URL, or give the nodes --copy-to none".to_owned();
+    seen?.map_or(Ok(()), |_| Err(Error::NoCopy { url: to.url().to_owned(), what }))
 }
 
 /// The writer of the objects in a copy. No node has the ID zero.

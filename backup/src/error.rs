@@ -288,7 +288,7 @@ pub enum Error {
     /// The credentials do not allow deleting.
     #[error(
         "these credentials may not delete objects in {0}; to delete old backups, run `mainstay backup prune` with others, and \
-         remove backup.keep from the nodes"
+         remove its retention policy from the nodes"
     )]
     CannotDelete(String),
     /// A table or a manifest is unusable, and the store does not allow overwriting it.
@@ -302,6 +302,14 @@ pub enum Error {
         what: &'static str,
         /// What helps.
         next: &'static str,
+    },
+    /// Something in the source of a copy is unusable, or the copy itself is.
+    #[error("{what}: {why}")]
+    Uncopied {
+        /// What has failed, with the repository.
+        what: String,
+        /// The cause.
+        why: String,
     },
     /// A repository cannot be a copy of another one.
     #[error("{url} cannot be the copy: {what}")]
@@ -362,6 +370,11 @@ impl Error {
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Store { kind: StoreKind::NotFound, .. })
+    }
+
+    /// Whether an object is missing, damaged or in cold storage.
+    pub(crate) fn is_unusable(&self) -> bool {
+        self.is_not_found() || self.is_frozen() || matches!(self, Error::Damaged { .. })
     }
 
     /// Whether the store rejected the credentials.

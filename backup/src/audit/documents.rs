@@ -50,7 +50,10 @@ impl Documents {
         let mut written = Vec::new();
         // `repo.json` is the last one, because it lets all writers continue.
         for (name, bytes) in self.0.iter().rev().filter(|(name, _)| !found.contains(name)) {
-            stored.create(name, bytes.clone()).await?;
+            stored
+                .create(name, bytes.clone())
+                .await
+                .map_err(|e| Error::damaged(name, format!("it is missing, and {e}")))?;
             written.push(name.to_string());
         }
         for name in found {

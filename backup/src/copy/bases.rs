@@ -20,11 +20,21 @@ impl Copier {
         // Nobody would remove those of instant restores from the copy.
         points.retain(|point| !point.name.to_string().starts_with(INSTANT_POINT));
         let newest = self.progress.base(doc.timeline).map(|at| at.lsn);
+        let mut result = Ok(());
         for base in bases_of(&Catalog::load(&self.from).await?, doc.timeline)? {
             let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
             let is_wanted = newest.is_none_or(|lsn| base.at.lsn >= lsn) || !own.is_empty();
             if is_wanted && self.target.size(&ObjectName::Base(base.id)).await?.is_none() {
-                self.copy_base(doc, &base).await?;
+                match self.copy_base(doc, &base).await {
+                    Err(e) if e.is_unusable() => {
+                        let point =
+                            own.first().map(|point| format!(" (restore point {})", point.name)).unwrap_or_default();
+                        let what = format!("cannot copy base backup {}{point} from {}", base.id, self.from.url());
+                        result = Err(Error::Uncopied { what, why: e.to_string() });
+                        continue;
+                    }
+                    copied => copied?,
+                }
             }
             for point in own {
                 if self.target.size(&ObjectName::Point(point.name)).await?.is_none() {
@@ -32,7 +42,7 @@ impl Copier {
                 }
             }
         }
-        Ok(())
+        result
     }
 
     /// Copies what the copy lacks of a base backup.

@@ -59,14 +59,21 @@ impl Copier {
             archive.list(&self.source, timeline, after.lsn.next(), Lsn::MAX).await?;
             let (mut pieces, missing) = archive.cover(timeline, after.lsn.next(), Lsn::MAX);
             pieces.retain(|piece| missing.first().is_none_or(|gap| piece.to < gap.first));
-            self.copy_pieces(doc, &archive, after, pieces).await?;
-            let Some(gap) = missing.first() else {
-                return if archive.unknown.is_empty() { Ok(()) } else { Err(Error::UnknownNames(archive.unknown)) };
+            let (beyond, error) = match (self.copy_pieces(doc, &archive, after, pieces).await, missing.first()) {
+                (Err(e), _) if e.is_unusable() => {
+                    let what = format!("cannot copy the log from {} to {}", self.from.url(), self.to.url());
+                    (
+                        self.progress.of(timeline).log.unwrap_or(after).lsn.next(),
+                        Error::Uncopied { what, why: e.to_string() },
+                    )
+                }
+                (Err(e), _) => return Err(e),
+                (Ok(()), Some(gap)) => (gap.last, Error::Gap { missing }),
+                (Ok(()), None) if archive.unknown.is_empty() => return Ok(()),
+                (Ok(()), None) => return Err(Error::UnknownNames(archive.unknown)),
             };
             let bases = bases_of(&Catalog::load(&self.from).await?, timeline)?;
-            let Some(base) = bases.iter().find(|base| base.at.lsn >= gap.last) else {
-                return Err(Error::Gap { missing });
-            };
+            let base = bases.iter().find(|base| base.at.lsn >= beyond).ok_or(error)?;
             self.continue_from(doc, base).await?;
         }
     }
@@ -108,7 +115,7 @@ impl Copier {
         let writer = writer(doc, epoch);
         let (header, bytes) = blocking(move || object.finish(&writer).map_err(|e| Error::Task(e.to_string()))).await?;
         // As for the archiver: an object must not count if the repository has disappeared before or during its upload.
-        self.to.check_present(doc.cluster).await?;
+        self.check_target().await?;
         if let Some(start) = archive.epochs.get(&epoch).filter(|_| !self.progress.of(timeline).epochs.contains(&epoch))
         {
             let name = ObjectName::Epoch(timeline, epoch);

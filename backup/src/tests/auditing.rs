@@ -9,7 +9,7 @@ use super::{archive_into, base, in_bucket, primary, restore_latest};
 use crate::audit::{Audit, Auditor, objects_in};
 use crate::error::Error;
 use crate::repository::{Key, Repository};
-use crate::testing::{FaultStore, History, MemoryLog, T1, damage, names, range_of, remove, repository};
+use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, damage, names, range_of, remove, repository};
 use crate::verify::missing_end;
 use crate::{create_base, verify};
 
@@ -80,11 +80,14 @@ async fn a_rule_that_deletes_by_age_is_survived_but_an_unmounted_disk_is_left_al
 async fn a_lost_end_is_found_and_becomes_a_gap() {
     let store = FaultStore::new(1);
     let node = repository(&store);
-    let (mut auditor, history) = audited(&node, 30).await;
+    let (mut auditor, history) = audited(&node, 0).await;
     assert_eq!(missing_end(&node, T1, END).await.unwrap(), None);
     remove(&store, &names(&store, "wal").await.pop().unwrap()).await;
     assert!(missing_end(&node, T1, END).await.unwrap().unwrap().problem.contains("-30"));
-    assert!(auditor.run(END, &[]).await.unwrap().damage.unwrap().what.contains("has lost LSN"));
+    // Neither a repair that fails nor a lower end hides the loss.
+    store.set(Faults { denied: true, ..Faults::default() });
+    assert!(auditor.run(Lsn(10), &[]).await.unwrap().damage.unwrap().what.contains("has lost LSN"));
+    store.set(Faults::default());
     base(&node, &history, 30, primary(2)).await;
     auditor.run(END, &[]).await.unwrap();
     assert_eq!((missing_end(&node, T1, END).await.unwrap(), names(&store, "gap").await.len()), (None, 1));

@@ -8,7 +8,7 @@ use super::{archive_into, base, primary, restore_latest};
 use crate::copy::{Copied, Copier, CopyProgress, Scope};
 use crate::error::{Error, Result};
 use crate::repository::Key;
-use crate::testing::{FaultStore, History, T1, contents, names, range_of, remove, repository};
+use crate::testing::{FaultStore, History, T1, contents, damage, names, range_of, remove, repository};
 use crate::{Target, WriterId, plan, verify};
 
 const T2: TimelineId = TimelineId(0x72);
@@ -18,6 +18,7 @@ async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: Scope) -> Res
     let copier = Copier::start(&repository(from), &repository(to), None, scope, progress.clone()).await?;
     copier.copy_log().await?;
     copier.copy_bases().await?;
+    copier.check().await?;
     Ok(progress.copied())
 }
 
@@ -97,6 +98,41 @@ async fn a_copy_that_falls_behind_continues_from_a_base_backup() {
     assert_intact(&to).await;
     let has = names(&to, "").await;
     assert!(had.iter().all(|name| has.contains(name)));
+}
+
+#[tokio::test]
+async fn a_copy_that_has_lost_objects_gets_them_again() {
+    let (from, _) = source().await;
+    for lost in ["sst", "manifest", "wal", "fence"] {
+        let to = FaultStore::new(1);
+        copy(&from, &to, Scope::All).await.unwrap();
+        for name in names(&to, lost).await {
+            remove(&to, &name).await;
+        }
+        copy(&from, &to, Scope::All).await.unwrap();
+        assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 40, "{lost}");
+    }
+}
+
+#[tokio::test]
+async fn damage_in_the_source_does_not_stop_what_comes_after_it() {
+    let (from, history) = source().await;
+    let (source, to) = (repository(&from), FaultStore::new(1));
+    copy(&from, &to, Scope::Continue).await.unwrap();
+    let history = history.epoch(2, 30);
+    archive_into(&source, &history, primary(2)).await;
+    let log = names(&from, "wal").await;
+    damage(&from, log.iter().find(|name| range_of(name).contains(&50)).unwrap(), 300).await;
+    assert!(matches!(copy(&from, &to, Scope::Continue).await, Err(Error::Uncopied { .. })));
+    source.create_restore_point("old", source.bases().await.unwrap()[0].id).await.unwrap();
+    for name in names(&from, "manifest").await {
+        remove(&from, &name).await;
+    }
+    for lsn in [60, 65] {
+        base(&source, &history, lsn, primary(2)).await;
+    }
+    assert!(copy(&from, &to, Scope::Continue).await.unwrap_err().to_string().contains("restore point old"));
+    assert_eq!((restore_latest(&repository(&to)).await.unwrap(), names(&to, "base").await.len()), (70, 3));
 }
 
 #[tokio::test]

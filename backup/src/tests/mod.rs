@@ -149,7 +149,7 @@ fn the_futures_can_be_spawned() {
     is_send(&repository.bases());
     is_send(&async {
         let copier = Copier::start(&repository, &repository, None, Scope::All, CopyProgress::default()).await?;
-        copier.copy_log().await.and(copier.copy_bases().await)?;
+        copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await)?;
         crate::prune::prune(&repository, None, &"1d".parse().unwrap(), false).await
     });
 }

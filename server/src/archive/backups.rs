@@ -159,8 +159,8 @@ impl Archive {
                 } else if matches!(due, Due::Scheduled | Due::RecoveryTime) {
                     pause = RETRY_PAUSE;
                 }
-                if due == Due::Damage && self.is_damaged() {
-                    pause = RETRY_PAUSE;
+                if due == Due::Damage {
+                    let _ = timeout(RETRY_PAUSE, self.until_damage_changes()).await;
                 }
             }
             let now = store.env().clock.monotonic();
@@ -208,6 +208,15 @@ impl Archive {
 
     pub(super) fn is_damaged(&self) -> bool {
         self.audits().is_some_and(|audits| audits.needs_base())
+    }
+
+    /// Waits while the repository has the same damage. Another base backup would hardly help.
+    async fn until_damage_changes(&self) {
+        let damage = || self.checked()?.damage;
+        let before = damage();
+        while before.is_some() && damage() == before {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 
     /// Returns why a base backup is due now.

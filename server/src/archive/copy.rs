@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_backup::copy::{Copier, CopyProgress, Scope};
 use mainstay_backup::prune::prune;
-use mainstay_backup::{Error, Repository, WriterId};
+use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position, TimelineId};
 use mainstay_replication::driver::Driver;
@@ -24,8 +24,9 @@ use crate::events::{Kind, emit};
 
 /// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Time between two looks for new restore points. A new base backup is copied at once.
+/// Time between two looks for new restore points, and the same after a failure. A new base backup is copied at once.
 const BASES_INTERVAL: Duration = Duration::from_secs(3600);
+const BASES_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time between two looks at the timelines of the copy, and the same after a failure.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(300);
 const TIMELINES_RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -61,12 +62,20 @@ pub(super) struct Copying {
     errors: Mutex<[Option<(String, bool)>; 2]>,
 }
 
-/// Why a [`Copier`] is replaced.
-enum Restart {
-    /// What comes back may be an older state of the copy.
+/// Why copying is interrupted.
+enum Interruption {
+    /// What comes back may be an older state of the copy, so a new [`Copier`] has to look at it.
     Gone,
     /// The copy has lost something.
     Damaged,
+}
+
+/// What was tried against the present damage of the copy.
+#[derive(Default)]
+struct Repair {
+    /// The newest base backup when the copy started over, and when that was.
+    started_over: Option<(Option<BaseInfo>, Instant)>,
+    has_taken_base: bool,
 }
 
 impl Copying {
@@ -111,42 +120,38 @@ impl Archive {
     }
 
     /// Copies until the future is dropped.
-    pub(super) async fn keep_copy(self, store: Arc<Store>, first: Repository, copying: Arc<Copying>) {
+    pub(super) async fn keep_copy(
+        self,
+        driver: Arc<Driver>,
+        store: Arc<Store>,
+        first: Repository,
+        copying: Arc<Copying>,
+    ) {
         let (copy, writer) = (&copying.audits.repository, copying.writer);
         recall(&store, Known::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, Known::Copy(copy));
         let merging = merging::merge_log(copy.clone(), writer);
-        tokio::join!(remembering, merging, self.copy_forever(&store, &first, &copying));
+        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, &first, &copying));
     }
 
-    async fn copy_forever(&self, store: &Store, first: &Repository, copying: &Copying) {
+    async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
         while self.bases().ts().0 == 0 || self.archived().get() == Lsn::ZERO {
             sleep(CHECK_INTERVAL / 10).await;
         }
         let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);
-        // The base backup with which the copy has started over. Doing that again would not help.
-        let mut tried = None;
-        let mut is_damaged = false;
+        let mut repair = Repair::default();
         loop {
-            let starting = async {
-                let copier =
-                    Copier::start(first, copy, Some(timeline), Scope::Continue, copying.progress.clone()).await?;
-                if is_damaged {
-                    copier.start_over().await?;
-                    copier.copy_log().await?;
-                    tried = self.bases().newest().map(|base| base.id.to_string());
-                    copying.audits.run(copying.end()).await;
-                }
-                Ok(copier)
-            };
-            match starting.await {
-                Ok(copier) => {
-                    let restart = tokio::select! {
-                        restart = self.copy_log(&copier, copying) => restart,
-                        restart = self.copy_bases(store, &copier, copying, tried.as_deref()) => restart,
+            match Copier::start(first, copy, Some(timeline), Scope::Continue, copying.progress.clone()).await {
+                Ok(copier) => loop {
+                    let interruption = tokio::select! {
+                        gone = self.copy_log(&copier, copying) => gone,
+                        damaged = self.copy_bases(store, &copier, copying, &mut repair) => damaged,
                     };
-                    is_damaged = matches!(restart, Restart::Damaged);
-                }
+                    match interruption {
+                        Interruption::Gone => break,
+                        Interruption::Damaged => self.repair_copy(driver, store, &copier, copying, &mut repair).await,
+                    }
+                },
                 Err(e) => {
                     copying.note(0, Some(&e));
                     // This writes `repo.json` again, if only that has disappeared.
@@ -159,7 +164,28 @@ impl Archive {
         }
     }
 
-    async fn copy_log(&self, copier: &Copier, copying: &Copying) -> Restart {
+    /// Copies the newest base backup and its log again. If that does not help, takes a new one, but only once.
+    async fn repair_copy(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        copier: &Copier,
+        copying: &Copying,
+        repair: &mut Repair,
+    ) {
+        repair.started_over = Some((self.bases().newest().cloned(), Instant::now()));
+        let copied = async { copier.start_over().await.and(copier.copy_log().await) };
+        copying.note(0, copied.await.as_ref().err());
+        copying.audits.run(copying.end()).await;
+        if copying.audits.needs_base()
+            && !std::mem::replace(&mut repair.has_taken_base, true)
+            && let Ok(mut progress) = self.create_base(driver, Arc::clone(store), Default::default()).await
+        {
+            while progress.recv().await.is_some() {}
+        }
+    }
+
+    async fn copy_log(&self, copier: &Copier, copying: &Copying) -> Interruption {
         loop {
             let (archived, gap) = (self.archived().get(), copying.gap());
             let copied = copier.copy_log().await;
@@ -175,32 +201,38 @@ impl Archive {
                 Ok(()) => {
                     _ = tokio::join!(self.archived().reached(archived.next()), sleep(self.inner.options.interval))
                 }
-                Err(Error::RepositoryGone(_)) => return Restart::Gone,
+                Err(Error::RepositoryGone(_)) => return Interruption::Gone,
                 Err(_) => sleep(RETRY_PAUSE).await,
             }
         }
     }
 
     /// Copies base backups, and audits and prunes the copy.
-    async fn copy_bases(&self, store: &Store, copier: &Copier, copying: &Copying, tried: Option<&str>) -> Restart {
+    async fn copy_bases(&self, store: &Store, copier: &Copier, copying: &Copying, repair: &mut Repair) -> Interruption {
         let audits = &copying.audits;
         let (mut copied, mut next_look, mut next_prune) = (None, Instant::now(), Instant::now());
         let mut prune_fails = false;
         loop {
-            let newest = self.bases().newest().map(|base| base.id.to_string());
-            let mut is_new = false;
+            let newest = self.bases().newest().cloned();
+            let before = copying.progress.copied().bases;
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
                 copying.note(1, result.as_ref().err());
-                is_new = result.is_ok() && newest != copied;
-                next_look = Instant::now() + if result.is_ok() { BASES_INTERVAL } else { RETRY_PAUSE };
+                next_look = Instant::now() + if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE };
                 copied.clone_from(&newest);
             }
+            let is_new = copying.progress.copied().bases > before;
             if is_new || audits.is_due() {
                 audits.run(copying.end()).await;
             }
-            if audits.needs_base() && newest.as_deref() != tried {
-                return Restart::Damaged;
+            if !audits.needs_base() {
+                *repair = Repair::default();
+            } else if repair
+                .started_over
+                .as_ref()
+                .is_none_or(|(base, at)| *base != newest || at.elapsed() > BASES_INTERVAL)
+            {
+                return Interruption::Damaged;
             }
             if let Some(keep) = self.settings().copy_keep.filter(|_| is_new || Instant::now() >= next_prune) {
                 next_prune = Instant::now() + PRUNE_INTERVAL;

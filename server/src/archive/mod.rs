@@ -409,7 +409,7 @@ impl Archive {
         tasks.spawn(merging::merge_log(repository.clone(), writer));
         tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
         if let Some(copying) = copying {
-            tasks.spawn(self.clone().keep_copy(Arc::clone(store), repository.clone(), copying));
+            tasks.spawn(self.clone().keep_copy(Arc::clone(driver), Arc::clone(store), repository.clone(), copying));
         }
         tasks
     }

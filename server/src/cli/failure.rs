@@ -121,7 +121,8 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
         }
         E::Ambiguous(_) => "choose a timeline with --timeline; `mainstay backup list` shows the timelines",
         E::NoKey(_) | E::WrongKey { .. } | E::NotEncrypted(_) | E::KeyFile { .. } => {
-            "a command takes the key from --key-file or MAINSTAY_KEY_FILE, and a node from archive.key_file"
+            "a command takes the key from --key-file or MAINSTAY_KEY_FILE, and a node from archive.key_file; a copy \
+             uses the same one, unless there is --to-key-file or copy.key_file"
         }
         E::Store { kind: K::NotFound, .. } => "create the bucket, or correct the URL",
         E::Store { kind: K::Denied, .. } => {

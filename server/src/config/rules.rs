@@ -10,6 +10,7 @@ pub(super) fn check_dependencies(layers: &Layers) -> Result<(), ConfigError> {
     for (keys, needed, what) in [
         (["tls.key", "tls.ca"], "tls.cert", "it needs a certificate; set tls.cert, too"),
         (["recovery.rpo", "recovery.rto"], "archive.repository", "this needs a repository; set archive.repository"),
+        (["copy.repository", "copy.keep"], "archive.repository", "a copy needs a repository; set archive.repository"),
     ] {
         if let Some(key) = keys.into_iter().find(|key| layers.is_set(key) && !layers.is_set(needed)) {
             return Err(layers.invalid(key, what));

@@ -94,7 +94,8 @@ fn restored_keys(node: &Node, scratch: &Scratch, name: &str, from: &[&str]) -> B
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_lost() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    bucket.set(Behavior { no_overwrite: true, no_delete: true, ..Behavior::default() });
+    let locked = Behavior { no_overwrite: true, no_delete: true, ..Behavior::default() };
+    bucket.set(locked);
     let url = bucket.url();
     let mut node =
         Node::new(&scratch, 1, &["--repository", &url, "--archive-interval-ms", "50", "--set", "backup.keep=7d"]);
@@ -111,11 +112,14 @@ async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_l
     let before = bucket.names("wal/");
     write(&client, &mut written, 5).await;
     client.wait_archived().await.unwrap();
+    // Otherwise, the node could repair that before the command looks.
+    bucket.set(Behavior { read_only: true, ..locked });
     bucket.edit(|objects| objects.retain(|name, _| !name.starts_with("wal/") || before.contains(name)));
     assert!(run_as(&node, &["backup", "verify"], 4).contains("lacks its end"));
+    bucket.set(locked);
     run_as(&node, &["backup", "create"], 0);
     assert!(node.log().contains("has written again"), "{}", node.log());
-    assert!(run_as(&node, &["status"], 0).contains("protected again"));
+    assert!(node.attention(&[]).await["repository_sentences"][0].as_str().unwrap().contains("protected again"));
 
     // A rule deletes by age: everything but the newest log.
     let old = bucket.names("");
@@ -155,8 +159,9 @@ async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cl
     bucket.answer(|_| None);
     write(&client, &mut written, 5).await;
     let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
-    let is_tested = |s: &Value| s["copy"]["test_restore_ok"] == true && s["test_restore_ok"] == true;
-    until("a current and tested copy", status, |s| s["copy"]["rpo_records"] == 0 && is_tested(s)).await;
+    until("a test restore", status, |s| s["test_restore_ok"] == true).await;
+    until("one from the copy", status, |s| s["copy"]["test_restore_ok"] == true).await;
+    until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
     assert!(bucket.requests().iter().all(|r| r.headers["authorization"].contains("MAINSTAY_COPY_id")));
     let offline = format!("file://{}", scratch.join("offline").display());
     assert!(run_as(&node, &["backup", "copy", "--to", &offline, "--latest"], 0).contains("can restore up to"));

@@ -71,6 +71,7 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
         if !args.latest {
             copier.copy_bases().await?;
         }
+        copier.check().await?;
         anyhow::Ok(copier.timeline())
     };
     tokio::pin!(copying);

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use mainstay_backup::verify::{AcceptedGap, missing_end};
-use mainstay_backup::{Repository, Verified, verify};
+use mainstay_backup::{Finding, Repository, Verified, verify};
 use mainstay_engine::{Lsn, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -113,10 +113,14 @@ fn text(o: &VerifyReport<'_>) -> String {
         0 if objects_read == objects => "no damage".to_owned(),
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
         // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
-        n => format!(
-            "problems found: {n}; delete damaged objects in sst/ and manifest/, and take a new base backup with `mainstay \
-             backup create`, so that restores do not need the objects above"
-        ),
+        n => {
+            let is_reused = |f: &Finding| !f.object.starts_with("wal/") && f.problem.starts_with("is damaged");
+            let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
+            format!(
+                "problems found: {n}; {delete}take a new base backup with `mainstay backup create`, so that restores do not need \
+                 the objects above"
+            )
+        }
     });
     out
 }

@@ -366,7 +366,13 @@ async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     let key = |file: Option<&PathBuf>| file.map(|file| Key::read(file)).transpose();
     let first = key(config.key_file.as_ref()).and_then(|key| Repository::open_with(url, key));
     let mut findings = vec![repository("repository", first, config.backups.keep.is_some(), timeout).await];
-    if let Some(url) = &config.copy {
+    if config.copy.as_ref() == Some(url) {
+        findings.push(Finding::problem(
+            "copy",
+            "it is the repository itself",
+            "choose another URL for copy.repository",
+        ));
+    } else if let Some(url) = &config.copy {
         let key = key(config.copy_key_file.as_ref().or(config.key_file.as_ref()));
         let copy = key.and_then(|key| Repository::open_copy(url, key));
         findings.push(repository("copy", copy, config.backups.copy_keep.is_some(), timeout).await);
