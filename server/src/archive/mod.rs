@@ -209,8 +209,7 @@ impl Archive {
             others: Channels::new(tls),
             may_archive: watch::Sender::default(),
             standing: watch::Sender::default(),
-            // A standby that is no longer one was promoted.
-            takes_over: config.take_over || config.standby,
+            takes_over: config.take_over,
             other_cluster: Mutex::default(),
             other_peer: Mutex::default(),
         };

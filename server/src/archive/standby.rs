@@ -122,6 +122,11 @@ impl Standby {
         let archive_end =
             if Self::needs_seed(config, env)? { seed(config, &repository, step).await? } else { Lsn::ZERO };
         if !is_standby()? {
+            tracing::warn!(
+                "{} is not a standby, so this is an ordinary node. That is right after a promotion. A new standby needs an empty \
+                 directory",
+                config.data.display()
+            );
             return Ok(None);
         }
         let appending = tokio::sync::Mutex::default();
@@ -250,7 +255,7 @@ impl Standby {
         let text = if !is_unreachable(&error) {
             format!(
                 "this standby was not promoted, because it may lack archived writes: {error}. `mainstay restore --to-latest` \
-                 creates a node that has them"
+                 creates a node that has them, unless the archive itself is incomplete"
             )
         } else if lacking > 0 {
             format!(
@@ -308,11 +313,12 @@ impl Standby {
         let this = self.clone();
         let used = tokio::time::timeout(PROMOTION_TIMEOUT, self.inner.repository.used_lsn()).await;
         let used = used.ok().and_then(Result::ok).unwrap_or_default();
+        let last = crate::format::time::utc(store.log().last().ts.0);
         let epoch = blocking(move || Ok(this.begin_timeline(&store, is_exercise, used)?)).await?;
         let text = if is_exercise {
-            "promoted the standby as an exercise; it is a cluster of its own now"
+            "promoted the standby as an exercise; it is a cluster of its own now".to_owned()
         } else {
-            "promoted the standby; writes that were not archived are missing"
+            format!("promoted the standby; it has the writes up to {last}, and later ones are missing")
         };
         events::emit(events::Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);

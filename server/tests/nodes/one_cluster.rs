@@ -255,6 +255,8 @@ async fn a_copy_of_a_quiet_cluster_archives_nothing() {
     succeed(&["restore", "--repository", &bucket, "--data", copy.data.to_str().unwrap(), "--to-latest"]);
     // By the clock of its machine, the cluster has been quiet for long.
     copy.env = wrong_clock("+1h").unwrap_or_default();
+    // The flag does not make it a standby, and so not a promoted one either.
+    copy.args.push("--standby".to_owned());
     copy.start();
     put(&copy, "copy");
     copy.attention(&["archives nothing", "--new-cluster"]).await;
