@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mainstay_engine::fs::{Fs, LockGuard, read_file, write_atomic};
+use mainstay_engine::fs::{Fs, LockGuard, OpenMode, read_file, write_atomic};
 
 use crate::base::table_path;
 use crate::error::{Error, Result};
@@ -98,6 +98,19 @@ pub(crate) fn remove_manifest(fs: &dyn Fs, work: &Path) -> Result<()> {
 /// Removes the tables that an interrupted replay has written.
 pub(crate) fn remove_replayed(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> Result<()> {
     reuse(fs, work, wanted, |path| !is_table(path)).map(drop)
+}
+
+/// Whether a file can be read, and has this hash.
+pub(crate) fn has_hash(fs: &dyn Fs, path: &Path, blake3: [u8; 32]) -> bool {
+    let Ok(file) = fs.open(path, OpenMode::Read) else { return false };
+    let (mut hash, mut part) = (blake3::Hasher::new(), vec![0; 1 << 20]);
+    while let Ok(read) = file.read_at(&mut part, hash.count()) {
+        match part.get(..read) {
+            Some([]) | None => return hash.finalize() == blake3,
+            Some(bytes) => hash.update(bytes),
+        };
+    }
+    false
 }
 
 fn is_table(path: &Path) -> bool {
@@ -200,17 +213,17 @@ fn remove(fs: &dyn Fs, path: &Path) -> Result<()> {
 }
 
 /// Returns the wanted tables that are in the working directory, and removes the other files that are not to be kept. A
-/// wanted table has its final name only if it was verified and synced.
+/// wanted table has its final name only if it was synced, but the disk may have damaged it since.
 fn reuse(fs: &dyn Fs, work: &Path, wanted: &[TableRef], keep: impl Fn(&Path) -> bool) -> Result<BTreeSet<TableId>> {
     let dir = work.join("tables");
-    let wanted: BTreeMap<_, _> = wanted.iter().map(|t| (table_path(work, t.id.0), t.id)).collect();
+    let wanted: BTreeMap<_, _> = wanted.iter().map(|t| (table_path(work, t.id.0), t)).collect();
     let mut reused = BTreeSet::new();
     for name in fs.list(&dir).map_err(Error::io("list", &dir))? {
         let path = dir.join(name);
         match wanted.get(&path) {
-            Some(id) => _ = reused.insert(*id),
+            Some(t) if has_hash(fs, &path, t.blake3.0) => _ = reused.insert(t.id),
             None if keep(&path) => {}
-            None => remove(fs, &path)?,
+            _ => remove(fs, &path)?,
         }
     }
     Ok(reused)

@@ -3,15 +3,17 @@
 //! The engine has flushed the replayed records into tables, as far as it got. They are only used if the archive has the
 //! same record at their end. Its chain hash proves that all earlier records are those of the plan, too \[I11\].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mainstay_engine::tree::Tree;
 use mainstay_engine::{Env, Position};
 
 use super::Restore;
+use crate::base::table_path;
 use crate::blocking::blocking;
 use crate::catalog::Piece;
-use crate::destination::{remove_manifest, remove_replayed};
+use crate::destination::{has_hash, remove_manifest, remove_replayed};
 use crate::error::{Error, Result};
 use crate::log_transfer::fetch_object;
 use crate::plan::RestorePlan;
@@ -46,10 +48,14 @@ impl Restore<'_> {
     /// Returns where the interrupted replay has ended. If it cannot be continued, removes what it has written.
     pub(super) async fn resume(&self, env: &Env) -> Result<Option<Start>> {
         let (env, work, engine) = (env.clone(), self.work.to_owned(), self.options.engine.clone());
+        let fs = Arc::clone(&self.env.fs);
+        let base: BTreeSet<_> = self.plan.base.tables.iter().map(|t| t.id.0).collect();
         let flushed = blocking(move || match Tree::open(env, &work, &engine) {
             Ok(tree) => {
                 let tables = tree.pinned_tables();
-                Ok(Some((tables.position, tables.manifest)))
+                let mut written = tables.tables.iter().filter(|t| !base.contains(&t.id));
+                let is_intact = written.all(|t| has_hash(&*fs, &table_path(&work, t.id), t.blake3));
+                Ok(is_intact.then_some((tables.position, tables.manifest)))
             }
             Err(e @ mainstay_engine::Error::Stopped(_)) => Err(e.into()),
             Err(e) => {

@@ -22,10 +22,10 @@ impl Restore<'_> {
         // Some file systems do not say how much space is free.
         let Some(free) = blocking(move || Ok(fs.free_bytes(&work).ok())).await? else { return Ok(()) };
         let tables = self.plan.bytes_of(|t| !self.reused.contains(&t.id));
-        // After an instant restore, the node takes space for its log before it fetches the tables.
+        // The log begins with a whole segment. After an instant restore, the node keeps its reserve while it fetches the tables.
         let engine = &self.options.engine;
         let node =
-            if self.options.instant { engine.segment_bytes.saturating_add(engine.disk_reserve_bytes) } else { 0 };
+            engine.segment_bytes.saturating_add(if self.options.instant { engine.disk_reserve_bytes } else { 0 });
         let needed = pieces.iter().map(used_bytes).fold(tables.saturating_add(node), u64::saturating_add);
         if free >= needed {
             return Ok(());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::clock::SimClock;
+use mainstay_engine::fs::OpenMode;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -76,6 +77,24 @@ async fn the_next_restore_continues_the_replay() {
 }
 
 #[tokio::test]
+async fn tables_that_were_damaged_meanwhile_are_not_used() {
+    let history = History::new().epoch(1, RECORDS);
+    let (store, plan) = archived(&history).await;
+    for is_of_base in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("data");
+        interrupt(&store, &plan, &dir, false).await;
+        let (fs, tables) = (Env::real().fs, root.path().join("data.restoring/tables"));
+        let of_base = |name: &String| plan.base.tables.iter().any(|t| name.starts_with(&format!("{:032x}", t.id.0)));
+        for name in fs.list(&tables).unwrap().iter().filter(|name| of_base(name) == is_of_base) {
+            fs.open(&tables.join(name), OpenMode::Write).unwrap().write_all_at(b"damage", 20).unwrap();
+        }
+        execute(&repository(&store), &plan, &dir, &options(false)).await.unwrap();
+        check(&store, &dir, &history, RECORDS);
+    }
+}
+
+#[tokio::test]
 async fn a_replay_starts_again_for_an_earlier_target_other_records_or_the_other_kind_of_restore() {
     let history = History::new().epoch(1, RECORDS);
     let (store, latest) = archived(&history).await;
@@ -106,7 +125,7 @@ async fn a_disk_that_is_too_small_is_refused_before_the_download() {
     let (store, plan) = archived(&History::new().epoch(1, 30)).await;
     let dir = Path::new("/here/data");
     let Options { segment_bytes, disk_reserve_bytes, .. } = Options::tiny();
-    for (instant, margin) in [(false, 0), (true, segment_bytes + disk_reserve_bytes)] {
+    for (instant, margin) in [(false, segment_bytes), (true, segment_bytes + disk_reserve_bytes)] {
         let fs = SimFs::new(1);
         let (env, _) = Env::sim(Arc::clone(&fs), SimClock::new(CommitTs(1)), 1);
         let repository = repository_with(&store, env.clone());
