@@ -41,7 +41,7 @@ struct Effort {
 
 const RELAXED: Effort = Effort { useless_part: 4, window_part: 4, pause_factor: 100 };
 /// The disk is nearly full, or the history is given up.
-const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor: 10 };
+const URGENT: Effort = Effort { useless_part: 16, window_part: 64, pause_factor: 1 };
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use crate::overview::{self, Answer};
 /// Time between two requests for the status of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const QUESTION: &str = "Give up all deleted and overwritten values on every node? `undo`, `history`, and reads or watches \
-    from an earlier LSN can no longer reach them. Current values and backups stay.";
+const QUESTION: &str = "Give up all deleted and overwritten values on every node? `undo`, `history`, and reads at \
+    an earlier LSN can no longer reach them. Current values and backups stay.";
 
 /// Free the disk space of deleted and overwritten values now; `undo` can no longer bring them back
 #[derive(Debug, Args)]
