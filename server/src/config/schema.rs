@@ -128,8 +128,20 @@ mod tests {
         assert_eq!(paths.len(), KEYS.len());
         for k in KEYS {
             assert!(
-                ["node", "storage", "replication", "archive", "backup", "recovery", "events", "link", "listen", "tls"]
-                    .contains(&k.section()),
+                [
+                    "node",
+                    "storage",
+                    "replication",
+                    "archive",
+                    "backup",
+                    "copy",
+                    "recovery",
+                    "events",
+                    "link",
+                    "listen",
+                    "tls"
+                ]
+                .contains(&k.section()),
                 "{}",
                 k.path
             );
