@@ -1,7 +1,7 @@
 //! Uploads one object in parts, which travel over several connections at once.
 //!
 //! The object appears as a whole, with the request that completes it. The client of the store cannot make that request
-//! conditional, so [`Connector`] adds the header for S3. Some compatible stores ignore it. So a log object is only
+//! conditional, so `Connector` adds the header for S3. Some compatible stores ignore it. So a log object is only
 //! uploaded in parts after a test has shown that this cannot overwrite another one \[I10\].
 
 use std::sync::Arc;
