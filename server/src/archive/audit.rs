@@ -18,6 +18,9 @@ use crate::events::{Kind, emit};
 const INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// The same while something is wrong.
 const SHORT_INTERVAL: Duration = Duration::from_secs(120);
+/// An audit that could not be completed is repeated after this fraction of the time for which audits have failed. So `status`
+/// recovers soon after a short outage, and a long one costs few requests.
+const RETRY_PART: u32 = 8;
 /// Number of repaired objects that an event names.
 const NAMED_MAX: usize = 5;
 
@@ -34,6 +37,13 @@ pub struct Checked {
     pub last_loss: Option<(CommitTs, String)>,
 }
 
+/// When the next audit is due, in monotonic time.
+#[derive(Debug, Default)]
+struct Schedule {
+    next: Duration,
+    failing_since: Option<Duration>,
+}
+
 /// The audits and test restores of one repository, while this node is the primary.
 #[derive(Debug)]
 pub(super) struct Audits {
@@ -41,8 +51,7 @@ pub(super) struct Audits {
     env: Env,
     auditor: tokio::sync::Mutex<Auditor>,
     checked: Mutex<Checked>,
-    /// Monotonic time at which the last audit began.
-    began: Mutex<Option<Duration>>,
+    schedule: Mutex<Schedule>,
     pub(super) tested: Mutex<Option<Tested>>,
     /// Notified when damage is repaired.
     pub(super) repaired: Notify,
@@ -60,7 +69,7 @@ impl Audits {
             env: env.clone(),
             auditor: Auditor::new(repository.clone(), writer, log).into(),
             checked: Mutex::default(),
-            began: Mutex::default(),
+            schedule: Mutex::default(),
             tested: Mutex::default(),
             repaired: Notify::new(),
         }
@@ -75,9 +84,7 @@ impl Audits {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        let Checked { error, damage, .. } = self.checked();
-        let interval = if error.is_some() || damage.is_some() { SHORT_INTERVAL } else { INTERVAL };
-        self.began.lock().is_none_or(|at| self.env.clock.monotonic() >= at + interval)
+        self.env.clock.monotonic() >= self.schedule.lock().next
     }
 
     /// Checks that everything up to `archived` can be restored. Does nothing while it is not known where the archive ends.
@@ -86,7 +93,6 @@ impl Audits {
             return;
         }
         let mut auditor = self.auditor.lock().await;
-        *self.began.lock() = Some(self.env.clock.monotonic());
         let suspects = self.tested.lock().as_ref().map(|test| objects_in(&test.error)).unwrap_or_default();
         match auditor.run(archived, &suspects).await {
             Ok(audit) => self.report(audit),
@@ -94,6 +100,15 @@ impl Audits {
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
             Err(e) => self.checked.lock().error = Some(e.to_string()),
         }
+        let (Checked { error, damage, .. }, now) = (self.checked(), self.env.clock.monotonic());
+        let mut schedule = self.schedule.lock();
+        schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
+        schedule.next = now
+            + match schedule.failing_since {
+                Some(since) => SHORT_INTERVAL.min(now.saturating_sub(since) / RETRY_PART),
+                None if damage.is_some() => SHORT_INTERVAL,
+                None => INTERVAL,
+            };
     }
 
     fn report(&self, Audit { repaired, damage }: Audit) {

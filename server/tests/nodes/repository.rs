@@ -140,6 +140,41 @@ async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_audit_that_an_outage_interrupts_is_repeated_soon() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket.url()]);
+    with_credentials(&mut node, "");
+    node.start();
+    node.attention(&[]).await;
+    bucket
+        .answer(|request| request.object().starts_with("manifest/").then(|| Answer::refusal(400, "Outage", "Later.")));
+    run_as(&node, &["backup", "create"], 1);
+    node.attention(&["cannot check whether it is complete", "Later"]).await;
+    bucket.answer(|_| None);
+    node.attention(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_is_repaired_after_each_loss() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (mut node, url) = (node(&scratch), bucket.url());
+    node.args.extend(["--copy-to", &url, "--set", "archive.test_restore_interval_s=2"].map(str::to_owned));
+    with_credentials(&mut node, "");
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    let mut written = BTreeMap::new();
+    let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
+    for loss in 1..=2 {
+        write(&client, &mut written, 5).await;
+        until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
+        bucket.edit(|objects| objects.retain(|name, _| !name.starts_with("sst/") && !name.starts_with("wal/")));
+        until("the repair", async || node.log(), |log| log.matches("is protected again").count() >= loss).await;
+    }
+    until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
+    assert_same(&written, &restored_keys(&node, &scratch, "restored", &["--repository", &url]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cluster() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let (url, key) = (bucket.url(), scratch.join("copy.key").display().to_string());
