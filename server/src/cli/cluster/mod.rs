@@ -19,6 +19,7 @@ use super::{Global, connect, output};
 use crate::admin::{max_lag_message, max_lag_of};
 use crate::codes::Exit;
 use crate::config::{check_bound, parse_loss, parse_max_lag};
+use crate::format::{size, time};
 use lost_writes::LostWritesArgs;
 use votes::{AddVoterArgs, ReplaceArgs, SpareAfterArgs};
 
@@ -313,6 +314,19 @@ async fn exercise(global: &Global, addr: String, yes: bool) -> anyhow::Result<Ex
     })
 }
 
+/// Says what a standby lacks, unless it is known to read its repository.
+fn without_repository(s: &StatusResponse) -> Option<String> {
+    let standby = s.standby.as_ref().filter(|standby| standby.lag_ms.is_none() || !standby.last_error.is_empty())?;
+    let problem = match &*standby.last_error {
+        "" => "has not reached the end of the archive yet".to_owned(),
+        error => format!("cannot follow the archive ({error})"),
+    };
+    let tables = s.remote_data.as_ref().map_or_else(String::new, |remote| {
+        format!(", and cannot read {} of its tables without the repository", size::bytes(remote.bytes))
+    });
+    Some(format!("{problem}. It has the writes up to {}{tables}", time::utc(s.commit_ts_us)))
+}
+
 async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
     if let (true, Some(node)) = (args.exercise, &args.node) {
         return exercise(global, node.clone(), args.yes).await;
@@ -335,12 +349,17 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         [] => String::new(),
         gone => format!(" and nodes {gone:?} never come back"),
     };
+    let client = connect::client(global)?;
+    if let Some(first) = nodes.first()
+        && let Some(warning) = client.status(first).await.ok().as_ref().and_then(without_repository)
+    {
+        output::eprint(format!("warning: {first} {warning}"));
+    }
     let question = format!("Accept that acknowledged writes are lost forever{without}?");
     if !output::confirm(&question, args.yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
     }
-    let client = connect::client(global)?;
     let mut first_error = None;
     for addr in nodes {
         match client.promote(&addr, args.accept_loss, &args.destroyed).await {
