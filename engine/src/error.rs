@@ -38,6 +38,15 @@ pub enum Error {
         /// Set if the engine itself refused, to preserve the disk reserve.
         kept_back: Option<Shortage>,
     },
+    /// A write adds data, and needs a replica whose disk is nearly full. The call had no effect and can be repeated.
+    #[error(
+        "the disk of node {node} is full, and writes need this node; delete keys or free some space there, no \
+         acknowledged write is lost"
+    )]
+    ReplicaFull {
+        /// The replica's node ID.
+        node: u64,
+    },
     /// The process or the machine has too many open files. The call had no effect and can be repeated. A failed write
     /// or sync is never reported this way.
     #[error(
@@ -207,7 +216,10 @@ impl Error {
     #[must_use]
     pub const fn class(&self) -> ErrorClass {
         match self {
-            Error::DiskFull { .. } | Error::TooManyFiles { .. } | Error::Overloaded { .. } => ErrorClass::NotExecuted,
+            Error::DiskFull { .. }
+            | Error::ReplicaFull { .. }
+            | Error::TooManyFiles { .. }
+            | Error::Overloaded { .. } => ErrorClass::NotExecuted,
             Error::ConditionFailed(_) | Error::Limit(_) | Error::Malformed(_) | Error::Directory { .. } => {
                 ErrorClass::NeverRetry
             }

@@ -372,7 +372,8 @@ impl Rule {
         self.is_majority(up) && self.can_commit_with(up)
     }
 
-    fn can_commit_with(&self, up: Set) -> bool {
+    /// Whether a primary among these nodes can commit with them alone.
+    pub(crate) fn can_commit_with(&self, up: Set) -> bool {
         let data = up.and(self.data()).len();
         match self.commit_mode() {
             // The in-sync set shrinks by itself.

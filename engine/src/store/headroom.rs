@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Store;
 use crate::batch::Batch;
-use crate::error::{Result, Shortage};
+use crate::error::{Error, Result, Shortage};
 use crate::lsn::Lsn;
 
 /// The free space is measured again after writes of this fraction of a log segment.
@@ -30,6 +30,8 @@ pub(super) struct Headroom {
     refused_bytes: AtomicU64,
     /// Size of the deletes since there was last enough space for them.
     grace_bytes: AtomicU64,
+    /// The node whose full disk stops writes that add data, or 0.
+    full_replica: AtomicU64,
     /// Some recent LSNs, each with the size of the log up to it. All but the first are not applied yet.
     marks: Mutex<VecDeque<(Lsn, u64)>>,
 }
@@ -39,14 +41,48 @@ impl Store {
     /// call this before writing one that a client could ask for again and again.
     ///
     /// # Errors
-    /// `DiskFull`.
+    /// `DiskFull`, `ReplicaFull`.
     pub fn check_disk_space(&self) -> Result<()> {
+        self.check_replicas()?;
         if self.space.writes_refused() {
             return Err(self
                 .space
                 .write_refusal(self.space.for_writes(self.tree.unflushed_bytes() + self.next_bytes())));
         }
         Ok(())
+    }
+
+    /// Whether this store's own disk is too full for writes that add data. Does not ask the file system.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.space.writes_refused() || self.space.segment_refused()
+    }
+
+    /// Rejects writes that add data while a replica that they need has a full disk, so that it keeps its reserve for
+    /// deletes. Node IDs are above 0.
+    pub fn set_full_replica(&self, node: Option<u64>) {
+        self.headroom.full_replica.store(node.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    fn check_replicas(&self) -> Result<()> {
+        match self.headroom.full_replica.load(Ordering::Relaxed) {
+            0 => Ok(()),
+            node => Err(Error::ReplicaFull { node }),
+        }
+    }
+
+    /// Uses up `bytes` of what may be written without a measurement. Returns whether that much was left.
+    fn take_allowance(&self, bytes: u64) -> bool {
+        let take = |allowed: u64| allowed.checked_sub(bytes);
+        self.headroom.allowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
+    /// Counts records from the primary, which are never rejected here. So a replica knows at once when its disk is full.
+    ///
+    /// # Errors
+    /// As [`Store::measure_headroom`].
+    pub(super) fn count_replicated(&self, bytes: u64) -> Result<()> {
+        if self.take_allowance(bytes) { Ok(()) } else { self.measure_headroom(bytes).map(drop) }
     }
 
     /// The size of a write that must fit before writes count as accepted.
@@ -57,11 +93,11 @@ impl Store {
     /// Rejects a batch if it would leave too little disk space. The caller holds the `order` lock.
     ///
     /// # Errors
-    /// `DiskFull`, and those of the log.
+    /// `DiskFull`, `ReplicaFull`, and those of the log.
     pub(super) fn check_headroom(&self, batch: &Batch) -> Result<()> {
         let bytes = batch.encoded_len() as u64 + (batch.len() as u64 + 1) * OVERHEAD_BYTES;
-        let take = |allowed: u64| allowed.checked_sub(bytes);
-        if self.headroom.allowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+        self.check_replicas().or_else(|full| if batch.adds_data() { Err(full) } else { Ok(()) })?;
+        if self.take_allowance(bytes) {
             return Ok(());
         }
         let room = self.measure_headroom(bytes)?;

@@ -135,6 +135,7 @@ impl Store {
             self.check_room()?;
         }
         let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        self.count_replicated(records.len() as u64)?;
         let appended = self.append_records(records);
         self.wake_log.wake();
         let last = self.log.last();

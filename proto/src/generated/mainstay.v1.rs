@@ -6077,6 +6077,9 @@ pub struct HeartbeatReply {
     /// As in `Report`.
     #[prost(bool, tag = "8")]
     pub unfit: bool,
+    /// Whether the disk is too full for writes that add data.
+    #[prost(bool, tag = "9")]
+    pub disk_full: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stale {

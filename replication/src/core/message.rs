@@ -111,6 +111,8 @@ pub enum Message {
         sync_age: Duration,
         /// Whether another node should lead before it (R36).
         is_unfit: bool,
+        /// Whether its disk is too full for writes that add data.
+        is_full: bool,
     },
     /// The receiver's epoch is over.
     Stale {

@@ -85,6 +85,8 @@ pub struct Facts {
     pub sync_age: Duration,
     /// Whether the data is damaged, or the disk too full for writes.
     pub is_unfit: bool,
+    /// Whether the disk is too full for writes that add data.
+    pub is_full: bool,
 }
 
 /// Something that happened.
@@ -572,9 +574,9 @@ impl Core {
                 self.on_heartbeat(from, from_addr, epoch, sent, configuration, sync_age);
                 self.note_progress(from, epoch, progress);
             }
-            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit } => {
+            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full } => {
                 self.on_heartbeat_reply(from.disk, epoch, sent, held, read_lease, sync_age);
-                self.note_fitness(from.disk, is_unfit);
+                self.note_fitness(from.disk, is_unfit, is_full);
             }
             Message::Stale { epoch } => {
                 if epoch > self.promise.epoch && matches!(self.role, Role::Primary(_)) {

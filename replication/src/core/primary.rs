@@ -21,6 +21,8 @@ pub struct PeerState {
     stream: u64,
     /// Whether it says that another node should lead before it.
     pub(super) is_unfit: bool,
+    /// Whether it says that its disk is full.
+    pub(super) is_full: bool,
     /// When the node was last heard from; `None`: not in this epoch.
     pub heard: Option<Duration>,
     /// Since when this primary expects answers from the node as a voter.

@@ -29,12 +29,25 @@ impl Core {
         self.facts.is_unfit || matches!(self.claim, Claim::Denied(_))
     }
 
-    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool) {
+    pub(super) fn note_fitness(&mut self, disk: DiskId, is_unfit: bool, is_full: bool) {
         if let Role::Primary(state) = &mut self.role
             && let Some(peer) = state.peers.get_mut(&disk)
         {
-            peer.is_unfit = is_unfit;
+            (peer.is_unfit, peer.is_full) = (is_unfit, is_full);
         }
+    }
+
+    /// On a primary: a replica with a full disk, if nothing can be committed without such a one. More data would use up its
+    /// reserve, and then no delete could be committed either.
+    #[must_use]
+    pub fn needed_full_replica(&self) -> Option<NodeId> {
+        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
+        let is_recent = |at| self.facts.now.saturating_sub(at) < self.times().timeout;
+        let peer = |disk| state.peers.get(&disk).filter(|peer| peer.heard.is_some_and(is_recent));
+        let is_full = |m: &&Member| m.kind == MemberKind::Voter && peer(m.disk).is_some_and(|peer| peer.is_full);
+        let full = rule.members.iter().find(is_full)?;
+        let with_space = rule.set(|disk| disk == self.me.disk || peer(disk).is_some_and(|peer| !peer.is_full));
+        (!rule.can_commit_with(with_space)).then_some(full.node)
     }
 
     /// Orders the nodes that could lead, for elections and for every kind of hand-over. The lowest value goes first.

@@ -78,8 +78,12 @@ impl Core {
         }
         let held = held(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        let is_unfit = self.is_unfit();
-        self.send(addr, Some(from.disk), Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit });
+        let (is_unfit, is_full) = (self.is_unfit(), self.facts.is_full);
+        self.send(
+            addr,
+            Some(from.disk),
+            Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full },
+        );
     }
 
     /// The local log is on disk up to `lsn`.

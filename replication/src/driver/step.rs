@@ -101,6 +101,9 @@ impl Driver {
         self.publish_acknowledged(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
+            if let Some(store) = self.store() {
+                store.set_full_replica(inner.core.needed_full_replica().map(|node| node.0));
+            }
         }
         refused
     }
@@ -135,7 +138,8 @@ impl Driver {
         inner.durable = durable;
         let sync_age = sync_age.max(age(inner.waits_since));
         let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
-        Facts { now, last, log_bytes, has_data: true, sync_age, is_unfit: self.is_unfit.load(Ordering::Relaxed) }
+        let is_unfit = self.is_unfit.load(Ordering::Relaxed);
+        Facts { now, last, log_bytes, has_data: true, sync_age, is_unfit, is_full: store.is_disk_full() }
     }
 
     /// Makes everything durable that the log contains, for a vote.

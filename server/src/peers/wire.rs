@@ -155,7 +155,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
             configuration: from_configuration(configuration.as_ref()),
             sync_age_ms: millis(*sync_age),
         }),
-        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit } => {
+        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full } => {
             Wire::HeartbeatReply(v1::HeartbeatReply {
                 epoch: epoch.0,
                 sent_ns: nanos(*sent),
@@ -164,6 +164,7 @@ pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
                 held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
                 lease: *read_lease,
                 unfit: *is_unfit,
+                disk_full: *is_full,
                 sync_age_ms: millis(*sync_age),
             })
         }
@@ -213,6 +214,7 @@ pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
             held: h.held_epoch.map(|e| (Number { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
             read_lease: h.lease,
             is_unfit: h.unfit,
+            is_full: h.disk_full,
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },

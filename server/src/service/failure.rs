@@ -99,7 +99,7 @@ impl From<Error> for Failure {
             Error::ConditionFailed(_) => (Code::ConditionFailed, Class::NeverRetry),
             Error::Limit(_) => (Code::Limit, Class::NeverRetry),
             Error::Malformed(_) => (Code::BadRequest, Class::NeverRetry),
-            Error::DiskFull { .. } => (Code::DiskFull, Class::NotExecuted),
+            Error::DiskFull { .. } | Error::ReplicaFull { .. } => (Code::DiskFull, Class::NotExecuted),
             Error::Overloaded { .. } | Error::TooManyFiles { .. } => (Code::Overloaded, Class::NotExecuted),
             Error::Indeterminate { .. } => (Code::Indeterminate, Class::Indeterminate),
             Error::LogGone { .. } => (Code::LogGone, Class::NeverRetry),

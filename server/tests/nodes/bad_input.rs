@@ -372,6 +372,34 @@ async fn deletes_free_the_full_disks_of_a_cluster() {
     assert!(client.get("kept").await.unwrap().is_some() && client.get("leased").await.unwrap().is_none());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_with_a_larger_disk_leaves_its_replica_space_for_deletes() {
+    let scratch = Scratch::new();
+    let sizes = ["--set", "storage.memtable_bytes=4MiB", "--set", "storage.disk_reserve=8MiB"];
+    let mut cluster = Cluster::new(&scratch, 2, "quorum", &[&SMALL[..], &sizes].concat());
+    let Some(under) = own_disk(&cluster.nodes[1].data, "90m") else { return };
+    cluster.nodes[1].under = under;
+    cluster.start();
+    cluster.whole().await;
+    let (client, all) = (cluster.client(), cluster.endpoint_list());
+    let impatient = Client::builder().endpoints(cluster.endpoints()).timeout(Duration::from_secs(3)).connect().unwrap();
+    let random = SeededRng::new(1);
+    let value: Vec<u8> = (0..1 << 16).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let mut count = 0;
+    // Node 2 may lead at first. It hands over when its disk is full.
+    while !impatient
+        .put(format!("junk/{count}"), value.clone())
+        .await
+        .is_err_and(|e| e.code() == "DISK_FULL" && e.to_string().contains("the disk of node 2 is full"))
+    {
+        count += 1;
+        assert!(count < 200, "the primary never rejected a write");
+    }
+    succeed(&["delete", "--prefix", "junk/", "--yes", "--endpoints", &all]);
+    json(&["cluster", "drop-history", "--yes", "--endpoints", &all], &[0]);
+    until("a large put to succeed", || client.put("new", value.clone()), Result::is_ok).await.unwrap();
+}
+
 /// The server must also check the limits, because other clients may not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_server_rejects_writes_that_are_too_large() {

@@ -230,6 +230,7 @@ impl World {
             has_data: disk.log.is_some(),
             sync_age: self.now - began,
             is_unfit: false,
+            is_full: false,
         }
     }
 
