@@ -70,10 +70,16 @@ impl Driver {
         let times = self.times();
         let mut role = self.role();
         self.step(Event::HandOver { to, patience })?;
-        let me = self.me();
+        let (me, acknowledged) = (self.me(), self.store().map(|store| store.durable().get()));
+        let acknowledges_early = self.cluster().configuration.as_ref().is_some_and(|c| c.rule.max_lag().is_some());
         let _ = tokio::time::timeout(patience + 2 * times.timeout, role.wait_for(|r| !r.is_handing_over)).await;
+        // The next primary is asked only when everything is committed. One that was elected meanwhile may lack writes.
+        let may_lose = acknowledges_early && self.store().map(|store| store.committed().get()) < acknowledged;
         let done = role.wait_for(|r| r.role == RoleName::Primary || r.primary.is_some_and(|p| p != me));
         match tokio::time::timeout(5 * times.timeout, done).await {
+            Ok(Ok(view)) if view.role != RoleName::Primary && may_lose => Err(RequestError::Unknown(
+                "another node was elected before it had caught up, so acknowledged writes may be lost",
+            )),
             Ok(Ok(view)) if view.role != RoleName::Primary => Ok(view.primary.unwrap_or_default()),
             Ok(_) => {
                 let why = "the other node did not catch up in time; this node goes on as primary";

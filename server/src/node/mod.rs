@@ -68,8 +68,8 @@ const PROMOTED: &str = "promoted";
 struct Ending {
     /// It was a standby, and was promoted to replace its cluster.
     has_taken_over: AtomicBool,
-    /// It has stopped as the primary.
-    is_last_primary: AtomicBool,
+    /// The result of [`stop::hand_over`].
+    handed_over: std::sync::OnceLock<Result<(), u64>>,
 }
 
 /// Runs a node until SIGTERM or SIGINT.
@@ -220,8 +220,8 @@ async fn close(driver: &Driver, how: &Ending) -> anyhow::Result<()> {
     if let Some(store) = driver.store().cloned() {
         tokio::task::spawn_blocking(move || store.close()).await??;
     }
-    if how.is_last_primary.load(Ordering::Relaxed) {
-        stop::check_left_behind(driver)?;
+    if let Some(Err(given_up)) = how.handed_over.get() {
+        stop::check_left_behind(driver, *given_up)?;
     }
     Ok(())
 }
@@ -409,7 +409,7 @@ async fn run_driver(
             () = stop.cancelled() => {
                 events::emit(events::Kind::Stopping, "the node stops, because it received a signal");
                 systemd::stopping();
-                how.is_last_primary.store(!stop::hand_over(driver).await, Ordering::Relaxed);
+                let _ = how.handed_over.set(stop::hand_over(driver).await);
                 drop(workers);
                 return Ok(ExitReason::Stopped);
             }

@@ -23,36 +23,38 @@ fn at_risk(driver: &Driver) -> u64 {
     driver.store().filter(|_| fails_over).map_or(0, |s| s.durable().get().0.saturating_sub(s.committed().get().0))
 }
 
-/// Hands over to another node if this one is the primary. Returns false if it stays the last primary.
-pub(super) async fn hand_over(driver: &Arc<Driver>) -> bool {
+/// Hands over to another node if this one is the primary. If that fails, returns how many records an election has already put at risk.
+pub(super) async fn hand_over(driver: &Arc<Driver>) -> Result<(), u64> {
     if driver.role().borrow().role != RoleName::Primary {
-        return true;
+        return Ok(());
     }
     let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
-        let patience = if at_risk(driver) > 0 { end.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+        let before = at_risk(driver);
+        let patience = if before > 0 { end.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
         let why =
             match timeout_at(Instant::now() + patience + HAND_OVER_TIMEOUT, driver.hand_over(None, patience)).await {
                 Ok(Ok(node)) => {
                     emit(Kind::HandedOver, format!("handed over to node {node}, because this node stops"));
-                    return true;
+                    return Ok(());
                 }
                 Ok(Err(why)) => why.to_string(),
                 Err(_) => "no other node took over in time".to_owned(),
             };
-        let may_succeed =
-            driver.role().borrow().role == RoleName::Primary && driver.peers().values().any(|p| p.connected);
+        let leads = driver.role().borrow().role == RoleName::Primary;
+        let may_succeed = leads && driver.peers().values().any(|p| p.connected);
         if at_risk(driver) == 0 || !may_succeed || Instant::now() >= end {
             tracing::info!(why, "stopping without handing over");
-            return false;
+            // Under a new primary, this node cuts them from its log, so they cannot be counted later.
+            return Err(if driver.role().borrow().primary.is_some() && !leads { before } else { 0 });
         }
         sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Fails if the last primary has stopped with acknowledged writes that a failover can lose.
-pub(super) fn check_left_behind(driver: &Driver) -> anyhow::Result<()> {
-    let records = at_risk(driver);
+pub(super) fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Result<()> {
+    let records = at_risk(driver).max(given_up);
     anyhow::ensure!(
         records == 0,
         "this node has stopped before the replicas had its last {records} records, which may be acknowledged. They are lost if the \
