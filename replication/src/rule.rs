@@ -372,13 +372,18 @@ impl Rule {
         self.is_majority(up) && self.can_commit_with(up)
     }
 
-    /// Whether a primary among these nodes can commit with them alone.
-    pub(crate) fn can_commit_with(&self, up: Set) -> bool {
-        let data = up.and(self.data()).len();
+    fn can_commit_with(&self, up: Set) -> bool {
+        let needs_votes = matches!(self.commit_mode(), Mode::Sync | Mode::Quorum);
+        self.has_enough_copies(up) && (!needs_votes || self.is_majority(up))
+    }
+
+    /// Whether a primary among these nodes needs no other disk for a commit.
+    pub(crate) fn has_enough_copies(&self, nodes: Set) -> bool {
+        let data = nodes.and(self.data()).len();
         match self.commit_mode() {
             // The in-sync set shrinks by itself.
-            Mode::Sync => data >= usize::from(self.min_in_sync).max(1) && self.is_majority(up),
-            Mode::Quorum => self.is_majority_of_data(up) && self.is_majority(up),
+            Mode::Sync => data >= usize::from(self.min_in_sync).max(1),
+            Mode::Quorum => self.is_majority_of_data(nodes),
             Mode::SemiSync { k } => data > usize::from(k),
             Mode::Async => data > 0,
         }

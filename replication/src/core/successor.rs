@@ -45,9 +45,10 @@ impl Core {
         let is_recent = |at| self.facts.now.saturating_sub(at) < self.times().timeout;
         let peer = |disk| state.peers.get(&disk).filter(|peer| peer.heard.is_some_and(is_recent));
         let is_full = |m: &&Member| m.kind == MemberKind::Voter && peer(m.disk).is_some_and(|peer| peer.is_full);
-        let full = rule.members.iter().find(is_full)?;
+        // The others have been left behind already.
+        let full = rule.members.iter().filter(is_full).max_by_key(|m| peer(m.disk).map(|peer| peer.durable))?;
         let with_space = rule.set(|disk| disk == self.me.disk || peer(disk).is_some_and(|peer| !peer.is_full));
-        (!rule.can_commit_with(with_space)).then_some(full.node)
+        (!rule.has_enough_copies(with_space)).then_some(full.node)
     }
 
     /// Orders the nodes that could lead, for elections and for every kind of hand-over. The lowest value goes first.

@@ -15,24 +15,27 @@ use crate::core::{Event, Refused, Times};
 const INTERVAL: Duration = Times::SITE.timeout;
 /// Time in which a copy of a damaged table from the repository may repair it.
 const DAMAGE_GRACE: Duration = Duration::from_secs(3);
-/// Pause after a hand-over has begun. If it fails, clients can write for a while before the next one.
-const HAND_OVER_PAUSE: Duration = HAND_OVER_PATIENCE.saturating_mul(2);
+/// After a hand-over has failed, clients can write for as long as it took, and at least for this long, before the next one.
+const HAND_OVER_PAUSE: Duration = Duration::from_secs(3);
 
 impl Driver {
     /// Tells the core whether the store is damaged or rejects writes, and hands over in that case.
     pub(super) async fn watch_fitness(self: Arc<Self>, store: Arc<Store>) {
         let mut damaged_since = None;
-        let mut may_hand_over_at = Duration::ZERO;
+        let (mut handed_over_at, mut may_hand_over_at) = (Duration::ZERO, Duration::ZERO);
         while let Ok(is_damaged) = is_damaged(&store).await {
             let now = self.now();
             damaged_since = is_damaged.then(|| damaged_since.unwrap_or(now));
             let rejects_writes = store.space().room == Room::WritesRefused || store.open_files().writes_refused;
             self.is_unfit.store(is_damaged || rejects_writes, Ordering::Relaxed);
             let must_yield = rejects_writes || damaged_since.is_some_and(|since| now >= since + DAMAGE_GRACE);
+            if now < may_hand_over_at && self.role().borrow().is_handing_over {
+                may_hand_over_at = now + HAND_OVER_PAUSE.max(now.saturating_sub(handed_over_at));
+            }
             let to = (must_yield && now >= may_hand_over_at).then(|| self.inner().core.fit_successor()).flatten();
             if to.is_some() {
                 match self.step(Event::HandOver { to, patience: HAND_OVER_PATIENCE }) {
-                    Ok(()) => may_hand_over_at = now + HAND_OVER_PAUSE,
+                    Ok(()) => (handed_over_at, may_hand_over_at) = (now, now + HAND_OVER_PAUSE),
                     Err(Refused(why)) => tracing::debug!(why, "cannot hand over although this node is unfit to lead"),
                 }
             }

@@ -158,6 +158,9 @@ impl Driver {
     /// Publishes the role and how long it is certain, where they changed.
     pub(super) fn publish(&self, inner: &Inner) {
         let core = &inner.core;
+        if let Some(store) = self.store() {
+            store.set_full_replica(core.needed_full_replica().map(|node| node.0));
+        }
         self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
         let held = core.configuration().map(Configuration::held);
         let tolerated_failures = core.tolerated_failures();

@@ -101,9 +101,6 @@ impl Driver {
         self.publish_acknowledged(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
-            if let Some(store) = self.store() {
-                store.set_full_replica(inner.core.needed_full_replica().map(|node| node.0));
-            }
         }
         refused
     }
