@@ -15,6 +15,8 @@ use crate::overview::{self, Answer};
 
 /// Time between two requests for the status of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum time to wait for nodes with a full disk while no node frees anything.
+const FULL_WAIT: Duration = Duration::from_secs(15);
 
 const QUESTION: &str = "Give up all deleted and overwritten values on every node? `undo`, `history`, and reads at \
     an earlier LSN can no longer reach them. Current values and backups stay.";
@@ -60,6 +62,7 @@ struct NodeReport {
 enum State {
     Done,
     Working,
+    Full,
     Unreachable,
     Unsupported,
 }
@@ -70,6 +73,11 @@ impl State {
             None => Self::Unreachable,
             Some((Some(dropped), true)) if dropped >= lsn => Self::Done,
             Some((None, true)) => Self::Unsupported,
+            _ if status
+                .is_some_and(|s| ["disk full", "disk is almost full"].iter().any(|text| s.trouble.contains(text))) =>
+            {
+                Self::Full
+            }
             Some(_) => Self::Working,
         }
     }
@@ -78,6 +86,7 @@ impl State {
         match self {
             Self::Done => "done",
             Self::Working => "not finished; it continues by itself",
+            Self::Full => "not finished, and its disk is full; see `mainstay runbook disk-filling`",
             Self::Unreachable => "no answer; it drops its history when it has caught up",
             Self::Unsupported => "keeps its history, because its release is too old",
         }
@@ -118,10 +127,16 @@ pub(super) async fn run(global: &Global, DropHistoryArgs { yes, wait }: DropHist
     let client = connect::client(global)?;
     let before = ask(global).await?;
     let lsn = client.drop_history().await?;
-    let began = Instant::now();
+    let (began, mut progress) = (Instant::now(), (0, Instant::now()));
     let report = loop {
         let report = report(lsn, &before, &overview::ask(&client).await);
-        if report.nodes.iter().all(|n| n.state != State::Working) || began.elapsed() >= wait {
+        let freed = report.nodes.iter().filter_map(|n| n.freed_bytes).sum();
+        if freed > progress.0 {
+            progress = (freed, Instant::now());
+        }
+        let is_awaited =
+            |n: &NodeReport| n.state == State::Working || n.state == State::Full && progress.1.elapsed() < FULL_WAIT;
+        if !report.nodes.iter().any(is_awaited) || began.elapsed() >= wait {
             break report;
         }
         sleep(POLL_INTERVAL).await;
@@ -152,5 +167,9 @@ mod tests {
             (State::Unreachable, None),
         ];
         assert_eq!(found, expected);
+        let error = mainstay_engine::Error::DiskFull { path: "log".into(), kept_back: None };
+        let stuck =
+            StatusResponse { trouble: format!("cannot take records from node 1: {error}"), ..Default::default() };
+        assert_eq!(State::of(Some(&stuck), 7), State::Full);
     }
 }
