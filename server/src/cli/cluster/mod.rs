@@ -316,10 +316,13 @@ async fn exercise(global: &Global, addr: String, yes: bool) -> anyhow::Result<Ex
 
 /// Says what a standby lacks, unless it is known to read its repository.
 fn without_repository(s: &StatusResponse) -> Option<String> {
-    let standby = s.standby.as_ref().filter(|standby| standby.lag_ms.is_none() || !standby.last_error.is_empty())?;
-    let problem = match &*standby.last_error {
-        "" => "has not reached the end of the archive yet".to_owned(),
-        error => format!("cannot follow the archive ({error})"),
+    let standby = s.standby.as_ref()?;
+    let problem = match (&*standby.last_error, standby.lag_ms) {
+        // It looks every second.
+        ("", Some(..3000)) => return None,
+        ("", Some(ms)) => format!("has last reached the end of the archive {} ago", size::millis(ms)),
+        ("", None) => "has not reached the end of the archive yet".to_owned(),
+        (error, _) => format!("cannot follow the archive ({error})"),
     };
     let tables = s.remote_data.as_ref().map_or_else(String::new, |remote| {
         format!(", and cannot read {} of its tables without the repository", size::bytes(remote.bytes))
