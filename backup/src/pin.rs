@@ -2,7 +2,7 @@
 //!
 //! A backup and a restore create a pin before they look at any object, and so does a prune before it deletes any. Each
 //! then looks for the pins of the other kind. So at least one of the two notices the other: a prune gives up, and
-//! everything else waits for the prune to end. A pin whose owner has died expires by the clock of the object store.
+//! a backup waits for the prune to end. A pin whose owner has died expires by the clock of the object store.
 //!
 //! The right to create is enough for a pin. Each renewal is a new object, whose name has the same random part. A pin that cannot be
 //! deleted ends with one more object. Such objects pile up until the next prune, so the names keep them out of everyone else's way:
@@ -120,6 +120,12 @@ impl Repository {
             pin.check()?;
         }
         Ok(pin)
+    }
+
+    /// Like [`Repository::pin`], for a restore. It has chosen its objects already, so waiting for a prune would save none of them.
+    /// And after the loss of all nodes, it must not wait for a prune that has died with them.
+    pub(crate) async fn pin_at_once(&self, purpose: &str) -> Result<Pin> {
+        self.create_pin(purpose, false).await
     }
 
     /// Creates the pin of a prune.

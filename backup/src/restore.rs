@@ -150,7 +150,7 @@ pub async fn execute(
     let connect = async {
         repository.verify_owner(Some(plan.cluster)).await?;
         let access = repository.access().await?;
-        Ok((access, if options.read_only { None } else { Some(repository.pin("a restore is running").await) }))
+        Ok((access, if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) }))
     };
     let (access, pin) = unless_stopped(options, dir, connect).await?;
     // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.

@@ -50,6 +50,17 @@ async fn everything_but_a_prune_works_with_the_rights_to_create_read_and_list() 
 }
 
 #[tokio::test]
+async fn a_restore_does_not_wait_for_a_prune_that_has_died() {
+    let repository = repository(&FaultStore::new(1));
+    let history = History::new().epoch(1, 20);
+    archive_into(&repository, &history, WRITER).await;
+    base(&repository, &history, 10, WRITER).await;
+    drop(repository.pin_to_delete("a test dies").await.unwrap());
+    let restored = tokio::time::timeout(std::time::Duration::from_secs(60), restore_latest(&repository)).await;
+    assert_eq!(restored.unwrap().unwrap(), 20);
+}
+
+#[tokio::test]
 async fn old_pins_are_not_listed_again_and_again() {
     let store = FaultStore::new(1);
     let repository = repository(&store);

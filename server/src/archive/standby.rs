@@ -414,7 +414,7 @@ async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<Str
     let whole = plan(repository, Target::Latest, config.timeline).await?;
     let archive_end = whole.landing_lsn;
     let plan = plan_seed(repository, whole).await?;
-    step.send_replace("restoring the newest base backup, as soon as no prune is running".to_owned());
+    step.send_replace("restoring the newest base backup".to_owned());
     let step = step.clone();
     let progress = Arc::new(move |phase: Phase, done: u64, total: u64| {
         if phase == Phase::Replay {
