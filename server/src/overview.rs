@@ -200,7 +200,7 @@ impl Overview {
     }
 }
 
-const NO_PRIMARY: &str = "no primary";
+const NO_PRIMARY: &str = "no primary; see `mainstay runbook no-primary`";
 
 /// Says until when the older version can return, if the nodes run different ones.
 fn upgrade(answers: &[Answer], lead: Option<&StatusResponse>) -> Option<String> {
@@ -683,6 +683,6 @@ mod tests {
     fn without_a_primary_losses_are_unknown() {
         let r = report_of(StatusResponse { role: "replica".into(), ..lead("quorum", 2) });
         assert!(r.sentences[0].contains("writes wait until") && r.survives_node_failures.is_none());
-        assert_eq!(r.attention, ["no primary"]);
+        assert_eq!(r.attention, ["no primary; see `mainstay runbook no-primary`"]);
     }
 }

@@ -124,7 +124,8 @@ pub fn attention(all: &ListLinksResponse) -> Vec<String> {
         let there = name(link.cluster.as_ref());
         if link.state == "down" {
             let why = if link.last_error.is_empty() { "it is connecting" } else { &link.last_error };
-            out.push(format!("link {there}: down for {}: {why}", size::millis(link.down_ms)));
+            let time = size::millis(link.down_ms);
+            out.push(format!("link {there}: down for {time}: {why}; see `mainstay runbook link-down`"));
         } else if !link.is_read {
             out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
         }
@@ -207,6 +208,6 @@ mod tests {
         assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("can be refused"));
         assert_eq!(problems(&StatusResponse { link_rpo_ms: 60_000, ..StatusResponse::default() }).len(), 1);
         let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };
-        assert_eq!(of(down, None), "link us: down for 5 ms: refused");
+        assert_eq!(of(down, None), "link us: down for 5 ms: refused; see `mainstay runbook link-down`");
     }
 }

@@ -101,7 +101,7 @@ impl Report {
     }
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(in crate::cli) struct Node {
     /// `None` for the data directory of a stopped node.
     pub(in crate::cli) node: Option<u64>,
@@ -414,8 +414,16 @@ fn exit_code(report: &Report, dry_run: bool) -> anyhow::Result<Exit> {
 /// Returns advice for damage that cannot be repaired with a copy.
 fn next_step(addr: &str, s: &StatusResponse, damage: &Node) -> String {
     let me = s.node_id;
-    if s.role == "primary" && s.peers.is_empty() {
-        return single_node_advice(s, damage);
+    let other = |parts: &[&str]| s.members.iter().find(|m| m.node_id != me && parts.contains(&&*m.part));
+    // A primary copies only after another voter has taken over.
+    if s.role == "primary" && other(&["voter", "joining"]).is_none() {
+        return match other(&["learner", "spare"]) {
+            Some(m) => format!(
+                "node {me} is the only voter with data; run `mainstay cluster add-voter {}`, so that it can hand over and copy all data",
+                m.node_id
+            ),
+            None => single_node_advice(s, damage),
+        };
     }
     format!(
         "node {me} at {addr} copies all data from another node by itself after a few seconds; `mainstay status` shows when it \
@@ -475,5 +483,23 @@ impl SourceFile {
             let next = at + part.len() as u64;
             Some((part, (file, next)))
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::v1::Member;
+
+    use super::*;
+
+    #[test]
+    fn only_a_primary_with_another_voter_heals_by_itself() {
+        for (part, advice) in [("voter", "by itself"), ("learner", "add-voter 2"), ("witness", "has no replicas")] {
+            let member = |node_id, part: &str| Member { node_id, part: part.to_owned(), ..Member::default() };
+            let members = vec![member(1, "voter"), member(2, part)];
+            let status = StatusResponse { node_id: 1, role: "primary".to_owned(), members, ..Default::default() };
+            let next = next_step("a:1", &status, &Node::default());
+            assert!(next.contains(advice), "{part}: {next}");
+        }
     }
 }

@@ -93,7 +93,8 @@ async fn follow(links: Arc<Links>, id: u64) {
             if links.note_link_down(id, failure.message.clone()) {
                 tracing::warn!(link = name, error = %failure, "cannot read from a linked cluster; trying again");
             }
-            sleep(if failure.class == Class::NeverRetry { REFUSED_PAUSE } else { RETRY_PAUSE }).await;
+            let is_lasting = failure.class == Class::NeverRetry || failure.code == Code::DiskFull;
+            sleep(if is_lasting { REFUSED_PAUSE } else { RETRY_PAUSE }).await;
         }
     }
 }
