@@ -11,6 +11,9 @@ use crate::etcd;
 use crate::support::web::{get, http, request, secure};
 use crate::support::{Cluster, Node, PATIENCE, Scratch, json, succeed};
 
+/// The console shows a caller only after its next look at the metrics.
+const CALLER: &str = "GET /v1/cluster.members[].callers.127.0.0.1.requests";
+
 /// The fields and metrics that a test has seen.
 #[derive(Default)]
 struct Seen(BTreeSet<String>);
@@ -84,7 +87,7 @@ async fn links_keep_their_fields_and_metrics() {
     Client::connect([&eu.client]).unwrap().compare_link("us").await.unwrap();
     let down = ["link list.attention[]", "status.attention[]", "GET /v1/cluster.attention[]"];
     let comparing = ["mainstay_link_compared_keys", "GET /v1/cluster.links.links[].compared_keys"];
-    seen.until(&[&down[..], &comparing].concat(), |seen| look(seen, &eu)).await;
+    seen.until(&[&down[..], &comparing, &[CALLER]].concat(), |seen| look(seen, &eu)).await;
 
     eu.stop();
     us.start();
@@ -122,6 +125,7 @@ async fn zones_spares_and_bounded_loss_keep_their_fields_and_metrics() {
             "mainstay_round_trip_seconds",
             "mainstay_clock_difference_seconds",
             "GET /v1/cluster.preferred_zones[]",
+            CALLER,
         ];
         late.extend(fields.iter().map(String::as_str));
         seen.until(&late, |seen| cluster.nodes.iter().for_each(|node| seen.monitor(node))).await;
