@@ -11,7 +11,7 @@ mod ledger;
 pub(crate) mod linked;
 pub(crate) mod live;
 pub(crate) mod measure;
-mod network;
+pub mod network;
 pub mod ports;
 pub(crate) mod report;
 pub(crate) mod restore;

@@ -28,7 +28,8 @@ const CHUNKS_MAX: usize = 256;
 
 /// Direction in which messages do not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Direction {
+pub enum Direction {
+    /// To and from the site.
     Both,
     /// From the site to all others.
     From,
@@ -38,9 +39,11 @@ pub(super) enum Direction {
 
 /// A site that is cut off from all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cut {
-    pub(super) site: u32,
-    pub(super) direction: Direction,
+pub struct Cut {
+    /// Its number.
+    pub site: u32,
+    /// The messages that do not arrive.
+    pub direction: Direction,
 }
 
 impl Cut {
@@ -72,19 +75,20 @@ struct Lines {
     delay: Duration,
     /// Delay in each direction on all lines of a site.
     site_delays: BTreeMap<u32, Duration>,
-    cut: Option<Cut>,
+    cuts: Vec<Cut>,
 }
 
 /// The proxies. Dropping this stops them.
 #[derive(Debug)]
-pub(super) struct Network {
+pub struct Network {
     lines: watch::Sender<Lines>,
     proxies: JoinSet<()>,
 }
 
 impl Network {
     /// Creates a network without proxies. It delays every byte by `delay` in each direction.
-    pub(super) fn new(delay: Duration) -> Self {
+    #[must_use]
+    pub fn new(delay: Duration) -> Self {
         Self { lines: watch::Sender::new(Lines { delay, ..Lines::default() }), proxies: JoinSet::new() }
     }
 
@@ -98,24 +102,24 @@ impl Network {
         for ProxiedNode { node, proxy_port, port, .. } in nodes.clone() {
             let nodes = nodes.clone();
             let source = move |from_port| connecting_node(from_port, proxy_port, &nodes);
-            network.add_proxy(proxy_port, source, node, format!("127.0.0.1:{port}"))?;
+            network.add_proxy(&format!("127.0.0.1:{proxy_port}"), source, node, format!("127.0.0.1:{port}"))?;
         }
         Ok(network)
     }
 
-    /// Starts a proxy on `port` (0 for any) that forwards to `address` at the site `to`. `source` returns the site that
+    /// Starts a proxy at `listen` (port 0 for any) that forwards to `address` at the site `to`. `source` returns the site that
     /// connects from a given port. Returns the address of the proxy.
     ///
     /// # Errors
     /// Fails if the port is in use.
-    pub(super) fn add_proxy(
+    pub fn add_proxy(
         &mut self,
-        port: u16,
+        listen: &str,
         source: impl Fn(u16) -> Option<u32> + Clone + Send + 'static,
         to: u32,
         address: String,
     ) -> anyhow::Result<String> {
-        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).context("cannot start a proxy")?;
+        let listener = std::net::TcpListener::bind(listen).context("cannot start a proxy")?;
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let proxy_address = listener.local_addr()?.to_string();
@@ -135,13 +139,13 @@ impl Network {
         Ok(proxy_address)
     }
 
-    /// Disconnects a site from the others; `None` reconnects it.
-    pub(super) fn cut(&self, cut: Option<Cut>) {
-        self.lines.send_modify(|lines| lines.cut = cut);
+    /// Disconnects these sites from the others, and reconnects the rest.
+    pub fn cut(&self, cuts: impl IntoIterator<Item = Cut>) {
+        self.lines.send_modify(|lines| lines.cuts = cuts.into_iter().collect());
     }
 
     /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
-    pub(super) fn set_round_trip(&self, site: u32, time: Duration) {
+    pub fn set_round_trip(&self, site: u32, time: Duration) {
         self.lines.send_modify(|lines| {
             lines.site_delays.insert(site, time / 2);
         });
@@ -164,7 +168,7 @@ impl Route {
     }
 
     async fn wait_until_open(&mut self) -> anyhow::Result<()> {
-        self.lines.wait_for(|lines| !lines.cut.is_some_and(|cut| cut.stops(self.from, self.to))).await?;
+        self.lines.wait_for(|lines| !lines.cuts.iter().any(|cut| cut.stops(self.from, self.to))).await?;
         Ok(())
     }
 }
@@ -267,7 +271,7 @@ mod tests {
     async fn bytes_are_delayed_in_both_directions_and_the_end_arrives() {
         let delay = Duration::from_millis(20);
         let mut network = Network::new(delay);
-        let proxy = network.add_proxy(0, |_| Some(1), 2, format!("127.0.0.1:{}", echo().await)).unwrap();
+        let proxy = network.add_proxy("127.0.0.1:0", |_| Some(1), 2, format!("127.0.0.1:{}", echo().await)).unwrap();
         let mut stream = TcpStream::connect(proxy).await.unwrap();
         let begun = Instant::now();
         stream.write_all(b"a").await.unwrap();

@@ -185,7 +185,7 @@ impl<'a> LinkedRun<'a> {
         for ((cluster, client), site) in self.clusters.iter_mut().zip(&self.clients).zip(0..) {
             cluster.start().await?;
             wait_for_full_recovery(client, self.options.nodes, false, STEP_TIMEOUT).await?;
-            let proxy = |node| self.network.add_proxy(0, move |_| Some(1 - site), site, node);
+            let proxy = |node| self.network.add_proxy("127.0.0.1:0", move |_| Some(1 - site), site, node);
             addresses.push(cluster.endpoints().into_iter().map(proxy).collect::<Result<Vec<_>, _>>()?);
         }
         let invitation = self.clients[0].invite_link(NAMES[0], &addresses[0]).await?;
