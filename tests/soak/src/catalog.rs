@@ -1,0 +1,203 @@
+//! The features and events that the search combines, and what it leaves out.
+
+/// The names of the clusters of a story.
+pub(crate) const NAMES: [&str; 3] = ["eu", "us", "asia"];
+
+/// A feature of a setup.
+#[derive(Debug)]
+pub(crate) struct Feature {
+    pub(crate) name: &'static str,
+    /// Its words in the line of a cluster. `{a|b}` stands for one of `a` and `b`.
+    pub(crate) words: &'static str,
+    /// The features without which it makes no sense.
+    pub(crate) needs: &'static [&'static str],
+}
+
+const fn feature(name: &'static str, words: &'static str, needs: &'static [&'static str]) -> Feature {
+    Feature { name, words, needs }
+}
+
+/// A setup has at most one of these.
+pub(crate) const MODES: [&str; 4] = ["sync", "semi-sync", "async", "bounded"];
+
+/// Each comes after those that it needs.
+pub(crate) const FEATURES: &[Feature] = &[
+    feature("replicas", "nodes={2|2|3|3|3|3|3|3|3|4|5}", &[]),
+    feature("sync", "mode=sync min-in-sync={1|1|2}", &["replicas"]),
+    feature("semi-sync", "mode=semi-sync:1", &["replicas"]),
+    feature("async", "mode=async", &["replicas"]),
+    feature("bounded", "mode=async max-lag={2s|5s} loss={auto|auto|never}", &["replicas"]),
+    feature("witness", "witness", &["replicas"]),
+    feature("learner", "learner", &[]),
+    feature("spare", "spare", &["replicas"]),
+    feature("zones", "zones", &["replicas"]),
+    feature("lines", "lines", &["replicas"]),
+    feature("no-read-leases", "no-read-leases", &["replicas"]),
+    feature("old-node", "old-node", &["replicas"]),
+    feature("tls", "tls", &[]),
+    feature("small-disks", "small-disks", &[]),
+    feature("short-history", "short-history", &[]),
+    feature("throttled", "throttled", &[]),
+    feature("repository", "repository", &[]),
+    feature("copy", "copy", &["repository"]),
+    feature("encrypted", "encrypted", &["repository"]),
+    feature("retention", "retention", &["repository"]),
+    feature("test-restores", "test-restores", &["repository"]),
+    feature("objectives", "objectives", &["repository"]),
+    feature("standby", "standby", &["repository"]),
+    feature("links", "", &[]),
+];
+
+/// Something that happens. `@` stands for a cluster, `;` ends a line, and `{a|b}` stands for one of `a` and `b`.
+#[derive(Debug)]
+pub(crate) struct Event {
+    pub(crate) name: &'static str,
+    pub(crate) lines: &'static str,
+    pub(crate) needs: &'static [&'static str],
+}
+
+const fn event(name: &'static str, needs: &'static [&'static str], lines: &'static str) -> Event {
+    Event { name, lines, needs }
+}
+
+pub(crate) const EVENTS: &[Event] = &[
+    // Failures.
+    event("kill-primary", &[], "kill @.primary"),
+    event("kill-replica", &["replicas"], "kill @.{replica|replica|replicas}"),
+    event("kill-all", &[], "restart @.{all|all|majority}"),
+    event("pause", &[], "pause @.{primary|primary|majority}"),
+    event("stop", &[], "stop @.{primary|primary|primary|all}"),
+    event("cut", &["replicas", "lines"], "cut @.{primary|primary|replica} {both|both|from|to}"),
+    event("slow", &["replicas", "lines"], "slow @.replicas {400ms|3s|6s}; write @ 30"),
+    event("cut-links", &["links"], "{cut @.links both|cut @.links from|slow @.links 2s}"),
+    event("full-disk", &["small-disks"], "fill @.{primary|majority|all}"),
+    event("damage", &[], "write @ 150; damage @.{primary|majority}"),
+    event("wipe", &["replicas"], "wipe @.{primary|primary|replica|majority}"),
+    event("wrong-clock", &["faketime"], "{kill @.majority; |}restart @.{1|2} clock={+2h|+2h|-2h}"),
+    // Accidents.
+    event("set-back-one", &["replicas"], "snapshot @.all; write @ 40; {kill @.primary; |}set-back @.{replica|1}"),
+    event("set-back-all", &[], "snapshot @.all; write @ 40; wait 1s; set-back @.all"),
+    event("clone", &["repository"], "{rest @; |}clone @; wait 3s"),
+    event("take-over", &["repository"], "take-over @"),
+    event("region-returns", &["repository"], "take-over @{| beside}; {change-key @; |}write @ 20; return @; wait 3s"),
+    event("other-settings", &[], "restart @.{replicas|all|primary} {bare|bare|mode=sync}"),
+    event("bucket-fails", &["repository"], "bucket @ {fails|fails|is-slow}"),
+    event("bucket-forgets", &["repository", "test-restores"], "bucket @ forgets-{newest|old}"),
+    event("bucket-freezes", &["repository", "test-restores"], "bucket @ freezes"),
+    event("bucket-forbids", &["repository"], "bucket @ forbids; run @ backup create -o json"),
+    event(
+        "copy-misbehaves",
+        &["repository", "copy", "test-restores"],
+        "bucket @.copy {fails|forgets-newest|forgets-old|forbids}",
+    ),
+    event("standby-fails", &["repository", "standby"], "{kill|wipe|pause} @.standby"),
+    // Operators.
+    event("switchover", &["replicas"], "run @ cluster switchover{| --to $replica| --to $primary| &}"),
+    event(
+        "mode",
+        &[],
+        "run @ cluster mode {sync|sync --min-in-sync 3|quorum|semi-sync:1|semi-sync:2|async|async --max-lag 2s --loss auto}",
+    ),
+    event("join", &[], "join @ {voter|voter|learner|spare|witness}"),
+    event("remove", &["replicas"], "run @ cluster remove ${replica|replica|primary}"),
+    event("replace", &[], "{replace @.primary|replace @.primary|run @ cluster replace $primary --with $replica}"),
+    event("add-voter", &["learner"], "run @ cluster add-voter $extra"),
+    event("prefer-zones", &["replicas", "zones"], "run @ cluster prefer-zones {z0|z1,z2|nowhere}"),
+    event("promote", &["replicas"], "{kill @.majority|kill @.primary}; promote @"),
+    event("upgrade", &["replicas", "old-node"], "upgrade @.1"),
+    event("maintenance", &[], "run @ {cluster drop-history --yes|cluster correct-time --yes|repair}"),
+    event(
+        "backup",
+        &["repository"],
+        "run @ {backup create -o json|backup create -o json|backup create &|backup restore-point mark -o json; run @ backup unpin mark}",
+    ),
+    event(
+        "prune",
+        &["repository"],
+        "run @ {backup prune --keep 1s|backup prune --keep 1s &|backup copy --to $scratch|backup verify|backup off --yes}",
+    ),
+    event("change-key", &["repository", "encrypted"], "change-key @"),
+    event("compare", &["links"], "run @ link compare $other{| &}"),
+    event("unlink", &["links"], "unlink @"),
+    event(
+        "users",
+        &["tls"],
+        "run @ user create other --role admin; run @ {user quota app --requests 20|user revoke other|user delete other --yes}",
+    ),
+    event("import", &[], "import @; wait 1s"),
+    event("undo", &[], "undo @"),
+    // Trials.
+    event("try-failover", &["replicas"], "try @ failover"),
+    event("try-restore", &["repository"], "try @ restore"),
+];
+
+/// The last release has known faults with these events. So its node is upgraded first.
+pub(crate) const NEED_UPGRADE: [&str; 17] = [
+    "stop",
+    "slow",
+    "full-disk",
+    "damage",
+    "wrong-clock",
+    "set-back-one",
+    "set-back-all",
+    "clone",
+    "region-returns",
+    "other-settings",
+    "bucket-forgets",
+    "bucket-freezes",
+    "bucket-forbids",
+    "copy-misbehaves",
+    "mode",
+    "remove",
+    "replace",
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use clap::{Command, CommandFactory};
+
+    fn sources(dir: &Path) -> String {
+        let text = |path: &Path| if path.is_dir() { sources(path) } else { std::fs::read_to_string(path).unwrap() };
+        std::fs::read_dir(dir).unwrap().map(|entry| text(&entry.unwrap().path())).collect()
+    }
+
+    fn commands(command: &Command) -> Vec<String> {
+        let below = |sub: &Command| match commands(sub) {
+            none if none.is_empty() => vec![sub.get_name().to_owned()],
+            some => some.iter().map(|rest| format!("{} {rest}", sub.get_name())).collect(),
+        };
+        command.get_subcommands().flat_map(below).collect()
+    }
+
+    #[test]
+    fn each_command_and_setting_is_used_or_left_out_with_a_reason() {
+        let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let code = sources(&package.join("src"));
+        // What a comment mentions is not used.
+        let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+        let page = std::fs::read_to_string(package.join("../../docs/internals/soak.md")).unwrap();
+        let rows = page.split_once("## What it leaves out").unwrap().1.lines().filter(|line| line.starts_with("| `"));
+        let left_out: Vec<_> =
+            rows.flat_map(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2)).collect();
+        let is_left_out = |name: &str| left_out.iter().any(|n| name == *n || name.starts_with(&format!("{n} ")));
+
+        let is_run = |name: &str| {
+            // A single word in quotes may be anything.
+            let ends = [" ", "|", "{", "}", if name.contains(' ') || name == "server" { "\"" } else { " " }];
+            ["\"", "@ ", "{", "|"]
+                .iter()
+                .any(|start| ends.iter().any(|end| code.contains(&format!("{start}{name}{end}"))))
+        };
+        let cli = mainstay::cli::Cli::command();
+        let mut unknown: Vec<_> = commands(&cli).into_iter().filter(|name| !is_run(name)).collect();
+        let is_set = |key: &&mainstay::config::Key| {
+            code.contains(&format!("{}=", key.path))
+                || key.flag.is_some_and(|flag| code.contains(&format!("--{}", flag.name)))
+        };
+        unknown.extend(mainstay::config::KEYS.iter().filter(|key| !is_set(key)).map(|key| key.path.to_owned()));
+        unknown.retain(|name| !is_left_out(name));
+        assert!(unknown.is_empty(), "teach the soak test these, or list them in docs/internals/soak.md: {unknown:?}");
+    }
+}

@@ -1,0 +1,379 @@
+//! One cluster of a story, with its buckets and its network, and what has happened to it.
+//!
+//! Each node has a loopback address of its own, so no port has to be chosen, and a node finds its ports free when it returns.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use mainstay::drill::network::{Cut, Network};
+use mainstay_bucket::{Behavior, Bucket};
+use mainstay_client::{Client, Tls};
+use tokio::time::Instant;
+
+use crate::ledger::Ledger;
+use crate::load::{Doors, Load};
+use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, Node, PEER_PORT, Side};
+use crate::shell::{Shell, Status};
+use crate::story::Line;
+use crate::{Machine, until};
+
+/// Highest ID of a node. IDs are not used again.
+pub(crate) const NODES_MAX: u32 = 20;
+/// Maximum time until a new cluster works.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// With these, a few hundred writes make tables, compactions and archive objects.
+const SMALL: &str =
+    "--set storage.memtable_bytes=256KiB --set storage.segment_bytes=21MiB --set storage.disk_reserve=8MiB";
+
+/// A bucket, and what was done to it.
+pub(crate) struct Store {
+    pub(crate) bucket: Bucket,
+    pub(crate) behavior: Behavior,
+    pub(crate) fails: bool,
+    /// When it last lost or froze objects.
+    pub(crate) harmed_at: Option<Instant>,
+}
+
+/// A cluster.
+pub(crate) struct Cluster {
+    /// The line that describes it.
+    pub(crate) setup: Line,
+    /// Its position among the clusters of the story.
+    pub(crate) index: usize,
+    pub(crate) dir: PathBuf,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) repository: Option<Store>,
+    pub(crate) copy: Option<Store>,
+    pub(crate) network: Network,
+    pub(crate) cuts: Vec<Cut>,
+    /// Whether a line is slow or a disk is full.
+    pub(crate) is_hampered: bool,
+    /// Whether a disk was destroyed, or another cluster has continued the data. Only then may an operator have to accept a loss.
+    pub(crate) is_harmed: bool,
+    /// When something last failed.
+    pub(crate) failed_at: Instant,
+    /// The timelines that `status` has named, oldest first.
+    pub(crate) timelines: Vec<String>,
+    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) load: Load,
+    /// The first three numbers of its addresses.
+    net: String,
+    pids: Vec<(u32, Arc<AtomicU32>)>,
+    /// The token of the user that the load runs as.
+    token: Option<String>,
+}
+
+impl Cluster {
+    /// Prepares the cluster that a line describes.
+    pub(crate) fn new(setup: &Line, index: usize, dir: PathBuf, machine: &Arc<Machine>, ledger: &Arc<Ledger>) -> Self {
+        static NETS: AtomicU32 = AtomicU32::new(0);
+        let store = || Store { bucket: Bucket::start(), behavior: Behavior::default(), fails: false, harmed_at: None };
+        Self {
+            setup: setup.clone(),
+            index,
+            dir,
+            machine: Arc::clone(machine),
+            nodes: Vec::new(),
+            repository: setup.has("repository").then(store),
+            copy: (setup.has("repository") && setup.has("copy")).then(store),
+            network: Network::new(Duration::ZERO),
+            cuts: Vec::new(),
+            is_hampered: false,
+            is_harmed: false,
+            failed_at: Instant::now(),
+            timelines: Vec::new(),
+            ledger: Arc::clone(ledger),
+            load: Load::new(setup.cluster(), index, ledger),
+            net: format!("127.{}.{}", 1 + std::process::id() % 250, NETS.fetch_add(1, Relaxed) % 256),
+            pids: (1..=NODES_MAX).map(|id| (id, Arc::default())).collect(),
+            token: None,
+        }
+    }
+
+    /// Starts its nodes, and waits until it is healthy.
+    pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
+        self.create_secrets().await?;
+        self.found().await?;
+        self.furnish().await
+    }
+
+    async fn create_secrets(&self) -> anyhow::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        let (shell, dir) = (Shell { binary: self.machine.binary.clone(), env: Vec::new() }, self.dir.display());
+        if self.setup.has("tls") {
+            for words in ["cert create-ca", "cert create-node node", "cert create-client admin --admin"] {
+                shell.must(&format!("{words} --dir {dir}")).await?;
+            }
+        }
+        if self.setup.has("encrypted") {
+            shell.must(&format!("backup create-key {}", self.key_file().display())).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the voters.
+    async fn found(&mut self) -> anyhow::Result<()> {
+        let count: u32 = self.setup.option("nodes").unwrap_or("1").parse()?;
+        for _ in 0..count {
+            self.add_node("voter")?;
+        }
+        if self.setup.has("witness") && count > 1 {
+            self.add_node("witness")?;
+        }
+        let peers: Vec<_> = self.nodes.iter().map(|node| format!("{}={}", node.id, node.address(PEER_PORT))).collect();
+        let flag = |name: &str| self.setup.option(name).map(|value| format!("--{name} {value} "));
+        let mode: String = ["mode", "min-in-sync", "max-lag", "loss"].into_iter().filter_map(flag).collect();
+        for node in &mut self.nodes {
+            node.set_flag("--peers", (count > 1).then(|| peers.join(",")).as_deref());
+            if let Some(old) = self.machine.old.as_ref().filter(|_| node.id == 1 && self.setup.has("old-node")) {
+                node.binary.clone_from(old);
+                node.backup_flags
+                    .truncate(node.backup_flags.iter().position(|f| f == "--copy-to").unwrap_or(usize::MAX));
+            }
+            node.start(&mode, None)?;
+        }
+        self.must_settle().await
+    }
+
+    /// Adds everything that needs a working cluster.
+    async fn furnish(&mut self) -> anyhow::Result<()> {
+        for part in ["learner", "spare"] {
+            if self.setup.has(part) {
+                self.join(part)?;
+                self.must_settle().await?;
+            }
+        }
+        if self.setup.has("spare") {
+            self.shell().must("cluster spare-after 4s").await?;
+        }
+        if self.setup.has("tls") {
+            self.shell().must("user create app --role read-write").await?;
+            self.token = Some(self.shell().must("user token app").await?.trim().to_owned());
+        }
+        if self.setup.has("standby") && self.repository.is_some() {
+            let standby = self.add_node("voter")?;
+            standby.side = Side::Standby;
+            standby.add_flags("--standby");
+            standby.start("", None)?;
+        }
+        self.reconnect()
+    }
+
+    async fn must_settle(&mut self) -> anyhow::Result<()> {
+        if !self.settle(START_TIMEOUT).await? {
+            let errors: String = self.nodes.iter().map(last_error).collect();
+            let complaints = self.status().await?.complaints();
+            bail!("the new cluster {} is not healthy: {complaints}{errors}", self.name());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.setup.cluster()
+    }
+
+    pub(crate) fn ip(&self, id: u32) -> String {
+        format!("{}.{id}", self.net)
+    }
+
+    /// The present key of the repository.
+    pub(crate) fn key_file(&self) -> PathBuf {
+        self.dir.join("repository.key")
+    }
+
+    /// Prepares a node with the next ID, and does not start it.
+    pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut Node> {
+        let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
+        let mut node = Node::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
+        (node.part, node.pid) = (part.to_owned(), pid);
+        let [client, mut peer, http, etcd] = [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
+        if self.setup.has("lines") {
+            let (pids, behind) = (self.pids.clone(), format!("{}:{PEER_PORT}", self.ip(id + 100)));
+            // Nodes try a dead one many times a second, so do not look who it is.
+            let pid = Arc::clone(&node.pid);
+            let source = move |port| (pid.load(Relaxed) > 0).then(|| connecting_node(port, &pids))?;
+            self.network.add_proxy(&peer, source, id, behind.clone())?;
+            peer = behind;
+        }
+        node.add_flags(&format!("--node-id {id} --part {part} --advertise {} {SMALL}", node.ip));
+        node.add_flags(&format!("--listen {client} --peer-listen {peer} --http-listen {http} --etcd-listen {etcd}"));
+        for (feature, flags) in [
+            ("tls", format!("--set tls.cert={}", self.dir.join("node.crt").display())),
+            ("zones", format!("--zone z{}", id % 3)),
+            ("throttled", "--set replication.copy_rate=1MB --set storage.compaction_rate=1MB".to_owned()),
+            ("no-read-leases", "--set replication.read_leases=false".to_owned()),
+            ("short-history", "--set storage.history_window_s=5 --set storage.retained_log_bytes=21MiB".to_owned()),
+        ] {
+            node.add_flags(if self.setup.has(feature) { &flags } else { "" });
+        }
+        node.backup_flags = self.backup_flags(&node)?;
+        if self.setup.has("small-disks") {
+            node.mount_small_disk()?;
+        }
+        self.nodes.push(node);
+        self.node(id)
+    }
+
+    pub(crate) fn backup_flags(&self, node: &Node) -> anyhow::Result<Vec<String>> {
+        let Some(repository) = &self.repository else { return Ok(Vec::new()) };
+        let mut words = format!("--repository {} --archive-interval-ms 200", repository.bucket.url());
+        if self.setup.has("encrypted") {
+            fs::copy(self.key_file(), node.key_file())?;
+            words += &format!(" --key-file {}", node.key_file().display());
+        }
+        for (feature, flags) in [
+            ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
+            ("test-restores", " --set archive.test_restore_interval_s=4"),
+            ("retention", " --set backup.keep=1m --set backup.schedule=*/10_*_*_*_*_*"),
+            ("objectives", " --set recovery.rpo=20s --set recovery.enforce_rpo=true --set recovery.rto=10m"),
+        ] {
+            words += if self.setup.has(feature) { flags } else { "" };
+        }
+        if let Some(copy) = &self.copy {
+            words += &format!(" --copy-to {}", copy.bucket.url());
+            words += if self.setup.has("retention") { " --set copy.keep=1m" } else { "" };
+        }
+        Ok(words.split_whitespace().map(|word| word.replace("_*", " *")).collect())
+    }
+
+    /// Gives up the buckets that have lost something, and their standby. The members use new ones from their next start on.
+    pub(crate) async fn replace_harmed_buckets(&mut self) -> anyhow::Result<()> {
+        for store in self.repository.iter_mut().chain(&mut self.copy).filter(|store| store.harmed_at.is_some()) {
+            let old = std::mem::replace(&mut store.bucket, Bucket::start()).url();
+            for node in self.nodes.iter_mut().filter(|node| node.backup_flags.contains(&old)) {
+                node.backup_flags.iter_mut().filter(|flag| **flag == old).for_each(|flag| *flag = store.bucket.url());
+                if node.side == Side::Standby {
+                    node.kill().await;
+                    node.side = Side::Gone;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a new node that joins the members. Returns its ID.
+    pub(crate) fn join(&mut self, part: &str) -> anyhow::Result<u32> {
+        let members = self.addresses(Side::Member, PEER_PORT).join(",");
+        let node = self.add_node(part)?;
+        node.set_flag("--join", Some(&members));
+        node.start("", None)?;
+        Ok(node.id)
+    }
+
+    pub(crate) fn node(&mut self, id: u32) -> anyhow::Result<&mut Node> {
+        self.nodes.iter_mut().find(|node| node.id == id).with_context(|| format!("there is no node {id}"))
+    }
+
+    pub(crate) fn on(&mut self, side: Side) -> impl Iterator<Item = &mut Node> {
+        self.nodes.iter_mut().filter(move |node| node.side == side)
+    }
+
+    /// The IDs of the members and of the standby.
+    pub(crate) fn in_use(&self) -> Vec<u32> {
+        self.nodes.iter().filter(|node| matches!(node.side, Side::Member | Side::Standby)).map(|node| node.id).collect()
+    }
+
+    pub(crate) fn addresses(&self, side: Side, port: u16) -> Vec<String> {
+        self.nodes.iter().filter(|node| node.side == side).map(|node| node.address(port)).collect()
+    }
+
+    /// The shell of an administrator of the members.
+    pub(crate) fn shell(&self) -> Shell {
+        self.shell_of(Side::Member)
+    }
+
+    pub(crate) fn shell_of(&self, side: Side) -> Shell {
+        let mut env = vec![("MAINSTAY_ENDPOINTS", self.addresses(side, CLIENT_PORT).join(","))];
+        let path = |path: PathBuf| path.display().to_string();
+        env.extend(self.setup.has("tls").then(|| ("MAINSTAY_TLS_CERT", path(self.dir.join("admin.crt")))));
+        env.extend(self.setup.has("encrypted").then(|| ("MAINSTAY_KEY_FILE", path(self.key_file()))));
+        Shell { binary: self.machine.binary.clone(), env }
+    }
+
+    /// A new client of an administrator.
+    pub(crate) fn client(&self, side: Side) -> anyhow::Result<Client> {
+        let mut builder =
+            Client::builder().endpoints(self.addresses(side, CLIENT_PORT)).timeout(Duration::from_secs(3));
+        if self.setup.has("tls") {
+            let [ca, certificate, key] = ["ca.crt", "admin.crt", "admin.key"].map(|name| self.dir.join(name));
+            builder = builder.tls(Tls::from_files(ca, certificate, key)?);
+        }
+        Ok(builder.connect()?)
+    }
+
+    /// Points the load to the present members.
+    pub(crate) fn reconnect(&self) -> anyhow::Result<()> {
+        let ips = self.nodes.iter().filter(|node| node.side == Side::Member).map(|node| node.ip.clone()).collect();
+        let login = self.token.clone().map(|token| fs::read(self.dir.join("ca.crt")).map(|ca| (ca, token)));
+        self.load.use_doors(Doors::new(ips, login.transpose()?)?);
+        Ok(())
+    }
+
+    pub(crate) async fn status(&mut self) -> anyhow::Result<Status> {
+        let status = self.shell().status().await?;
+        if let Some(timeline) = status.json["timeline"].as_str().filter(|_| status.primary().is_some())
+            && !self.timelines.iter().any(|known| known == timeline)
+        {
+            self.timelines.push(timeline.to_owned());
+        }
+        if status.is_fine && self.cuts.is_empty() {
+            self.on(Side::Member).for_each(|node| node.is_spoiled = false);
+            self.ledger.close_excuses(self.index);
+        }
+        Ok(status)
+    }
+
+    /// Waits until `status` is fine. Returns whether it is.
+    pub(crate) async fn settle(&mut self, limit: Duration) -> anyhow::Result<bool> {
+        until(limit, async || Ok(self.status().await?.is_fine)).await
+    }
+
+    /// Waits until the nodes of a side accept a write and a read. Returns whether they do.
+    pub(crate) async fn works(&self, side: Side, limit: Duration) -> anyhow::Result<bool> {
+        until(limit, async || {
+            let client = self.client(side)?;
+            let write = mainstay_client::Write::new().put("probe", "1").replicated();
+            // An old release and a cluster in mode async may not wait for replicas, but a read waits for the commit.
+            let is_written = client.write(write).await.is_ok() || client.put("probe", "1").await.is_ok();
+            Ok(is_written && client.get("probe").await.is_ok())
+        })
+        .await
+    }
+}
+
+/// Returns the node that has a connection from this port to a peer. The kernel's table of all connections would take too long to read.
+#[cfg(target_os = "linux")]
+fn connecting_node(port: u16, pids: &[(u32, Arc<AtomicU32>)]) -> Option<u32> {
+    use std::net::{SocketAddr, TcpStream};
+
+    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+    let owns = |pid: u32| {
+        let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+        let copies = files.filter_map(|file| {
+            pidfd_getfd(&process, file.file_name().to_str()?.parse().ok()?, PidfdGetfdFlags::empty()).ok()
+        });
+        let has_port = |address: std::io::Result<SocketAddr>, port| address.is_ok_and(|a| a.port() == port);
+        copies.map(TcpStream::from).find(|s| has_port(s.local_addr(), port) && has_port(s.peer_addr(), PEER_PORT))
+    };
+    pids.iter().find(|(_, pid)| owns(pid.load(Relaxed)).is_some()).map(|(id, _)| *id)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn connecting_node(_: u16, _: &[(u32, Arc<AtomicU32>)]) -> Option<u32> {
+    None
+}
+
+/// The last error with which a node has exited.
+pub(crate) fn last_error(node: &Node) -> String {
+    let log = node.log();
+    log.rfind("error: ")
+        .and_then(|at| log.get(at..))
+        .map(|error| format!("node {}: {error}", node.id))
+        .unwrap_or_default()
+}

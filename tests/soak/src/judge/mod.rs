@@ -1,0 +1,109 @@
+//! The judge knows the promises of the manual, and nothing of the implementation. `docs/internals/soak.md` lists them.
+
+mod data;
+mod history;
+mod recovery;
+mod trials;
+
+use std::time::Duration;
+
+use crate::load::{self, Data};
+use crate::node::Side;
+use crate::play::World;
+use crate::until;
+pub(crate) use trials::{try_failover, try_restore};
+
+/// Maximum time until linked clusters and watches have caught up with a healthy cluster.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A broken promise.
+#[derive(Debug, thiserror::Error)]
+#[error("{kind}: {what}")]
+pub(crate) struct Broken {
+    pub(crate) kind: &'static str,
+    pub(crate) what: String,
+}
+
+pub(crate) fn broken(kind: &'static str, what: String) -> anyhow::Error {
+    Broken { kind, what }.into()
+}
+
+/// Ends all failures, and checks every promise.
+pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
+    for at in 0..world.clusters.len() {
+        world.heal(at).await?;
+    }
+    world.finish_background().await?;
+    for cluster in &mut world.clusters {
+        cluster.load.set_steady(false).await;
+        trials::try_rivals(cluster).await?;
+    }
+    recovery::recover(world).await?;
+    let all = read_all(world).await?;
+    for (at, data) in all.iter().enumerate() {
+        let group: Vec<_> = world.partners(at).into_iter().chain([at]).collect();
+        data::check(&world.ledger.entries(), at, &group, data)?;
+        history::check(&world.ledger.entries(), at)?;
+    }
+    for (cluster, data) in world.clusters.iter_mut().zip(&all) {
+        check_watcher(cluster, data).await?;
+        trials::try_timelines(cluster, data).await?;
+        try_restore(cluster).await?;
+    }
+    Ok(())
+}
+
+pub(crate) fn check_logs(world: &World) -> anyhow::Result<()> {
+    for (cluster, node) in
+        world.clusters.iter().flat_map(|cluster| cluster.nodes.iter().map(move |node| (cluster, node)))
+    {
+        let log = node.log();
+        if let Some(panic) = log.find("panicked").and_then(|at| log.get(at..)) {
+            let lines: Vec<_> = panic.lines().take(2).collect();
+            return Err(broken("crash", format!("{}.{} {}", cluster.name(), node.id, lines.join(" "))));
+        }
+    }
+    Ok(())
+}
+
+/// Reads each cluster, when the linked ones have the same keys.
+async fn read_all(world: &World) -> anyhow::Result<Vec<Data>> {
+    let (mut all, mut problem) = (Vec::new(), None);
+    until(CATCH_UP_TIMEOUT, async || {
+        all.clear();
+        for cluster in &world.clusters {
+            match load::scan(&cluster.client(Side::Member)?).await {
+                Ok((data, _)) => all.push(data),
+                Err(e) => problem = Some(broken("status", format!("`status` is fine, but a scan fails: {e}"))),
+            }
+        }
+        if all.len() == world.clusters.len() {
+            let difference = world.links.iter().find_map(|(a, b)| data::difference(&all[*a], &all[*b]));
+            problem = difference.map(|what| broken("links", format!("linked clusters differ in {what}")));
+        }
+        Ok(problem.is_none())
+    })
+    .await?;
+    problem.map_or(Ok(all), Err)
+}
+
+/// A watch that has not ended has rebuilt the keys.
+async fn check_watcher(cluster: &crate::cluster::Cluster, data: &Data) -> anyhow::Result<()> {
+    let (mut difference, mut data) = (None, data.clone());
+    until(CATCH_UP_TIMEOUT, async || {
+        let view = cluster.load.watcher.view();
+        let view = view.filter(|(_, began)| !cluster.ledger.entries().is_excused(cluster.index, *began, false));
+        difference = view.and_then(|(view, _)| data::difference(&view, &data));
+        // A write with an unknown outcome may have arrived since.
+        if difference.is_some()
+            && let Ok((now, _)) = load::scan(&cluster.client(Side::Member)?).await
+        {
+            data = now;
+        }
+        Ok(difference.is_none())
+    })
+    .await?;
+    difference.map_or(Ok(()), |what| {
+        Err(broken("watch", format!("a watch of {} and a scan differ in {what}", cluster.name())))
+    })
+}

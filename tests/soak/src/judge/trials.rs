@@ -1,0 +1,150 @@
+//! Tries what `status` promises.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use serde_json::Value;
+use tokio::time::{Instant, sleep_until};
+
+use super::{broken, data};
+use crate::cluster::{Cluster, Store};
+use crate::ledger::Attempt;
+use crate::load::{Data, PREFIX};
+use crate::node::Side;
+use crate::until;
+
+/// Time in which `status` must notice a failed node.
+const NODE_DETECTION: Duration = Duration::from_secs(3);
+/// The same for a repository that has lost objects, if a test restore is due every few seconds.
+const REPOSITORY_DETECTION: Duration = Duration::from_secs(20);
+/// The same for another cluster that continues the same data.
+const RIVAL_DETECTION: Duration = Duration::from_secs(70);
+/// Maximum time until a cluster works after a failure that it survives.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time to wait for the promise that a repository has everything.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Cluster {
+    /// Waits until `status` must know of the last failure.
+    pub(crate) async fn wait_for_detection(&self) {
+        sleep_until(self.failed_at + NODE_DETECTION).await;
+    }
+}
+
+/// Kills as many nodes as the cluster says it survives, the primary first.
+pub(crate) async fn try_failover(cluster: &mut Cluster) -> anyhow::Result<bool> {
+    cluster.wait_for_detection().await;
+    let status = cluster.status().await?;
+    let Some((primary, _)) = status.primary().filter(|_| status.survives() > 0 && cluster.has_only_dead_nodes()) else {
+        return Ok(false);
+    };
+    let mut victims: Vec<_> =
+        cluster.on(Side::Member).filter_map(|n| (n.is_running() && !n.is_paused).then_some(n)).collect();
+    victims.sort_by_key(|node| node.id != primary);
+    for node in victims.into_iter().take(status.survives()) {
+        node.kill().await;
+    }
+    cluster.failed_at = Instant::now();
+    if !cluster.works(Side::Member, FAILOVER_TIMEOUT).await? {
+        let now = cluster.status().await?.complaints();
+        return Err(broken("status", format!("the cluster does not survive after: {}Now: {now}", status.sentences())));
+    }
+    Ok(true)
+}
+
+fn exported(lines: &str) -> Data {
+    let field = |line: &Value, name: &str| line[name].as_str().unwrap_or_default().to_owned();
+    lines
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .map(|l| (field(&l, "key"), field(&l, "value")))
+        .collect()
+}
+
+fn export_flags(cluster: &Cluster) -> String {
+    format!("--data {} --prefix {PREFIX}", cluster.dir.join("trial").display())
+}
+
+/// Restores each repository of which `status` says that it has every write.
+pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
+    let has_load = cluster.load.set_steady(false).await;
+    let mut is_tried = false;
+    for is_copy in [false, true] {
+        fn store(cluster: &Cluster, is_copy: bool) -> Option<&Store> {
+            if is_copy { cluster.copy.as_ref() } else { cluster.repository.as_ref() }
+        }
+        let Some(harmed_at) = store(cluster, is_copy).filter(|store| !store.fails).map(|store| store.harmed_at) else {
+            continue;
+        };
+        match harmed_at {
+            Some(at) if cluster.setup.has("test-restores") => {
+                sleep_until(at.max(cluster.failed_at) + REPOSITORY_DETECTION).await
+            }
+            Some(_) => continue,
+            None => {}
+        }
+        let mut asked = Instant::now();
+        let is_promised = until(ARCHIVE_TIMEOUT, async || {
+            asked = Instant::now();
+            let status = cluster.status().await?;
+            let has_all = status.sentences().contains("nothing acknowledged would be lost");
+            Ok(if is_copy { status.json["copy"]["rpo_records"] == 0 } else { has_all })
+        });
+        if !is_promised.await? {
+            continue;
+        }
+        let Some(store) = store(cluster, is_copy) else { continue };
+        let ran = cluster.restore(store, &export_flags(cluster)).await?;
+        let said =
+            format!("`status` says that the {} has everything, but", if is_copy { "copy" } else { "repository" });
+        ensure!(matches!(ran.code, 0 | 3), broken("restore", format!("{said} a restore fails: {}", ran.err)));
+        let entries = cluster.ledger.entries();
+        let lost =
+            data::lost(&entries, &exported(&ran.out), |attempt| entries.is_binding(attempt, cluster.index, asked));
+        if let Some(what) = data::describe(&lost) {
+            return Err(broken("restore", format!("{said} a restore lacks {what}")));
+        }
+        is_tried = true;
+    }
+    cluster.load.set_steady(has_load).await;
+    Ok(is_tried)
+}
+
+/// A write that was acknowledged as archived can be restored from some timeline, even if the cluster was allowed to lose it.
+pub(super) async fn try_timelines(cluster: &Cluster, data: &Data) -> anyhow::Result<()> {
+    let Some(store) = cluster.repository.as_ref().filter(|store| store.harmed_at.is_none()) else { return Ok(()) };
+    let is_archived = |attempt: &Attempt| attempt.cluster == cluster.index && attempt.outcome.has_level("archived");
+    let mut all = data.clone();
+    let lost = |all: &Data| data::describe(&data::lost(&cluster.ledger.entries(), all, is_archived));
+    for timeline in &cluster.timelines {
+        if lost(&all).is_some() {
+            let flags = format!("{} --timeline {timeline}", export_flags(cluster));
+            all.extend(exported(&cluster.restore(store, &flags).await?.out));
+        }
+    }
+    lost(&all).map_or(Ok(()), |what| Err(broken("archived", format!("no timeline can restore {what}"))))
+}
+
+/// If two clusters take writes for the same data, one of them says so. Then the other one is shut down.
+pub(super) async fn try_rivals(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let is_any = cluster.on(Side::Rival).any(|node| node.is_running());
+    if is_any
+        && cluster.works(Side::Rival, NODE_DETECTION).await?
+        && cluster.works(Side::Member, NODE_DETECTION).await?
+    {
+        let is_reported = until(RIVAL_DETECTION, async || {
+            let both =
+                cluster.shell_of(Side::Rival).status().await?.complaints() + &cluster.status().await?.complaints();
+            Ok(["another cluster", "two clusters", "archives nothing"].iter().any(|words| both.contains(words)))
+        });
+        let is_reported = is_reported.await?;
+        // Without a working repository, they share nothing.
+        let can_know = cluster.repository.as_ref().is_some_and(|store| store.harmed_at.is_none());
+        ensure!(is_reported || !can_know, broken("two-clusters", "both take writes, and neither says so".to_owned()));
+    }
+    for node in cluster.on(Side::Rival) {
+        node.kill().await;
+        node.side = Side::Gone;
+    }
+    Ok(())
+}

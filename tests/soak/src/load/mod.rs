@@ -1,0 +1,226 @@
+//! The clients of one cluster. They write everything down in the ledger, and judge nothing.
+//!
+//! All keys start with [`PREFIX`]. Each cluster writes below its own name, except for the counter.
+
+mod doors;
+mod watcher;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use mainstay_client::{Ack, Client, Condition, Scan, Write};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::catalog::NAMES;
+use crate::ledger::{Access, Change, Hold, Ledger, Outcome, Visit};
+pub(crate) use doors::Doors;
+pub(crate) use watcher::Watcher;
+
+pub(crate) const PREFIX: &str = "k/";
+pub(crate) const COUNTER: &str = "k/counter";
+/// Number of clients.
+const CLIENTS: usize = 3;
+/// Pause of a client between two operations of a steady load.
+const PAUSE: Duration = Duration::from_millis(80);
+/// A burst ends after this time, also if the cluster does not respond.
+const BURST_TIMEOUT: Duration = Duration::from_secs(4);
+/// A register is used for this many operations of any kind. Short histories are quick to check.
+const REGISTER_LIFE: u64 = 100;
+
+/// Keys and their values.
+pub(crate) type Data = BTreeMap<String, String>;
+
+/// The load of a cluster.
+pub(crate) struct Load {
+    clients: Arc<Clients>,
+    steady: JoinSet<()>,
+    pub(crate) watcher: Watcher,
+}
+
+struct Clients {
+    /// The prefix of this cluster's keys.
+    own: String,
+    cluster: usize,
+    ledger: Arc<Ledger>,
+    doors: watch::Sender<Option<Arc<Doors>>>,
+    operations: AtomicU64,
+}
+
+impl Load {
+    pub(crate) fn new(name: &str, cluster: usize, ledger: &Arc<Ledger>) -> Self {
+        let (own, doors) = (format!("{PREFIX}{name}/"), watch::Sender::default());
+        let watcher = Watcher::start(doors.subscribe());
+        let clients = Clients { own, cluster, ledger: Arc::clone(ledger), doors, operations: AtomicU64::new(1) };
+        Self { clients: Arc::new(clients), steady: JoinSet::new(), watcher }
+    }
+
+    pub(crate) fn use_doors(&self, doors: Doors) {
+        self.clients.doors.send_replace(Some(Arc::new(doors)));
+    }
+
+    /// Returns a key that nobody has used.
+    pub(crate) fn new_key(&self, kind: &str) -> String {
+        format!("{}{kind}/{}", self.clients.own, self.clients.operations.fetch_add(1, Relaxed))
+    }
+
+    /// Runs about this many operations.
+    pub(crate) async fn burst(&self, count: usize) {
+        let client = async || {
+            for _ in 0..count.div_ceil(CLIENTS) {
+                self.clients.operate().await;
+            }
+        };
+        let _ = timeout(BURST_TIMEOUT, futures::future::join_all((0..CLIENTS).map(|_| client()))).await;
+    }
+
+    /// Starts or ends a steady load. Returns whether there was one.
+    pub(crate) async fn set_steady(&mut self, is_on: bool) -> bool {
+        let was_on = !self.steady.is_empty();
+        self.steady.shutdown().await;
+        for _ in 0..if is_on { CLIENTS } else { 0 } {
+            let clients = Arc::clone(&self.clients);
+            self.steady.spawn(async move {
+                loop {
+                    clients.operate().await;
+                    sleep(PAUSE).await;
+                }
+            });
+        }
+        was_on
+    }
+}
+
+impl Clients {
+    async fn operate(&self) {
+        let Some(doors) = self.doors.borrow().clone() else { return };
+        let n = self.operations.fetch_add(1, Relaxed);
+        let key = |kind: &str| format!("{}{kind}/{n}", self.own);
+        let batch = |kind: &str| ["a", "b", "c"].map(|part| format!("{}/{part}", key(kind))).to_vec();
+        let length = if fastrand::u8(..8) == 0 { 30_000 } else { 20 };
+        let value: String = std::iter::repeat_with(fastrand::alphanumeric).take(length).collect();
+        let put = |key: &String| Write::new().put(&**key, &*value);
+        let record = |keys: Vec<String>| self.ledger.send(self.cluster, keys, Change::Put(value.clone()));
+        let one = |kind: &str| (key(kind), record(vec![key(kind)]));
+        let (number, outcome) = match fastrand::u8(..20) {
+            0..3 => {
+                let (key, number) = one("put");
+                (number, doors.write(put(&key)).await)
+            }
+            3 => {
+                let (key, number) = one("archived");
+                (number, doors.write(put(&key).ack(Ack::Archived)).await)
+            }
+            4 => {
+                let (key, number) = one("replicated");
+                (number, doors.write(put(&key).replicated()).await)
+            }
+            5 => {
+                let (key, number) = one("http");
+                (number, doors.http_put(&key, &value).await)
+            }
+            6 => (record(batch("etcd")), doors.etcd_create(&batch("etcd"), &value).await),
+            7 => {
+                let write = batch("batch").into_iter().fold(Write::new(), |write, key| write.put(key, &*value));
+                (record(batch("batch")), doors.write(write).await)
+            }
+            8 | 9 => {
+                let (kind, seconds) = if n.is_multiple_of(2) { ("ttl/long", 1800) } else { ("ttl/short", 1) };
+                let (key, number) = one(kind);
+                (number, doors.write(Write::new().put_ttl(key, &*value, Duration::from_secs(seconds))).await)
+            }
+            10 | 11 => {
+                let number = self.ledger.send(self.cluster, vec![COUNTER.to_owned()], Change::Increment);
+                (number, doors.write(Write::new().increment(COUNTER, 1)).await)
+            }
+            12 | 13 => return self.delete(&doors).await,
+            14 => return self.use_pair(&doors, n).await,
+            15 => return self.hold_lock(&doors.native).await,
+            _ => return self.use_register(&doors, n).await,
+        };
+        self.ledger.answer(number, outcome);
+    }
+
+    /// Deletes a key that was put.
+    async fn delete(&self, doors: &Doors) {
+        let (key, kind) = (|a: &crate::ledger::Attempt| a.keys[0].clone(), format!("{}put/", self.own));
+        let chosen = {
+            let entries = self.ledger.entries();
+            let of_kind = || entries.attempts.iter().filter(|a| a.keys[0].starts_with(&kind));
+            let is_only = |name: &String| of_kind().filter(|a| a.keys[0] == *name).count() == 1;
+            let acked: Vec<_> = of_kind().filter(|a| matches!(a.outcome, Outcome::Acked { .. })).map(key).collect();
+            fastrand::choice(acked).filter(is_only)
+        };
+        if let Some(key) = chosen {
+            let number = self.ledger.send(self.cluster, vec![key.clone()], Change::Delete);
+            self.ledger.answer(number, doors.write(Write::new().delete(key)).await);
+        }
+    }
+
+    /// Overwrites two keys together, and reads those of all clusters. They are far apart in key order.
+    async fn use_pair(&self, doors: &Doors, n: u64) {
+        let [first, last] = ["a-pair", "z-pair"].map(|name| format!("{}{name}", self.own));
+        doors.write(Write::new().put(first, n.to_string()).put(last, n.to_string())).await;
+        let pairs = NAMES.map(|name| ["a", "z"].map(|end| format!("{PREFIX}{name}/{end}-pair")));
+        let Ok(read) = doors.native.get_many(pairs.concat(), Default::default()).await else { return };
+        let value =
+            |key: &String| read.iter().find(|entry| entry.key == key.as_bytes()).map(|entry| text(&entry.value));
+        if let Some([first, last]) = pairs.iter().find(|[first, last]| value(first) != value(last)) {
+            let torn = format!("{first} is {:?}, and {last} is {:?}", value(first), value(last));
+            self.ledger.entries().torn.push((self.cluster, torn));
+        }
+    }
+
+    async fn hold_lock(&self, client: &Client) {
+        let Ok(lease) = client.lease(Duration::from_secs(2)).await else { return };
+        let key = format!("lock/{}", self.own);
+        let take = Write::new().condition(Condition::absent(&*key)).put_leased(key, "held", &lease);
+        if client.write(take).await.is_ok_and(|written| written.level != "local") {
+            let from = Instant::now();
+            sleep(Duration::from_millis(200)).await;
+            let to = Instant::now();
+            self.ledger.entries().holds.extend(lease.is_alive().then_some(Hold { cluster: self.cluster, from, to }));
+        }
+        let _ = client.revoke(lease).await;
+    }
+
+    /// Reads a register, and then may write it or swap its value.
+    async fn use_register(&self, doors: &Doors, n: u64) {
+        let key = format!("{}register/{}", self.own, n / REGISTER_LIFE);
+        let visit = |access, sent, answered| {
+            let visits = &mut self.ledger.entries().visits;
+            visits.push(Visit { cluster: self.cluster, key: key.clone(), access, sent, answered });
+            visits.len() - 1
+        };
+        let sent = Instant::now();
+        let Ok(entry) = doors.native.get(&*key).await else { return };
+        let from = entry.map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap_or(u64::MAX));
+        visit(Access::Read(from), sent, Some(Instant::now()));
+        let put = Write::new().put(&*key, n.to_string());
+        let (access, write) = match fastrand::u8(..3) {
+            0 => return,
+            1 if from > 0 => (Access::Swap { from, to: n }, put.condition(Condition::value(&*key, from.to_string()))),
+            _ => (Access::Write(n), put),
+        };
+        let number = visit(access, Instant::now(), None);
+        if doors.write(write).await.is_committed() {
+            self.ledger.entries().visits[number].answered = Some(Instant::now());
+        }
+    }
+}
+
+/// Reads all keys of the load. Returns them with the LSN of that moment.
+pub(crate) async fn scan(client: &Client) -> mainstay_client::Result<(Data, u64)> {
+    let (mut entries, mut data) = (client.scan(Scan::prefix(PREFIX)).await?, Data::new());
+    while let Some(entry) = entries.next().await? {
+        data.insert(text(&entry.key), text(&entry.value));
+    }
+    Ok((data, entries.lsn()))
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

@@ -1,0 +1,252 @@
+//! The process and the disk of one node.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tokio::process::Child;
+
+use crate::judge::broken;
+
+pub(crate) const CLIENT_PORT: u16 = 27400;
+pub(crate) const PEER_PORT: u16 = 27401;
+pub(crate) const HTTP_PORT: u16 = 27402;
+pub(crate) const ETCD_PORT: u16 = 27403;
+/// An orderly stop may wait 35 s for lagging replicas.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough for the log segments, the reserve, and a copy of the data.
+const SMALL_DISK: &str = "size=256m";
+
+/// What a node is to its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Member,
+    Standby,
+    /// It continues the same data elsewhere: as a restored copy, or in a region that was given up.
+    Rival,
+    /// It was removed, and never starts again.
+    Gone,
+}
+
+/// A node, running or not.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub(crate) id: u32,
+    pub(crate) side: Side,
+    /// `voter`, `witness`, `learner` or `spare`, when it joined.
+    pub(crate) part: String,
+    pub(crate) ip: String,
+    pub(crate) binary: PathBuf,
+    /// The flags of every start.
+    pub(crate) flags: Vec<String>,
+    /// The flags that name the repositories.
+    pub(crate) backup_flags: Vec<String>,
+    pub(crate) pid: Arc<AtomicU32>,
+    /// Whether it runs with a wrong clock or wrong settings.
+    pub(crate) is_odd: bool,
+    pub(crate) is_paused: bool,
+    /// Whether its disk was wiped, set back or damaged since `status` was last fine.
+    pub(crate) is_spoiled: bool,
+    /// Whether a command may have removed it.
+    pub(crate) may_be_removed: bool,
+    /// Its key, its log and its snapshot.
+    dir: PathBuf,
+    is_mounted: bool,
+    process: Option<Child>,
+}
+
+impl Node {
+    pub(crate) fn new(id: u32, ip: String, dir: PathBuf, binary: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(dir.join("disk"))?;
+        Ok(Self {
+            id,
+            side: Side::Member,
+            part: "voter".to_owned(),
+            ip,
+            binary: binary.to_owned(),
+            flags: Vec::new(),
+            backup_flags: Vec::new(),
+            pid: Arc::default(),
+            is_odd: false,
+            is_paused: false,
+            is_spoiled: false,
+            may_be_removed: false,
+            dir,
+            is_mounted: false,
+            process: None,
+        })
+    }
+
+    pub(crate) fn data(&self) -> PathBuf {
+        self.dir.join("disk/data")
+    }
+
+    pub(crate) fn key_file(&self) -> PathBuf {
+        self.dir.join("repository.key")
+    }
+
+    pub(crate) fn address(&self, port: u16) -> String {
+        format!("{}:{port}", self.ip)
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read(self.dir.join("log")).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+    }
+
+    pub(crate) fn add_flags(&mut self, words: &str) {
+        self.flags.extend(words.split_whitespace().map(str::to_owned));
+    }
+
+    /// Replaces a flag that has a value, or removes it.
+    pub(crate) fn set_flag(&mut self, flag: &str, value: Option<&str>) {
+        if let Some(at) = self.flags.iter().position(|word| word == flag) {
+            self.flags.drain(at..at + 2);
+        }
+        self.flags.extend(value.into_iter().flat_map(|value| [flag.to_owned(), value.to_owned()]));
+    }
+
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
+    }
+
+    /// Starts the node unless it runs. `once` are flags for this start only. `clock` is an offset such as `+2h`.
+    pub(crate) fn start(&mut self, once: &str, clock: Option<&str>) -> anyhow::Result<()> {
+        if self.is_running() {
+            return Ok(());
+        }
+        let log = fs::File::options().create(true).append(true).open(self.dir.join("log"))?;
+        let mut command = crate::shell::command(&self.binary);
+        command.arg("server").arg("--data").arg(self.data()).args(&self.flags).args(&self.backup_flags);
+        command.args(once.split_whitespace()).stdout(log.try_clone()?).stderr(log).process_group(0);
+        if let Some((clock, library)) = clock.zip(faketime()) {
+            command.env("LD_PRELOAD", library).envs([("FAKETIME", clock), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+        }
+        let process = command.spawn().with_context(|| format!("cannot run {}", self.binary.display()))?;
+        self.pid.store(process.id().unwrap_or(0), Relaxed);
+        (self.process, self.is_paused, self.is_odd) = (Some(process), false, false);
+        Ok(())
+    }
+
+    fn signal(&mut self, signal: Signal) {
+        // The ID of a process that has ended may belong to another one.
+        let id = self.is_running().then(|| self.process.as_ref()?.id()).flatten();
+        if let Some(pid) = id.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // A supervisor also ends the children, such as a test restore.
+            let _ = if signal == Signal::KILL { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
+        }
+    }
+
+    pub(crate) fn pause(&mut self, is_paused: bool) {
+        self.signal(if is_paused { Signal::STOP } else { Signal::CONT });
+        self.is_paused = is_paused;
+    }
+
+    pub(crate) async fn kill(&mut self) {
+        self.signal(Signal::KILL);
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill().await;
+        }
+        self.pid.store(0, Relaxed);
+        self.is_paused = false;
+    }
+
+    /// Stops the node in order. Returns whether it has exited with code 0.
+    pub(crate) async fn stop(&mut self) -> anyhow::Result<bool> {
+        let was_running = self.is_running();
+        self.pause(false);
+        self.signal(Signal::TERM);
+        let Some(mut process) = self.process.take().filter(|_| was_running) else { return Ok(false) };
+        let status = tokio::time::timeout(STOP_TIMEOUT, process.wait()).await;
+        self.pid.store(0, Relaxed);
+        Ok(status.map_err(|_| broken("hang", format!("node {} ignores SIGTERM", self.id)))??.success())
+    }
+
+    pub(crate) async fn wipe(&mut self) {
+        self.kill().await;
+        let _ = fs::remove_dir_all(self.data());
+    }
+
+    /// Gives the node a file system that can be filled.
+    pub(crate) fn mount_small_disk(&mut self) -> anyhow::Result<()> {
+        ensure!(crate::machine::can_mount(), "small disks need root or user namespaces");
+        let mut mount = std::process::Command::new("mount");
+        self.is_mounted =
+            mount.args(["-t", "tmpfs", "-o", SMALL_DISK, "none"]).arg(self.dir.join("disk")).status()?.success();
+        ensure!(self.is_mounted, "cannot mount a small disk");
+        Ok(())
+    }
+
+    /// Takes all free space of a small disk, or gives it back. Returns whether the disk is small.
+    pub(crate) fn fill(&self, is_full: bool) -> bool {
+        let ballast = self.dir.join("disk/ballast");
+        if !is_full {
+            let _ = fs::remove_file(ballast);
+        } else if self.is_mounted
+            && let Ok(mut file) = fs::File::options().create(true).append(true).open(ballast)
+        {
+            let block = vec![1; 1 << 20];
+            while file.write_all(&block).is_ok() {}
+        }
+        self.is_mounted
+    }
+
+    /// Copies the data directory. The node must not write meanwhile.
+    pub(crate) async fn save_disk(&self) -> anyhow::Result<()> {
+        let _ = fs::remove_dir_all(self.dir.join("snapshot"));
+        if self.data().exists() { copy(&self.data(), &self.dir.join("snapshot")).await } else { Ok(()) }
+    }
+
+    pub(crate) fn has_saved_disk(&self) -> bool {
+        self.dir.join("snapshot").exists()
+    }
+
+    /// Returns to the snapshot. As on a volume, the lock file keeps its inode, by which a node would recognize a copy.
+    pub(crate) async fn set_back(&mut self) -> anyhow::Result<()> {
+        self.kill().await;
+        self.fill(false);
+        for path in fs::read_dir(self.data()).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            if !path.to_string_lossy().ends_with("LOCK") {
+                fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
+            }
+        }
+        copy(&self.dir.join("snapshot"), &self.data()).await
+    }
+
+    /// Changes a byte in the middle of the largest table. Returns whether there is one.
+    pub(crate) fn damage(&self) -> bool {
+        use std::os::unix::fs::FileExt;
+        let tables = fs::read_dir(self.data().join("tables")).into_iter().flatten().flatten();
+        let largest = tables.filter_map(|entry| Some((entry.metadata().ok()?.len(), entry.path()))).max();
+        largest.is_some_and(|(bytes, path)| {
+            let mut byte = [0];
+            let file = fs::File::options().read(true).write(true).open(path);
+            file.and_then(|f| f.read_exact_at(&mut byte, bytes / 2).and(f.write_all_at(&[!byte[0]], bytes / 2))).is_ok()
+        })
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+        if self.is_mounted {
+            let _ = std::process::Command::new("umount").arg("--lazy").arg(self.dir.join("disk")).status();
+        }
+    }
+}
+
+async fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let status = tokio::process::Command::new("cp").args(["-aT", "--sparse=always"]).args([from, to]).status().await?;
+    ensure!(status.success(), "cannot copy {}", from.display());
+    Ok(())
+}
+
+/// The library that gives a process another clock, if it is installed.
+pub(crate) fn faketime() -> Option<PathBuf> {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    Some(PathBuf::from(library)).filter(|library| library.exists())
+}

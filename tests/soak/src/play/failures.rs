@@ -1,0 +1,223 @@
+//! Failures of processes, lines and disks, and their end.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use mainstay::drill::network::{Cut, Direction};
+use tokio::time::Instant;
+
+use super::{SETTLE_TIMEOUT, World};
+use crate::cluster::Cluster;
+use crate::node::{PEER_PORT, Side, faketime};
+use crate::story::Line;
+
+fn cut(site: u32, line: &Line) -> Cut {
+    let direction = match line.word(2) {
+        "from" => Direction::From,
+        "to" => Direction::To,
+        _ => Direction::Both,
+    };
+    Cut { site, direction }
+}
+
+impl Cluster {
+    /// Plays a step that concerns some nodes, and destroys no data.
+    pub(super) async fn fail(&mut self, line: &Line) -> anyhow::Result<bool> {
+        let ids = self.select(line.part()).await?;
+        if ids.is_empty() || matches!(line.verb(), "cut" | "slow") && !self.setup.has("lines") {
+            return Ok(false);
+        }
+        match line.verb() {
+            "snapshot" => self.save_disk(&ids).await?,
+            "stop" => self.stop(&ids).await?,
+            "start" | "restart" | "upgrade" => return self.restart(&ids, line).await,
+            verb => {
+                for id in ids {
+                    match verb {
+                        "kill" => self.node(id)?.kill().await,
+                        "pause" => self.node(id)?.pause(true),
+                        "cut" => self.cuts.push(cut(id, line)),
+                        "slow" => self.network.set_round_trip(id, line.duration(2)?),
+                        _ if self.node(id)?.fill(true) => {}
+                        _ => return Ok(false),
+                    }
+                }
+            }
+        }
+        self.network.cut(self.cuts.clone());
+        self.is_hampered |= matches!(line.verb(), "slow" | "fill");
+        self.failed_at = Instant::now();
+        Ok(true)
+    }
+
+    /// Copies the disks of all these nodes as of one moment.
+    async fn save_disk(&mut self, ids: &[u32]) -> anyhow::Result<()> {
+        let running: Vec<_> = self.nodes.iter().filter(|n| ids.contains(&n.id) && !n.is_paused).map(|n| n.id).collect();
+        for id in &running {
+            self.node(*id)?.pause(true);
+        }
+        for id in ids {
+            self.node(*id)?.save_disk().await?;
+        }
+        for id in &running {
+            self.node(*id)?.pause(false);
+        }
+        Ok(())
+    }
+
+    /// A primary that exits with code 0 has left no acknowledged write behind.
+    async fn stop(&mut self, ids: &[u32]) -> anyhow::Result<()> {
+        let primary = self.status().await?.primary();
+        for id in ids {
+            if self.node(*id)?.stop().await?
+                && let Some((_, epoch)) = primary.filter(|(primary, _)| ids == [*primary])
+            {
+                self.ledger.entries().handed_over.push((self.index, epoch));
+            }
+        }
+        Ok(())
+    }
+
+    async fn restart(&mut self, ids: &[u32], line: &Line) -> anyhow::Result<bool> {
+        let clock = line.option("clock");
+        if clock.is_some() && faketime().is_none() {
+            return Ok(false);
+        }
+        let binary = self.machine.binary.clone();
+        for id in ids {
+            let node = self.node(*id)?;
+            match line.verb() {
+                "restart" => node.kill().await,
+                "upgrade" => {
+                    node.stop().await?;
+                    node.binary.clone_from(&binary);
+                    let node = self.nodes.iter().find(|node| node.id == *id).context("no node")?;
+                    let flags = self.backup_flags(node)?;
+                    self.node(*id)?.backup_flags = flags;
+                }
+                _ => {}
+            }
+        }
+        for id in ids {
+            let node = self.node(*id)?;
+            let omitted = line.has("bare").then(|| std::mem::take(&mut node.backup_flags));
+            let started =
+                self.start_node(*id, &line.option("mode").map(|m| format!("--mode {m}")).unwrap_or_default(), clock);
+            let node = self.node(*id)?;
+            node.backup_flags.extend(omitted.into_iter().flatten());
+            node.is_odd |= started? && !line.rest().is_empty();
+        }
+        if clock.is_some() {
+            let voters = self.on(Side::Member).filter(|node| node.part == "voter").count();
+            let odd = self.on(Side::Member).filter(|node| node.is_odd).count();
+            let mut entries = self.ledger.entries();
+            entries.had_wrong_clock = true;
+            entries.time_may_jump |= odd * 2 > voters;
+        }
+        self.failed_at = Instant::now();
+        Ok(true)
+    }
+
+    /// Starts a node. Returns false if it runs already.
+    pub(crate) fn start_node(&mut self, id: u32, once: &str, clock: Option<&str>) -> anyhow::Result<bool> {
+        let own = self.node(id)?.address(PEER_PORT);
+        let others: Vec<_> = self.addresses(Side::Member, PEER_PORT).into_iter().filter(|a| *a != own).collect();
+        let node = self.node(id)?;
+        if node.is_running() {
+            return Ok(false);
+        }
+        let is_founder = node.flags.iter().any(|flag| flag == "--peers");
+        if node.side == Side::Member && !is_founder && !node.data().exists() && !others.is_empty() {
+            node.set_flag("--join", Some(&others.join(",")));
+        }
+        node.start(once, clock)?;
+        Ok(true)
+    }
+
+    /// Whether nothing has happened but that nodes are down.
+    pub(crate) fn has_only_dead_nodes(&self) -> bool {
+        let is_plain = |node: &crate::node::Node| node.side != Side::Member || !node.is_odd && !node.is_spoiled;
+        let bucket_fails = self.repository.as_ref().is_some_and(|store| store.fails);
+        self.cuts.is_empty() && !self.is_hampered && !bucket_fails && self.nodes.iter().all(is_plain)
+    }
+}
+
+impl World {
+    pub(super) fn hamper_links(&mut self, at: usize, line: &Line) -> anyhow::Result<bool> {
+        match line.verb() {
+            "cut" => self.cuts.push(cut(at as u32, line)),
+            _ => self.between.set_round_trip(at as u32, line.duration(2)?),
+        }
+        self.between.cut(self.cuts.clone());
+        Ok(self.links.iter().any(|(a, b)| [*a, *b].contains(&at)))
+    }
+
+    /// Ends all failures of a cluster. What a disk or a bucket has lost stays lost.
+    pub(crate) async fn heal(&mut self, at: usize) -> anyhow::Result<()> {
+        self.cuts.retain(|cut| cut.site != at as u32);
+        self.between.cut(self.cuts.clone());
+        self.between.set_round_trip(at as u32, Duration::ZERO);
+        let cluster = &mut self.clusters[at];
+        cluster.cuts.clear();
+        cluster.network.cut(None);
+        cluster.is_hampered = false;
+        cluster.repository.iter_mut().chain(&mut cluster.copy).for_each(|store| store.set_failing(false));
+        for id in 1..=cluster.nodes.len() as u32 {
+            cluster.network.set_round_trip(id, Duration::ZERO);
+            let node = cluster.node(id)?;
+            node.fill(false);
+            node.pause(false);
+            if matches!(node.side, Side::Member | Side::Standby) {
+                if node.is_odd {
+                    node.stop().await?;
+                }
+                cluster.start_node(id, "", None)?;
+            }
+        }
+        cluster.failed_at = Instant::now();
+        Ok(())
+    }
+
+    /// Destroys data on some disks. The cluster may lose writes only if `status` has not promised to survive that.
+    pub(super) async fn spoil(&mut self, at: usize, line: &Line) -> anyhow::Result<bool> {
+        let cluster = &mut self.clusters[at];
+        let mut ids = cluster.select(line.part()).await?;
+        let is_set_back = line.verb() == "set-back";
+        ids.retain(|id| !is_set_back || cluster.node(*id).is_ok_and(|node| node.has_saved_disk()));
+        let is_left = cluster.on(Side::Member).any(|n| n.part == "voter" && !n.is_spoiled && !ids.contains(&n.id));
+        let can_restore = line.verb() == "damage" && cluster.repository.as_ref().is_some_and(|s| s.harmed_at.is_none());
+        if ids.is_empty() || !(is_left || is_set_back || can_restore) {
+            return Ok(false);
+        }
+        cluster.wait_for_detection().await;
+        let members = cluster.on(Side::Member).filter(|node| ids.contains(&node.id) || node.is_spoiled).count();
+        let mut is_promised = cluster.status().await?.survives() >= members && cluster.has_only_dead_nodes();
+        self.observe_others(at).await?;
+        let cluster = &mut self.clusters[at];
+        let mut happened = false;
+        for node in cluster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
+            match line.verb() {
+                "wipe" => node.wipe().await,
+                "set-back" => node.set_back().await?,
+                _ if node.damage() => {}
+                _ => continue,
+            }
+            (node.is_spoiled, happened) = (true, true);
+        }
+        (cluster.is_harmed, cluster.failed_at) = (cluster.is_harmed || happened, Instant::now());
+        let before_start = Instant::now();
+        for id in ids {
+            cluster.start_node(id, "", None)?;
+        }
+        if line.verb() == "damage" {
+            // Until a node has read the damage, nobody can know of it.
+            cluster.shell().run("scrub --timeout 3s").await?;
+        }
+        // A node that was set back votes with a wrong memory until it has caught up.
+        is_promised = is_promised && (!is_set_back || cluster.settle(SETTLE_TIMEOUT).await?);
+        if happened && !is_promised && members > 0 {
+            self.ledger.excuse(at, before_start, false);
+        }
+        Ok(happened)
+    }
+}

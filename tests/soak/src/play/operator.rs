@@ -1,0 +1,277 @@
+//! What operators do. Each step also checks that exit code 0 means what the command says.
+
+use std::fs;
+use std::time::Duration;
+
+use super::World;
+use crate::cluster::{Cluster, NODES_MAX};
+use crate::judge::broken;
+use crate::ledger::{Change, Outcome};
+use crate::node::{CLIENT_PORT, Side};
+use crate::story::Line;
+
+/// Maximum time until a cluster works again after a command.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of records of an import. At its rate, they take about 4 s.
+const IMPORT_RECORDS: usize = 1000;
+/// Maximum time until a new link has copied the data.
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl World {
+    /// Replaces `$primary`, `$replica` and `$extra` with the ID of such a node, and `$other` with a linked cluster. Returns the
+    /// words, or `None` if there is no such thing.
+    async fn expand(&mut self, at: usize, line: &Line) -> anyhow::Result<Option<Vec<String>>> {
+        let mut words = Vec::new();
+        for word in line.rest() {
+            words.push(match word.strip_prefix('$') {
+                Some("other") => self.partners(at).first().map(|other| self.clusters[*other].name().to_owned()),
+                Some("scratch") => Some(format!("file://{}", self.clusters[at].dir.join("scratch").display())),
+                Some(part) => self.clusters[at].select(part).await?.first().map(u32::to_string),
+                None => Some(word.clone()),
+            });
+        }
+        Ok(words.into_iter().collect())
+    }
+
+    /// Runs a command. With `&` at its end, the story goes on meanwhile.
+    pub(super) async fn run(&mut self, at: usize, line: &Line) -> anyhow::Result<bool> {
+        let Some(words) = self.expand(at, line).await? else { return Ok(false) };
+        let cluster = &mut self.clusters[at];
+        let (shell, command) = (cluster.shell(), format!("{} --timeout 4s", words.join(" ").trim_end_matches('&')));
+        if line.has("&") {
+            self.background.spawn(async move { shell.run(&command).await.map(drop) });
+            return Ok(true);
+        }
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        let is_unasked = words[0] == "cluster" && !line.has("--yes") && cluster.has_only_dead_nodes();
+        if is_unasked {
+            cluster.wait_for_detection().await;
+        }
+        let has_worked = is_unasked && cluster.works(Side::Member, Duration::ZERO).await?;
+        let before = cluster.status().await?;
+        let primary = before.primary();
+        let ran = shell.run(&command).await?;
+        match words[..] {
+            ["cluster", "remove" | "replace", id, ..] => cluster.note_removal(id.parse()?, ran.code == 0).await?,
+            ["cluster", "switchover", ..] if ran.code == 0 && cluster.has_only_dead_nodes() => {
+                self.ledger.entries().handed_over.extend(primary.map(|(_, epoch)| (at, epoch)));
+            }
+            ["cluster", "correct-time", ..] => self.ledger.entries().time_may_jump = true,
+            ["cluster", "mode", mode, ..] if ran.code == 0 && has_worked => {
+                let status = cluster.status().await?;
+                let is_set = status.primary().is_none() || status.sentences().contains(&format!("mode {mode}"));
+                anyhow::ensure!(is_set, broken("command", format!("after `{command}`: {}", status.sentences())));
+            }
+            ["backup", "create" | "restore-point", ..] if ran.code == 0 => {
+                cluster.check_backup(&command, ran.json()).await?
+            }
+            ["backup", "create", ..] if ran.code == 1 && before.is_fine && cluster.can_back_up() => {
+                return Err(broken("command", format!("`status` is fine, but `{command}` fails: {}", ran.err)));
+            }
+            _ => {}
+        }
+        if has_worked && !cluster.works(Side::Member, RESUME_TIMEOUT).await? {
+            return Err(broken("command", format!("`{command}` has stopped the cluster without asking: {}", ran.err)));
+        }
+        self.note(format!("  exit {} {}", ran.code, ran.err.lines().next().unwrap_or_default()));
+        Ok(true)
+    }
+
+    pub(crate) async fn finish_background(&mut self) -> anyhow::Result<()> {
+        while let Some(finished) = self.background.join_next().await {
+            finished??;
+        }
+        Ok(())
+    }
+
+    /// Accepts a loss, and declares nodes destroyed if the command asks for that.
+    pub(crate) async fn promote(&mut self, at: usize) -> anyhow::Result<bool> {
+        self.observe_others(at).await?;
+        let cluster = &mut self.clusters[at];
+        let words = "cluster promote --accept-loss --yes";
+        let mut ran = cluster.shell().run(words).await?;
+        if ran.code != 0 && ran.err.contains("--destroyed") {
+            let lost = cluster
+                .on(Side::Member)
+                .filter_map(|n| (!n.is_running() || n.is_spoiled && !n.data().join("IDENTITY").exists()).then_some(n));
+            let ids: Vec<_> = lost.map(|node| node.id.to_string()).collect();
+            ran = cluster.shell().run(&format!("{words} --destroyed {}", ids.join(","))).await?;
+        }
+        // 7 means that the outcome is unknown.
+        if matches!(ran.code, 0 | 7) {
+            self.ledger.open_excuse(at);
+            cluster.is_harmed = true;
+            cluster.primary().await?;
+            cluster.confirm_users().await?;
+            cluster.reconnect()?;
+        }
+        self.note(format!("  exit {} {}", ran.code, ran.err));
+        Ok(ran.code == 0)
+    }
+
+    /// Starts an import. If it succeeds, all its records count as acknowledged.
+    pub(super) fn import(&mut self, at: usize) -> anyhow::Result<()> {
+        let cluster = &self.clusters[at];
+        let (prefix, value) = (cluster.load.new_key("import"), "x".repeat(100));
+        let keys: Vec<_> = (0..IMPORT_RECORDS).map(|n| format!("{prefix}/{n}")).collect();
+        let file = cluster.dir.join(prefix.replace('/', "-") + ".jsonl");
+        fs::write(
+            &file,
+            keys.iter().map(|key| format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}\n")).collect::<String>(),
+        )?;
+        let numbers: Vec<_> =
+            keys.into_iter().map(|key| self.ledger.send(at, vec![key], Change::Put(value.clone()))).collect();
+        let (shell, ledger) = (cluster.shell(), std::sync::Arc::clone(&self.ledger));
+        self.background.spawn(async move {
+            if shell.run(&format!("import {} --max-rate 30KiB", file.display())).await?.code == 0 {
+                numbers.into_iter().for_each(|number| ledger.answer(number, Outcome::acked("committed", 0)));
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
+    pub(crate) fn partners(&self, at: usize) -> Vec<usize> {
+        self.links
+            .iter()
+            .filter_map(|(a, b)| [(*a, *b), (*b, *a)].into_iter().find(|(one, _)| *one == at))
+            .map(|p| p.1)
+            .collect()
+    }
+
+    /// Lets `joining` join `inviting`. Unless the link `is_direct`, it passes proxies that can cut it.
+    pub(crate) async fn link(&mut self, inviting: usize, joining: usize, is_direct: bool) -> anyhow::Result<bool> {
+        let mut flags = |from: usize, to: usize| {
+            let cluster = &self.clusters[to];
+            let proxy = |id| {
+                let (listen, node) = (format!("{}:0", cluster.ip(id)), format!("{}:{CLIENT_PORT}", cluster.ip(id)));
+                self.between.add_proxy(&listen, move |_| Some(from as u32), to as u32, node)
+            };
+            let name = format!("--name {}", cluster.name());
+            let addresses = (1..=NODES_MAX).map(proxy).collect::<anyhow::Result<Vec<_>>>()?;
+            anyhow::Ok(if is_direct { name } else { format!("{name} --addresses {}", addresses.join(",")) })
+        };
+        let (invite, join) = (flags(joining, inviting)?, flags(inviting, joining)?);
+        let file = self.dir.join("invitation");
+        fs::write(&file, self.clusters[inviting].shell().must(&format!("link invite {invite}")).await?)?;
+        self.clusters[joining].shell().must(&format!("link join {} {join}", file.display())).await?;
+        if !self.partners(inviting).contains(&joining) {
+            self.links.push((inviting, joining));
+        }
+        self.clusters[joining].works(Side::Member, LINK_TIMEOUT).await
+    }
+
+    /// Removes all links of a cluster, on both sides.
+    pub(crate) async fn unlink(&mut self, at: usize) -> anyhow::Result<bool> {
+        let partners = self.partners(at);
+        for other in &partners {
+            for (here, there) in [(at, *other), (*other, at)] {
+                let words = format!("link remove {} --yes", self.clusters[there].name());
+                self.clusters[here].shell().run(&words).await?;
+            }
+        }
+        self.links.retain(|(a, b)| *a != at && *b != at);
+        Ok(!partners.is_empty())
+    }
+}
+
+impl Cluster {
+    pub(crate) async fn confirm_users(&self) -> anyhow::Result<()> {
+        if self.setup.has("tls") {
+            self.shell().run("user confirm --yes").await?;
+        }
+        Ok(())
+    }
+
+    /// Stops a node that is removed.
+    pub(crate) async fn note_removal(&mut self, id: u32, is_certain: bool) -> anyhow::Result<()> {
+        let Ok(node) = self.node(id) else { return Ok(()) };
+        node.may_be_removed = true;
+        if is_certain && node.side == Side::Member {
+            node.kill().await;
+            node.side = Side::Gone;
+            self.reconnect()?;
+        }
+        Ok(())
+    }
+
+    /// `join eu PART` adds a node, and `replace eu.TARGET` exchanges one for a new one.
+    pub(super) async fn change_members(&mut self, line: &Line) -> anyhow::Result<bool> {
+        let is_replacing = line.verb() == "replace";
+        let old = if is_replacing { self.select(line.part()).await?.first().copied() } else { None };
+        if is_replacing && old.is_none() {
+            return Ok(false);
+        }
+        let new = self.join(if is_replacing { "learner" } else { line.word(2) })?;
+        self.reconnect()?;
+        self.settle(Duration::from_secs(4)).await?;
+        if let Some(old) = old {
+            let is_done =
+                self.shell().run(&format!("cluster replace {old} --with {new} --wait 10s --timeout 4s")).await?.code
+                    == 0;
+            if is_done {
+                let node = self.node(new)?;
+                node.part = "voter".to_owned();
+                node.set_flag("--part", None);
+            }
+            self.note_removal(old, is_done).await?;
+        }
+        Ok(true)
+    }
+
+    /// Changes the key of the repositories, and gives it to all nodes but those of a region that was given up.
+    pub(super) async fn change_key(&mut self) -> anyhow::Result<bool> {
+        let Some(store) = self.repository.as_ref().filter(|_| self.setup.has("encrypted") && self.copy.is_none())
+        else {
+            return Ok(false);
+        };
+        let new = self.dir.join(self.load.new_key("key").replace('/', "-"));
+        self.shell().must(&format!("backup create-key {}", new.display())).await?;
+        let words = format!("backup change-key {} --repository {}", new.display(), store.bucket.url());
+        // With 3, the old key works as well.
+        if !matches!(self.shell().run(&words).await?.code, 0 | 3) {
+            return Ok(false);
+        }
+        let users = self.nodes.iter().filter(|node| node.side != Side::Rival).map(crate::node::Node::key_file);
+        users.chain([self.key_file()]).try_for_each(|file| fs::copy(&new, file).map(drop))?;
+        Ok(true)
+    }
+
+    /// Overwrites a key, and takes that back.
+    pub(super) async fn undo(&mut self) -> anyhow::Result<bool> {
+        let (client, key, mut lsns) = (self.client(Side::Member)?, self.load.new_key("undo"), Vec::new());
+        let send = |value: &str| self.ledger.send(self.index, vec![key.clone()], Change::Put(value.to_owned()));
+        for value in ["right", "wrong"] {
+            let number = send(value);
+            let Ok(written) = client.put(&*key, value).await else { return Ok(false) };
+            self.ledger.answer(number, Outcome::acked(&written.level, written.epoch));
+            lsns.push(written.lsn);
+        }
+        let number = send("right");
+        if self.shell().run(&format!("undo {key} --to {} --yes --timeout 4s", lsns[0])).await?.code == 0 {
+            self.ledger.answer(number, Outcome::acked("committed", 0));
+        }
+        Ok(true)
+    }
+
+    fn can_back_up(&self) -> bool {
+        self.has_only_dead_nodes()
+            && !self.is_harmed
+            && self.repository.as_ref().is_some_and(|store| store.harmed_at.is_none())
+    }
+
+    /// A new base backup can be restored.
+    async fn check_backup(&mut self, command: &str, created: serde_json::Value) -> anyhow::Result<()> {
+        let Some((store, lsn)) = self.repository.as_ref().zip(created["lsn"].as_u64()) else { return Ok(()) };
+        let (url, data) = (store.bucket.url(), self.dir.join("trial"));
+        let timeline = self.timelines.last().map(|timeline| format!("--timeline {timeline}")).unwrap_or_default();
+        let words =
+            format!("restore --repository {url} --data {} --to-lsn {lsn} {timeline} --prefix none", data.display());
+        let ran = self.shell().run(&words).await?;
+        anyhow::ensure!(
+            matches!(ran.code, 0 | 3),
+            broken("command", format!("after `{command}`, a restore fails: {}", ran.err))
+        );
+        Ok(())
+    }
+}

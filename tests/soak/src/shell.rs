@@ -1,0 +1,104 @@
+//! Runs commands of the binary under test, as an operator without a terminal does.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::Context;
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::judge::broken;
+
+/// A command that takes longer hangs.
+const TIMEOUT: Duration = Duration::from_secs(100);
+
+/// The binary, and the variables that point it to one cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Shell {
+    pub(crate) binary: PathBuf,
+    pub(crate) env: Vec<(&'static str, String)>,
+}
+
+/// A finished command.
+#[derive(Debug)]
+pub(crate) struct Ran {
+    pub(crate) code: i32,
+    pub(crate) out: String,
+    pub(crate) err: String,
+}
+
+impl Ran {
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_str(&self.out).unwrap_or_default()
+    }
+}
+
+/// Returns a command that knows nothing of the caller's clusters, buckets or proxies.
+pub(crate) fn command(binary: &std::path::Path) -> Command {
+    let mut command = Command::new(binary);
+    command.env_clear().envs([("AWS_ACCESS_KEY_ID", "soak"), ("AWS_SECRET_ACCESS_KEY", "soak")]);
+    command.envs(std::env::var_os("PATH").map(|path| ("PATH", path))).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+impl Shell {
+    /// Runs a command, whose words are separated by spaces. Fails only if it crashes or hangs.
+    pub(crate) async fn run(&self, words: &str) -> anyhow::Result<Ran> {
+        let output = command(&self.binary).args(words.split_whitespace()).envs(self.env.clone()).output();
+        let output = tokio::time::timeout(TIMEOUT, output).await;
+        let output = output.map_err(|_| broken("hang", format!("`mainstay {words}` does not end")))?;
+        let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
+        let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        match output.status.code() {
+            Some(code) if !err.contains("panicked") => Ok(Ran { code, out, err }),
+            _ => Err(broken("crash", format!("`mainstay {words}` ended with {}: {err}", output.status))),
+        }
+    }
+
+    /// Runs a command without which the story cannot go on. Returns its output.
+    pub(crate) async fn must(&self, words: &str) -> anyhow::Result<String> {
+        let Ran { code, out, err } = self.run(words).await?;
+        anyhow::ensure!(code == 0 || code == 3, "`mainstay {words}` exited with {code}: {err}");
+        Ok(out)
+    }
+
+    pub(crate) async fn status(&self) -> anyhow::Result<Status> {
+        let ran = self.run("status -o json --timeout 2s").await?;
+        Ok(Status { is_fine: ran.code == 0, json: ran.json(), err: ran.err })
+    }
+}
+
+/// What `mainstay status` says.
+#[derive(Debug)]
+pub(crate) struct Status {
+    pub(crate) is_fine: bool,
+    pub(crate) json: Value,
+    err: String,
+}
+
+impl Status {
+    /// The ID and the epoch of the primary.
+    pub(crate) fn primary(&self) -> Option<(u32, u64)> {
+        let primaries = self.json["nodes"].as_array()?.iter().filter(|node| node["role"] == "primary");
+        let of = |node: &Value| Some((u32::try_from(node["id"].as_u64()?).ok()?, node["epoch"].as_u64()?));
+        primaries.filter_map(of).max_by_key(|(_, epoch)| *epoch)
+    }
+
+    /// Number of nodes that may fail now.
+    pub(crate) fn survives(&self) -> usize {
+        self.json["survives_node_failures"].as_u64().map_or(0, |n| n as usize)
+    }
+
+    pub(crate) fn sentences(&self) -> String {
+        lines(&self.json["sentences"])
+    }
+
+    pub(crate) fn complaints(&self) -> String {
+        lines(&self.json["attention"]) + &self.err
+    }
+}
+
+fn lines(list: &Value) -> String {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str).map(|line| format!("{line}\n")).collect()
+}

@@ -1,0 +1,17 @@
+//! Replays the stories of mended faults.
+
+use std::process::Command;
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "reads the source tree")]
+fn no_story_breaks_a_promise() {
+    if !cfg!(target_os = "linux") {
+        return println!("skipped no_story_breaks_a_promise: it needs Linux");
+    }
+    let stories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/stories")).unwrap();
+    let stories: Vec<_> = stories.map(|entry| entry.unwrap().path()).collect();
+    assert!(!stories.is_empty());
+    let mut soak = Command::new(env!("CARGO_BIN_EXE_mainstay-soak"));
+    let out = soak.args(["--jobs", "3", "--findings", env!("CARGO_TARGET_TMPDIR")]).args(stories).output().unwrap();
+    assert!(out.status.success(), "{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+}
