@@ -15,8 +15,8 @@ use crate::overview::{self, Answer};
 
 /// Time between two requests for the status of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time to wait for nodes with a full disk while no node frees anything.
-const FULL_WAIT: Duration = Duration::from_secs(15);
+/// Maximum time to wait for nodes that are behind or in trouble, while no node frees or receives anything.
+const HELD_WAIT: Duration = Duration::from_secs(15);
 
 const QUESTION: &str = "Give up all deleted and overwritten values on every node? `undo`, `history`, and reads at \
     an earlier LSN can no longer reach them. Current values and backups stay.";
@@ -62,7 +62,9 @@ struct NodeReport {
 enum State {
     Done,
     Working,
-    Full,
+    /// It lacks the request, or has a problem such as a full disk.
+    #[serde(rename = "working")]
+    Held,
     Unreachable,
     Unsupported,
 }
@@ -73,11 +75,7 @@ impl State {
             None => Self::Unreachable,
             Some((Some(dropped), true)) if dropped >= lsn => Self::Done,
             Some((None, true)) => Self::Unsupported,
-            _ if status
-                .is_some_and(|s| ["disk full", "disk is almost full"].iter().any(|text| s.trouble.contains(text))) =>
-            {
-                Self::Full
-            }
+            _ if status.is_some_and(|s| s.applied_lsn < lsn || !s.trouble.is_empty()) => Self::Held,
             Some(_) => Self::Working,
         }
     }
@@ -86,7 +84,7 @@ impl State {
         match self {
             Self::Done => "done",
             Self::Working => "not finished; it continues by itself",
-            Self::Full => "not finished, and its disk is full; see `mainstay runbook disk-filling`",
+            Self::Held => "not finished; `mainstay status` says why",
             Self::Unreachable => "no answer; it drops its history when it has caught up",
             Self::Unsupported => "keeps its history, because its release is too old",
         }
@@ -129,13 +127,15 @@ pub(super) async fn run(global: &Global, DropHistoryArgs { yes, wait }: DropHist
     let lsn = client.drop_history().await?;
     let (began, mut progress) = (Instant::now(), (0, Instant::now()));
     let report = loop {
-        let report = report(lsn, &before, &overview::ask(&client).await);
-        let freed = report.nodes.iter().filter_map(|n| n.freed_bytes).sum();
-        if freed > progress.0 {
-            progress = (freed, Instant::now());
+        let now = overview::ask(&client).await;
+        let report = report(lsn, &before, &now);
+        let applied = now.iter().filter_map(|(_, answer)| Some(answer.as_ref().ok()?.applied_lsn.min(lsn)));
+        let done = report.nodes.iter().filter_map(|n| n.freed_bytes).chain(applied).fold(0, u64::saturating_add);
+        if done > progress.0 {
+            progress = (done, Instant::now());
         }
         let is_awaited =
-            |n: &NodeReport| n.state == State::Working || n.state == State::Full && progress.1.elapsed() < FULL_WAIT;
+            |n: &NodeReport| n.state == State::Working || n.state == State::Held && progress.1.elapsed() < HELD_WAIT;
         if !report.nodes.iter().any(is_awaited) || began.elapsed() >= wait {
             break report;
         }
@@ -153,7 +153,10 @@ mod tests {
     fn only_a_node_that_says_so_counts_as_done() {
         let node = |addr: &str, dropped_history_lsn, table_bytes| {
             let storage = Some(StorageStatus { table_bytes, ..StorageStatus::default() });
-            (addr.to_owned(), Ok(StatusResponse { dropped_history_lsn, storage, ..StatusResponse::default() }))
+            (
+                addr.to_owned(),
+                Ok(StatusResponse { dropped_history_lsn, storage, applied_lsn: 7, ..StatusResponse::default() }),
+            )
         };
         let witness = ("w".to_owned(), Ok(StatusResponse { role: "witness".to_owned(), ..StatusResponse::default() }));
         let down = ("d".to_owned(), Err("refused".to_owned()));
@@ -167,9 +170,9 @@ mod tests {
             (State::Unreachable, None),
         ];
         assert_eq!(found, expected);
-        let error = mainstay_engine::Error::DiskFull { path: "log".into(), kept_back: None };
-        let stuck =
-            StatusResponse { trouble: format!("cannot take records from node 1: {error}"), ..Default::default() };
-        assert_eq!(State::of(Some(&stuck), 7), State::Full);
+        let behind = StatusResponse { applied_lsn: 6, ..StatusResponse::default() };
+        let full =
+            StatusResponse { applied_lsn: 7, trouble: "the disk is full".to_owned(), ..StatusResponse::default() };
+        assert_eq!([behind, full].map(|status| State::of(Some(&status), 7)), [State::Held; 2]);
     }
 }
