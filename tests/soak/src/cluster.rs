@@ -36,6 +36,15 @@ pub(crate) struct Store {
     pub(crate) fails: bool,
     /// When it last lost or froze objects.
     pub(crate) harmed_at: Option<Instant>,
+    /// Whether it replaces another one.
+    is_second: bool,
+}
+
+impl Store {
+    /// A node takes the same name on another server for the same repository.
+    pub(crate) fn url(&self) -> String {
+        self.bucket.url().replacen("s3://bucket", if self.is_second { "s3://bucket/second" } else { "s3://bucket" }, 1)
+    }
 }
 
 /// A cluster.
@@ -72,7 +81,13 @@ impl Cluster {
     /// Prepares the cluster that a line describes.
     pub(crate) fn new(setup: &Line, index: usize, dir: PathBuf, machine: &Arc<Machine>, ledger: &Arc<Ledger>) -> Self {
         static NETS: AtomicU32 = AtomicU32::new(0);
-        let store = || Store { bucket: Bucket::start(), behavior: Behavior::default(), fails: false, harmed_at: None };
+        let store = || Store {
+            bucket: Bucket::start(),
+            behavior: Behavior::default(),
+            fails: false,
+            harmed_at: None,
+            is_second: false,
+        };
         Self {
             setup: setup.clone(),
             index,
@@ -221,7 +236,7 @@ impl Cluster {
 
     pub(crate) fn backup_flags(&self, node: &Node) -> anyhow::Result<Vec<String>> {
         let Some(repository) = &self.repository else { return Ok(Vec::new()) };
-        let mut words = format!("--repository {} --archive-interval-ms 200", repository.bucket.url());
+        let mut words = format!("--repository {} --archive-interval-ms 200", repository.url());
         if self.setup.has("encrypted") {
             fs::copy(self.key_file(), node.key_file())?;
             words += &format!(" --key-file {}", node.key_file().display());
@@ -235,7 +250,7 @@ impl Cluster {
             words += if self.setup.has(feature) { flags } else { "" };
         }
         if let Some(copy) = &self.copy {
-            words += &format!(" --copy-to {}", copy.bucket.url());
+            words += &format!(" --copy-to {}", copy.url());
             words += if self.setup.has("retention") { " --set copy.keep=1m" } else { "" };
         }
         Ok(words.split_whitespace().map(|word| word.replace("_*", " *")).collect())
@@ -244,9 +259,10 @@ impl Cluster {
     /// Gives up the buckets that have lost something, and their standby. The members use new ones from their next start on.
     pub(crate) async fn replace_harmed_buckets(&mut self) -> anyhow::Result<()> {
         for store in self.repository.iter_mut().chain(&mut self.copy).filter(|store| store.harmed_at.is_some()) {
-            let old = std::mem::replace(&mut store.bucket, Bucket::start()).url();
+            let old = store.url();
+            (store.bucket, store.is_second) = (Bucket::start(), true);
             for node in self.nodes.iter_mut().filter(|node| node.backup_flags.contains(&old)) {
-                node.backup_flags.iter_mut().filter(|flag| **flag == old).for_each(|flag| *flag = store.bucket.url());
+                node.backup_flags.iter_mut().filter(|flag| **flag == old).for_each(|flag| *flag = store.url());
                 if node.side == Side::Standby {
                     node.kill().await;
                     node.side = Side::Gone;

@@ -96,7 +96,13 @@ impl Soak {
     async fn replay(&self) -> anyhow::Result<()> {
         let replay = async |path: &PathBuf| {
             let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-            self.judge(&path.file_stem().unwrap_or_default().to_string_lossy(), &Story::parse(&text)).await.map(drop)
+            let (name, story) = (path.file_stem().unwrap_or_default().to_string_lossy(), Story::parse(&text));
+            let is_required = std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_some();
+            if story.0.iter().any(|line| line.has("small-disks")) && !machine::can_mount() && !is_required {
+                println!("{name}: skipped, because small disks need root or user namespaces");
+                return Ok(());
+            }
+            self.judge(&name, &story).await.map(drop)
         };
         stream::iter(&self.args.stories).map(Ok).try_for_each_concurrent(self.args.jobs, replay).await
     }

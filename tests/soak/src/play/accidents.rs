@@ -56,7 +56,7 @@ impl Cluster {
 
     /// Restores the newest state of the present timeline.
     pub(crate) async fn restore(&self, store: &Store, arguments: &str) -> anyhow::Result<Ran> {
-        let words = format!("restore --to-latest --repository {} {arguments}", store.bucket.url());
+        let words = format!("restore --to-latest --repository {} {arguments}", store.url());
         let ran = self.shell().run(&words).await?;
         match self.timelines.last().filter(|_| ran.code != 0 && ran.err.contains("--timeline")) {
             Some(timeline) => self.shell().run(&format!("{words} --timeline {timeline}")).await,

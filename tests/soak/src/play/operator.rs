@@ -227,7 +227,7 @@ impl Cluster {
         };
         let new = self.dir.join(self.load.new_key("key").replace('/', "-"));
         self.shell().must(&format!("backup create-key {}", new.display())).await?;
-        let words = format!("backup change-key {} --repository {}", new.display(), store.bucket.url());
+        let words = format!("backup change-key {} --repository {}", new.display(), store.url());
         // With 3, the old key works as well.
         if !matches!(self.shell().run(&words).await?.code, 0 | 3) {
             return Ok(false);
@@ -263,7 +263,7 @@ impl Cluster {
     /// A new base backup can be restored.
     async fn check_backup(&mut self, command: &str, created: serde_json::Value) -> anyhow::Result<()> {
         let Some((store, lsn)) = self.repository.as_ref().zip(created["lsn"].as_u64()) else { return Ok(()) };
-        let (url, data) = (store.bucket.url(), self.dir.join("trial"));
+        let (url, data) = (store.url(), self.dir.join("trial"));
         let timeline = self.timelines.last().map(|timeline| format!("--timeline {timeline}")).unwrap_or_default();
         let words =
             format!("restore --repository {url} --data {} --to-lsn {lsn} {timeline} --prefix none", data.display());
