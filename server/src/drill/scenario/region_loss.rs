@@ -75,7 +75,10 @@ async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, C
     }
     let client = run.start_and_preload(&mut cluster).await?;
     if run.scenario == Scenario::AccountLoss {
-        wait_for("a base backup in the copy", STEP_TIMEOUT, || copied_lsn(&client)).await?;
+        // The reads that measure the recovery need the data set.
+        let loaded = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?.1.commit_lsn;
+        let has_data = || async { copied_lsn(&client).await.filter(|copied| *copied >= loaded) };
+        wait_for("the data set in the copy", STEP_TIMEOUT, has_data).await?;
     }
     Ok((cluster, client))
 }
