@@ -354,7 +354,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
         if let Ok(StatusResponse { node_id, standby: Some(s), .. }) = answer
             && !s.last_error.is_empty()
         {
-            out.push(format!("standby {node_id}: {}", s.last_error));
+            out.push(format!("standby {node_id}: {}; see `mainstay runbook standby-behind`", s.last_error));
         }
     }
     // All nodes of a cluster find the same, and one that must not lead names it as its trouble.
