@@ -1,11 +1,9 @@
 //! The `mainstay` binary: prepares the process, then runs the command line.
 
-mod allocator;
-
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    allocator::limit_retained_memory();
+    mainstay::node::limit_retained_memory();
     // All TLS connections use the default provider of the process. Installing it fails only if there is one already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_open_files();

@@ -62,7 +62,7 @@ fn violations(name: &str, text: &str) -> Vec<String> {
     let module = path.split(['/', '.']).next().unwrap_or_default();
     let place = |module: &str| SERVER.iter().position(|m| *m == module);
     let Some(own) = place(module) else {
-        let known = matches!(module, "lib" | "main" | "allocator");
+        let known = matches!(module, "lib" | "main");
         return if known {
             Vec::new()
         } else {

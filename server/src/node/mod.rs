@@ -4,6 +4,7 @@
 //! other.
 
 mod addresses;
+mod allocator;
 mod data_check;
 mod heal;
 mod hook;
@@ -46,6 +47,7 @@ use crate::net::Tls;
 use crate::peers::GrpcTransport;
 use crate::protocols::links::follow_links;
 use crate::service::Service;
+pub use allocator::limit_retained_memory;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
 use ports::{HttpPort, Listeners, bind_and_lock};
@@ -256,6 +258,7 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &Cancell
         tokio::spawn(signs::report(driver.signs(), end.clone())),
         tokio::spawn(observer::observe(node.clone(), end.clone())),
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
+        tokio::spawn(allocator::return_freed_memory(Arc::clone(driver), config.memory_limit, end.clone())),
         tokio::spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
         tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),

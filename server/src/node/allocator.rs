@@ -7,10 +7,21 @@
 //! Commands such as `restore` have no memory limit and end soon. They keep freed buffers, because mapping each one again
 //! costs a page fault for every 4 KiB.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_replication::driver::Driver;
+use tokio_util::sync::CancellationToken;
+
+/// Time between two looks at the memory of the store.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The part of its limit that the store must have freed.
+const FREED_PART: u64 = 8;
+
 /// Applies the settings that the environment does not override. Call it before the first thread is started.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "calls into C: see inside")]
-pub(crate) fn limit_retained_memory() {
+pub fn limit_retained_memory() {
     // The arguments are not parsed yet. A command that is mistaken for a node is only slower.
     let is_node = std::env::args_os().any(|arg| arg == "server");
     // 128 KiB is glibc's initial value. Setting it explicitly prevents glibc from raising it.
@@ -31,5 +42,34 @@ pub(crate) fn limit_retained_memory() {
     }
 }
 
+/// Does nothing, because other allocators have no such settings.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub(crate) fn limit_retained_memory() {}
+pub fn limit_retained_memory() {}
+
+/// Returns free memory to the operating system whenever the store has freed much of it, as when a compaction empties the cache.
+/// An arena shrinks only at its end, so each one would otherwise keep room for a whole cache.
+pub(super) async fn return_freed_memory(driver: Arc<Driver>, memory_limit: u64, end: CancellationToken) {
+    let mut peak = 0;
+    while end.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        let Some(store) = driver.store().cloned() else { continue };
+        let look = move || {
+            let used = store.stats().memory_bytes();
+            if used + memory_limit / FREED_PART > peak {
+                return used.max(peak);
+            }
+            trim();
+            used
+        };
+        peak = tokio::task::spawn_blocking(look).await.unwrap_or(0);
+    }
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "calls into C: see inside")]
+fn trim() {
+    // SAFETY: malloc_trim locks each arena, and touches only free memory.
+    let _ = unsafe { libc::malloc_trim(0) };
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+fn trim() {}
