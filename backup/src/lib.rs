@@ -36,6 +36,7 @@ pub mod speed;
 pub mod table_copy;
 mod table_upload;
 pub mod timeline;
+pub mod timers;
 pub mod verify;
 pub mod wal_object;
 pub mod window;

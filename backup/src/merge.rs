@@ -23,6 +23,7 @@ use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
 use crate::repository::listing::LIST_PAGE;
 use crate::repository::names::{ObjectName, WalName};
+use crate::timers::scaled;
 use crate::wal_object::{RAW_BYTES_MAX, WalObject, WalObjectBuilder, WriterId};
 
 /// Maximum size of a small object in bytes.
@@ -112,7 +113,7 @@ impl Work {
         let last_row = part.find_rows(&pieces);
         let row_start = last_row.first().map(|name| name.first);
         let recent =
-            written.iter().filter(|(_, at)| age(now, **at) < 2 * COPIES_STAY).map(|(name, _)| name.first).min();
+            written.iter().filter(|(_, at)| age(now, **at) < 2 * scaled(COPIES_STAY)).map(|(name, _)| name.first).min();
         part.unfinished = recent;
         if let Some(end) = end {
             let after = pieces.last().map_or(end, |p| p.to.next());
@@ -288,7 +289,7 @@ impl Merger {
     /// backup or a restore prevents it.
     async fn delete_copies(&self, access: &Access, larges: Vec<MergedObject>) -> Result<Option<u64>> {
         let wall = self.repository.env().clock.wall();
-        let is_due = |large: &MergedObject, now| age(now, large.written_us) >= COPIES_STAY;
+        let is_due = |large: &MergedObject, now| age(now, large.written_us) >= scaled(COPIES_STAY);
         if !larges.iter().any(|large| is_due(large, wall)) {
             return Ok(Some(0));
         }

@@ -23,6 +23,7 @@ use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::names::{ContentHash, Listing, ObjectName};
 use crate::restore_point::read_points;
 use crate::retention::{Kept, Policy, decide};
+use crate::timers::scaled;
 
 /// Age until which an object stays although nothing needs it. An interrupted backup may have uploaded it, and then the
 /// next one does not have to.
@@ -149,7 +150,7 @@ impl<'a> Sweep<'a> {
 
     /// Whether an object is so old that no unfinished backup can need it.
     fn is_old(&self, object: &Listed) -> bool {
-        self.store_time.0.saturating_sub(object.written_us) >= UNUSED_AGE.as_micros() as u64
+        self.store_time.0.saturating_sub(object.written_us) >= scaled(UNUSED_AGE).as_micros() as u64
     }
 
     /// Deletes the tables and manifests that no kept base backup contains.

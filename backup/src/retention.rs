@@ -17,6 +17,7 @@ use crate::duration;
 use crate::error::Result;
 use crate::history::{TimelineRange, bases, history};
 use crate::repository::documents::PointDoc;
+use crate::timers::scaled;
 
 /// Added to the time in which any moment can be restored. So a restore with credentials that only allow reading, which
 /// cannot create a pin, has at least this time.
@@ -155,7 +156,7 @@ pub(crate) fn decide(
     used: &BTreeSet<TimelineId>,
 ) -> Result<Kept> {
     let mut kept = Kept::default();
-    let cutoff = before(now, policy.any_moment.saturating_add(GRACE));
+    let cutoff = before(now, policy.any_moment.saturating_add(scaled(GRACE)));
     for timeline in catalog.known_timelines() {
         if !used.contains(&timeline) && !is_in_use(catalog, timeline, policy.used_since(now)) {
             continue;

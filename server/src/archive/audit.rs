@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_backup::archive::ArchiverState;
 use mainstay_backup::audit::{Audit, Auditor, Damage, objects_in};
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{Error, RecordSource, Repository, WriterId};
 use mainstay_engine::{CommitTs, Env, Lsn};
 use parking_lot::Mutex;
@@ -105,9 +106,9 @@ impl Audits {
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
         schedule.next = now
             + match schedule.failing_since {
-                Some(since) => SHORT_INTERVAL.min(now.saturating_sub(since) / RETRY_PART),
-                None if damage.is_some() => SHORT_INTERVAL,
-                None => INTERVAL,
+                Some(since) => scaled(SHORT_INTERVAL).min(now.saturating_sub(since) / RETRY_PART),
+                None if damage.is_some() => scaled(SHORT_INTERVAL),
+                None => scaled(INTERVAL),
             };
     }
 

@@ -9,6 +9,7 @@ use anyhow::Context;
 use mainstay_backup::archive::ArchiverState;
 use mainstay_backup::prune::{Pruned, prune};
 use mainstay_backup::speed::measure;
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{BaseInfo, Error, Repository, Target, oldest_moment, plan};
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
@@ -157,10 +158,10 @@ impl Archive {
                 if self.take_base(&driver, &store, &repository, due).await {
                     next_prune = Duration::ZERO;
                 } else if matches!(due, Due::Scheduled | Due::RecoveryTime) {
-                    pause = RETRY_PAUSE;
+                    pause = scaled(RETRY_PAUSE);
                 }
                 if due == Due::Damage {
-                    let _ = timeout(RETRY_PAUSE, self.until_damage_changes()).await;
+                    let _ = timeout(scaled(RETRY_PAUSE), self.until_damage_changes()).await;
                 }
             }
             let now = store.env().clock.monotonic();
@@ -175,7 +176,7 @@ impl Archive {
             }
             if let Some(keep) = self.settings().keep.filter(|_| has_base && now >= next_prune) {
                 let pruned = prune(&repository, Some(store.identity()), &keep, false).await;
-                next_prune = now + if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE };
+                next_prune = now + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
                 report_prune(pruned, &mut prune_fails);
                 next_oldest = Duration::ZERO;
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mainstay_backup::copy::{Copier, CopyProgress, Scope};
 use mainstay_backup::prune::prune;
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position, TimelineId};
@@ -218,7 +219,7 @@ impl Archive {
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
                 copying.note(1, result.as_ref().err());
-                next_look = Instant::now() + if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE };
+                next_look = Instant::now() + scaled(if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE });
                 copied.clone_from(&newest);
             }
             let is_new = copying.progress.copied().bases > before;
@@ -230,12 +231,12 @@ impl Archive {
             } else if repair
                 .started_over
                 .as_ref()
-                .is_none_or(|(base, at)| *base != newest || at.elapsed() > BASES_INTERVAL)
+                .is_none_or(|(base, at)| *base != newest || at.elapsed() > scaled(BASES_INTERVAL))
             {
                 return Interruption::Damaged;
             }
             if let Some(keep) = self.settings().copy_keep.filter(|_| is_new || Instant::now() >= next_prune) {
-                next_prune = Instant::now() + PRUNE_INTERVAL;
+                next_prune = Instant::now() + scaled(PRUNE_INTERVAL);
                 report_prune(prune(&audits.repository, Some(store.identity()), &keep, false).await, &mut prune_fails);
             }
             sleep(CHECK_INTERVAL).await;
@@ -259,7 +260,7 @@ impl Archive {
                 // Without the right key, the names still tell.
                 let _ = copy.access().await;
                 let timelines = copy.timelines_by_age().await;
-                let pause = if timelines.is_ok() { TIMELINES_INTERVAL } else { TIMELINES_RETRY_PAUSE };
+                let pause = scaled(if timelines.is_ok() { TIMELINES_INTERVAL } else { TIMELINES_RETRY_PAUSE });
                 listed.send_modify(|known| *known = timelines.ok().or(known.take()).or(Some(Vec::new())));
                 sleep(pause).await;
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::Repository;
+use mainstay_backup::timers::scaled;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -90,12 +91,13 @@ pub(super) async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Rep
 
 /// Does that whenever clients have written nothing for a while, and everything is archived.
 pub(super) async fn show_life_when_idle(store: Arc<Store>, epoch: Epoch, repository: Repository, archived: Watermark) {
+    let idle_max = scaled(IDLE_MAX);
     loop {
         let last = store.log().last();
         let idle = store.time_since(last.ts);
-        if idle >= IDLE_MAX && archived.get() >= last.lsn && repository.exists() {
+        if idle >= idle_max && archived.get() >= last.lsn && repository.exists() {
             show_life(&store, epoch, &repository).await;
         }
-        tokio::time::sleep(IDLE_MAX.saturating_sub(idle).max(IDLE_MAX / 6)).await;
+        tokio::time::sleep(idle_max.saturating_sub(idle).max(idle_max / 6)).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{Merged, Merger, Repository, WriterId};
 
 /// Time between two runs.
@@ -10,7 +11,7 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 pub(super) async fn merge_log(repository: Repository, writer: WriterId) {
     let mut merger = Merger::new(repository, writer);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(scaled(INTERVAL)).await;
         match merger.run().await {
             Ok(Merged { created: 0, deleted: 0 }) => {}
             Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::archive::archived_lsn_with;
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{Remembered, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
@@ -54,7 +55,7 @@ impl Archive {
                     }
                 }
             }
-            pause = if error.is_some() { RETRY_PAUSE } else { LIST_INTERVAL };
+            pause = if error.is_some() { RETRY_PAUSE } else { scaled(LIST_INTERVAL) };
             // The primary of a new cluster may be about to create the repository.
             let has_failed_before = std::mem::replace(&mut has_failed, error.is_some());
             *self.inner.unreachable.lock() = error.filter(|_| has_failed_before);

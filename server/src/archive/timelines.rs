@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mainstay_backup::activity::current_timeline;
 use mainstay_backup::archive::{compare_log, last_upload};
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{Error, LogSource, Remembered, Repository};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
@@ -202,7 +203,7 @@ impl Comparison {
     fn is_quiet(&mut self, written: u64, now: Duration) -> bool {
         let since = self.parent.filter(|(seen, _)| *seen == written).map_or(now, |(_, since)| since);
         self.parent = Some((written, since));
-        now.saturating_sub(since) >= QUIET_TIME
+        now.saturating_sub(since) >= scaled(QUIET_TIME)
     }
 
     /// Finds the relation. A primary must have applied the first record of its epoch.
@@ -298,7 +299,7 @@ impl Comparison {
         let quiet = Duration::from_micros(wall().saturating_add_signed(ahead_us).saturating_sub(written));
         Ok(match written > began {
             true => Relation::ParentIsWritten(start.parent, written),
-            false if quiet < QUIET_TIME => Relation::ParentMayBeIdle(start.parent),
+            false if quiet < scaled(QUIET_TIME) => Relation::ParentMayBeIdle(start.parent),
             false => Relation::Newest,
         })
     }
@@ -417,8 +418,8 @@ impl Archive {
         comparison.has_seen_primary = driver.has_seen_primary();
         comparison.takes_over |= self.is_decided(own);
         let pause = match relation {
-            Relation::Newest => INTERVAL,
-            Relation::Replaced(_) | Relation::Disputed(_) => DISPUTED_INTERVAL,
+            Relation::Newest => scaled(INTERVAL),
+            Relation::Replaced(_) | Relation::Disputed(_) => scaled(DISPUTED_INTERVAL),
             _ => SHORT_INTERVAL,
         };
         let is_replaced = matches!(relation, Relation::Replaced(_));

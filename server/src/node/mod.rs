@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_backup::timers;
 use mainstay_engine::Env;
 use mainstay_engine::store::{Identity, Workers};
 use mainstay_replication::core::Start;
@@ -85,6 +86,12 @@ pub async fn run(mut config: Config) -> anyhow::Result<()> {
         wait_for_signal().await;
         signaled.cancel();
     });
+    if timers::are_short() {
+        tracing::warn!(
+            "{} is set, which is only for tests: backups may be deleted while they are needed",
+            timers::VARIABLE
+        );
+    }
     heal::rejoin(&mut config)?;
     let ending = Ending::default();
     let ended = match run_once(&config, stop.clone(), &ending).await {
