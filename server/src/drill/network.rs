@@ -76,6 +76,8 @@ struct Lines {
     /// Delay in each direction on all lines of a site.
     site_delays: BTreeMap<u32, Duration>,
     cuts: Vec<Cut>,
+    /// How often each site has lost power.
+    outages: BTreeMap<u32, u32>,
 }
 
 /// The proxies. Dropping this stops them.
@@ -132,7 +134,11 @@ impl Network {
                 let (source, address, lines) = (source.clone(), address.clone(), lines.clone());
                 connections.spawn(async move {
                     let from = source(peer.port()).context("the connection is not from a site")?;
-                    forward(near, &address, Route { from, to, lines }).await
+                    let route = Route { from, to, lines };
+                    tokio::select! {
+                        result = forward(near, &address, route.clone()) => result,
+                        result = route.wait_for_outage() => result,
+                    }
                 });
             }
         });
@@ -142,6 +148,11 @@ impl Network {
     /// Disconnects these sites from the others, and reconnects the rest.
     pub fn cut(&self, cuts: impl IntoIterator<Item = Cut>) {
         self.lines.send_modify(|lines| lines.cuts = cuts.into_iter().collect());
+    }
+
+    /// Closes the connections of a site, and drops the bytes that are on their way, as if its machine had lost power.
+    pub fn drop_connections(&self, site: u32) {
+        self.lines.send_modify(|lines| *lines.outages.entry(site).or_default() += 1);
     }
 
     /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
@@ -165,6 +176,13 @@ impl Route {
         let lines = self.lines.borrow();
         let of_sites = [self.from, self.to].into_iter().filter_map(|site| lines.site_delays.get(&site));
         of_sites.max().copied().unwrap_or(lines.delay)
+    }
+
+    async fn wait_for_outage(mut self) -> anyhow::Result<()> {
+        let outages = |lines: &Lines| [self.from, self.to].map(|site| lines.outages.get(&site).copied());
+        let before = outages(&self.lines.borrow());
+        self.lines.wait_for(|lines| outages(lines) != before).await?;
+        Ok(())
     }
 
     async fn wait_until_open(&mut self) -> anyhow::Result<()> {

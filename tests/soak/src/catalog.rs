@@ -44,6 +44,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("retention", "retention", &["repository"]),
     feature("test-restores", "test-restores", &["repository"]),
     feature("objectives", "objectives", &["repository"]),
+    feature("short-timers", "short-timers", &["repository"]),
     feature("standby", "standby", &["repository"]),
     feature("links", "", &[]),
 ];
@@ -53,6 +54,7 @@ pub(crate) const FEATURES: &[Feature] = &[
 pub(crate) struct Event {
     pub(crate) name: &'static str,
     pub(crate) lines: &'static str,
+    /// Features, `faketime`, or `audits` for any feature with which the repository is checked every few seconds.
     pub(crate) needs: &'static [&'static str],
 }
 
@@ -82,15 +84,16 @@ pub(crate) const EVENTS: &[Event] = &[
     event("region-returns", &["repository"], "take-over @{| beside}; {change-key @; |}write @ 20; return @; wait 3s"),
     event("other-settings", &[], "restart @.{replicas|all|primary} {bare|bare|mode=sync}"),
     event("bucket-fails", &["repository"], "bucket @ {fails|fails|is-slow}"),
-    event("bucket-forgets", &["repository", "test-restores"], "bucket @ forgets-{newest|old}"),
-    event("bucket-freezes", &["repository", "test-restores"], "bucket @ freezes"),
+    event("bucket-forgets", &["repository", "audits"], "bucket @ forgets-{newest|old}"),
+    event("bucket-freezes", &["repository", "audits"], "bucket @ freezes"),
     event("bucket-forbids", &["repository"], "bucket @ forbids; run @ backup create -o json"),
     event(
         "copy-misbehaves",
-        &["repository", "copy", "test-restores"],
+        &["repository", "copy", "audits"],
         "bucket @.copy {fails|forgets-newest|forgets-old|forbids}",
     ),
     event("standby-fails", &["repository", "standby"], "{kill|wipe|pause} @.standby"),
+    event("days-pass", &["repository", "short-timers"], "write @ 30; wait 12s; write @ 30; wait 12s"),
     // Operators.
     event("switchover", &["replicas"], "run @ cluster switchover{| --to $replica| --to $primary| &}"),
     event(
@@ -119,6 +122,11 @@ pub(crate) const EVENTS: &[Event] = &[
     event("change-key", &["repository", "encrypted"], "change-key @"),
     event("compare", &["links"], "run @ link compare $other{| &}"),
     event("unlink", &["links"], "unlink @"),
+    event(
+        "take",
+        &["links"],
+        "cut @.links both; write eu 40; write us 40; heal @; wait 2s; run @ link conflicts take $conflict",
+    ),
     event(
         "users",
         &["tls"],

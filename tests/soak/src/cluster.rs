@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::ledger::Ledger;
 use crate::load::{Doors, Load};
+use crate::machine::SHORT_TIMERS;
 use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, Node, PEER_PORT, Side};
 use crate::shell::{Shell, Status};
 use crate::story::Line;
@@ -64,6 +65,8 @@ pub(crate) struct Cluster {
     pub(crate) is_hampered: bool,
     /// Whether a disk was destroyed, or another cluster has continued the data. Only then may an operator have to accept a loss.
     pub(crate) is_harmed: bool,
+    /// Whether `backup off` may have ended its backups.
+    pub(crate) may_be_off: bool,
     /// When something last failed.
     pub(crate) failed_at: Instant,
     /// The timelines that `status` has named, oldest first.
@@ -100,6 +103,7 @@ impl Cluster {
             cuts: Vec::new(),
             is_hampered: false,
             is_harmed: false,
+            may_be_off: false,
             failed_at: Instant::now(),
             timelines: Vec::new(),
             ledger: Arc::clone(ledger),
@@ -205,7 +209,7 @@ impl Cluster {
     pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut Node> {
         let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
         let mut node = Node::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
-        (node.part, node.pid) = (part.to_owned(), pid);
+        (node.part, node.pid, node.env) = (part.to_owned(), pid, self.env());
         let [client, mut peer, http, etcd] = [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
         if self.setup.has("lines") {
             let (pids, behind) = (self.pids.clone(), format!("{}:{PEER_PORT}", self.ip(id + 100)));
@@ -244,14 +248,14 @@ impl Cluster {
         for (feature, flags) in [
             ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
             ("test-restores", " --set archive.test_restore_interval_s=4"),
-            ("retention", " --set backup.keep=1m --set backup.schedule=*/10_*_*_*_*_*"),
+            ("retention", " --set backup.keep=5s --set backup.schedule=*/10_*_*_*_*_*"),
             ("objectives", " --set recovery.rpo=20s --set recovery.enforce_rpo=true --set recovery.rto=10m"),
         ] {
             words += if self.setup.has(feature) { flags } else { "" };
         }
         if let Some(copy) = &self.copy {
             words += &format!(" --copy-to {}", copy.url());
-            words += if self.setup.has("retention") { " --set copy.keep=1m" } else { "" };
+            words += if self.setup.has("retention") { " --set copy.keep=5s" } else { "" };
         }
         Ok(words.split_whitespace().map(|word| word.replace("_*", " *")).collect())
     }
@@ -298,13 +302,19 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.side == side).map(|node| node.address(port)).collect()
     }
 
+    /// The variables of all processes.
+    fn env(&self) -> Vec<(&'static str, String)> {
+        self.setup.has("short-timers").then(|| (SHORT_TIMERS, "1".to_owned())).into_iter().collect()
+    }
+
     /// The shell of an administrator of the members.
     pub(crate) fn shell(&self) -> Shell {
         self.shell_of(Side::Member)
     }
 
     pub(crate) fn shell_of(&self, side: Side) -> Shell {
-        let mut env = vec![("MAINSTAY_ENDPOINTS", self.addresses(side, CLIENT_PORT).join(","))];
+        let mut env = self.env();
+        env.push(("MAINSTAY_ENDPOINTS", self.addresses(side, CLIENT_PORT).join(",")));
         let path = |path: PathBuf| path.display().to_string();
         env.extend(self.setup.has("tls").then(|| ("MAINSTAY_TLS_CERT", path(self.dir.join("admin.crt")))));
         env.extend(self.setup.has("encrypted").then(|| ("MAINSTAY_KEY_FILE", path(self.key_file()))));

@@ -9,6 +9,9 @@ use anyhow::Context;
 /// Set when this program has its own namespace for mounts.
 const IS_APART: &str = "MAINSTAY_SOAK_MOUNTS";
 
+/// The hidden setting with which minutes and days pass in seconds.
+pub(crate) const SHORT_TIMERS: &str = "MAINSTAY_SHORT_TIMERS";
+
 /// The binaries.
 #[derive(Debug)]
 pub(crate) struct Machine {
@@ -44,7 +47,9 @@ impl Machine {
 
     /// The needs of features and events that are not met.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
+        let has_timers = Command::new("grep").args(["-qF", SHORT_TIMERS]).arg(&self.binary).status();
         let all = [
+            ("short-timers", has_timers.is_ok_and(|status| status.success())),
             ("small-disks", can_mount()),
             ("faketime", crate::node::faketime().is_some()),
             ("old-node", self.old.is_some()),

@@ -114,8 +114,9 @@ impl Soak {
         let (search, end) = (Mutex::new(Search::new(seed, missing)), Instant::now() + self.args.time);
         let one = async |number: usize| {
             let draft = search.lock().next().context("no story")?;
-            let happened = self.judge(&format!("{seed}-{number}"), &draft.story).await?;
-            search.lock().count(&draft, &happened);
+            if let Some((happened, has_passed)) = self.judge(&format!("{seed}-{number}"), &draft.story).await? {
+                search.lock().count(&draft, &happened, has_passed);
+            }
             anyhow::Ok(())
         };
         let numbers = stream::iter(1..).take_while(|_| future::ready(Instant::now() < end));
@@ -125,14 +126,14 @@ impl Soak {
         Ok(())
     }
 
-    /// Plays a story, and reports the result. Returns which lines have had an effect.
-    async fn judge(&self, name: &str, story: &Story) -> anyhow::Result<Vec<bool>> {
+    /// Plays a story, and reports the result. If it could be played, returns which lines have had an effect, and whether it has passed.
+    async fn judge(&self, name: &str, story: &Story) -> anyhow::Result<Option<(Vec<bool>, bool)>> {
         let began = Instant::now();
         let played = play(story, &self.machine).await?;
         let Err(error) = played.result else {
             self.tally.lock().passed += 1;
             println!("{name}: ok, {:.0?}", began.elapsed());
-            return Ok(played.happened);
+            return Ok(Some((played.happened, true)));
         };
         let file = self.args.findings.join(format!("{name}.story"));
         let comment: String = format!("{error:#}").lines().map(|line| format!("# {line}\n")).collect();
@@ -142,7 +143,7 @@ impl Soak {
         let Some(Broken { kind, what }) = error.downcast_ref() else {
             self.tally.lock().unplayed += 1;
             println!("{name}: cannot be played, see {}\n{comment}", file.display());
-            return Ok(Vec::new());
+            return Ok(None);
         };
         self.tally.lock().found += 1;
         println!("{name}: FINDING, see {}\n{comment}", file.display());
@@ -155,7 +156,7 @@ impl Soak {
             fs::write(&file, format!("{comment}{short}"))?;
             println!("{name}: shortened to\n{short}");
         }
-        Ok(played.happened)
+        Ok(Some((played.happened, false)))
     }
 
     /// Leaves out one step or feature after the other, as long as the same kind of promise is broken.

@@ -46,6 +46,7 @@ pub(crate) struct Node {
     pub(crate) flags: Vec<String>,
     /// The flags that name the repositories.
     pub(crate) backup_flags: Vec<String>,
+    pub(crate) env: Vec<(&'static str, String)>,
     pub(crate) pid: Arc<AtomicU32>,
     /// Whether it runs with a wrong clock or wrong settings.
     pub(crate) is_odd: bool,
@@ -71,6 +72,7 @@ impl Node {
             binary: binary.to_owned(),
             flags: Vec::new(),
             backup_flags: Vec::new(),
+            env: Vec::new(),
             pid: Arc::default(),
             is_odd: false,
             is_paused: false,
@@ -121,7 +123,13 @@ impl Node {
         }
         let log = fs::File::options().create(true).append(true).open(self.dir.join("log"))?;
         let mut command = crate::shell::command(&self.binary);
-        command.arg("server").arg("--data").arg(self.data()).args(&self.flags).args(&self.backup_flags);
+        command
+            .arg("server")
+            .arg("--data")
+            .arg(self.data())
+            .args(&self.flags)
+            .args(&self.backup_flags)
+            .envs(self.env.clone());
         command.args(once.split_whitespace()).stdout(log.try_clone()?).stderr(log).process_group(0);
         if let Some((clock, library)) = clock.zip(faketime()) {
             command.env("LD_PRELOAD", library).envs([("FAKETIME", clock), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);

@@ -1,6 +1,7 @@
-//! Draws stories, and prefers those with pairs of features and events that have not been tried yet.
+//! Draws stories, and prefers those with pairs of features and events that have not been tried yet. A finding ends its
+//! story and hides what would have followed, so events that often lead to one become rare.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use fastrand::Rng;
@@ -20,14 +21,20 @@ pub(crate) struct Draft {
     features: Vec<&'static str>,
     /// Each event with its lines.
     events: Vec<(&'static str, Range<usize>)>,
+    /// The number of events that meet the node of the last release, before it is upgraded.
+    old_events: usize,
 }
 
 impl Draft {
-    /// The pairs of the events whose last line has had an effect.
+    /// The pairs of the events whose lines have all had an effect.
     fn pairs(&self, happened: impl Fn(usize) -> bool) -> BTreeSet<Pair> {
-        let events: Vec<_> =
-            self.events.iter().filter(|(_, lines)| lines.clone().all(&happened)).map(|(name, _)| *name).collect();
-        pairs(&self.features, &events)
+        let among = |events: &[(&'static str, Range<usize>)]| -> Vec<_> {
+            events.iter().filter(|(_, lines)| lines.clone().all(&happened)).map(|(name, _)| *name).collect()
+        };
+        let mut pairs = pairs(&self.features, &among(&self.events));
+        let with_old = among(&self.events[..self.old_events]);
+        pairs.retain(|(first, event)| *first != "old-node" || with_old.contains(event));
+        pairs
     }
 }
 
@@ -35,7 +42,8 @@ fn pairs(features: &[&'static str], events: &[&'static str]) -> BTreeSet<Pair> {
     let with = |event: &'static str| {
         features.iter().chain(events.iter().filter(move |other| **other < event)).map(move |x| (*x, event))
     };
-    events.iter().copied().flat_map(with).collect()
+    let is_possible = |(first, event): &Pair| *first != "old-node" || !NEED_UPGRADE.contains(event);
+    events.iter().copied().flat_map(with).filter(is_possible).collect()
 }
 
 /// The state of a search.
@@ -45,24 +53,35 @@ pub(crate) struct Search {
     /// The features that this machine and this binary lack.
     missing: Vec<&'static str>,
     tried: BTreeSet<Pair>,
+    /// For each event, the share of its recent stories that have kept all promises.
+    harmless: BTreeMap<&'static str, f64>,
 }
 
 impl Search {
     pub(crate) fn new(seed: u64, missing: Vec<&'static str>) -> Self {
-        Self { rng: Rng::with_seed(seed), missing, tried: BTreeSet::new() }
+        Self { rng: Rng::with_seed(seed), missing, tried: BTreeSet::new(), harmless: BTreeMap::new() }
     }
 
     pub(crate) fn next(&mut self) -> Option<Draft> {
         let drafts: Vec<_> = (0..CANDIDATES).map(|_| self.draw()).collect();
         // Otherwise the largest setups would always win.
-        let gain =
-            |draft: &Draft| draft.pairs(|_| true).difference(&self.tried).count() * 100 / (draft.features.len() + 6);
-        drafts.into_iter().max_by_key(gain)
+        let gain = |draft: &Draft| {
+            let new = 1 + draft.pairs(|_| true).difference(&self.tried).count();
+            let chance = draft.events.iter().filter_map(|(name, _)| self.harmless.get(name)).fold(1.0, |a, b| b.min(a));
+            chance * new as f64 / (draft.features.len() + 6) as f64
+        };
+        drafts.into_iter().max_by(|a, b| gain(a).total_cmp(&gain(b)))
     }
 
-    /// Counts a story that was judged.
-    pub(crate) fn count(&mut self, draft: &Draft, happened: &[bool]) {
+    /// Counts a story that was judged. `happened` ends before the line with a finding.
+    pub(crate) fn count(&mut self, draft: &Draft, happened: &[bool], has_passed: bool) {
         self.tried.extend(draft.pairs(|line| happened.get(line) == Some(&true)));
+        let begun: Vec<_> = draft.events.iter().filter(|(_, lines)| lines.start <= happened.len()).collect();
+        let is_cut_short = happened.len() < draft.story.0.len();
+        for (name, _) in begun.iter().rev().take(if is_cut_short { 1 } else { usize::MAX }) {
+            let share = self.harmless.entry(name).or_insert(1.0);
+            *share = *share * 0.7 + if has_passed { 0.3 } else { 0.0 };
+        }
     }
 
     /// Returns how many pairs were tried, and how many there are.
@@ -92,6 +111,8 @@ impl Search {
         for feature in FEATURES {
             let is_wanted = match feature.name {
                 name if MODES.contains(&name) => mode == Some(&name),
+                // All nodes must agree on them.
+                "short-timers" if features.contains(&"old-node") => false,
                 // Many other features and events need these.
                 "replicas" | "repository" => self.rng.u8(..4) > 0,
                 _ => self.rng.bool(),
@@ -116,9 +137,13 @@ impl Search {
             NAMES.iter().take(i).for_each(|other| text += &format!("link {other} {name} {{|direct}};"));
         }
         NAMES.iter().take(count).for_each(|name| text += &format!("write {name} 30; {{load {name}|load {name}|}};"));
-        let mut draft = Draft { story: Story::default(), features, events: Vec::new() };
+        let mut draft = Draft { story: Story::default(), features, events: Vec::new(), old_events: 0 };
         self.add(&mut draft.story, &text);
-        let has = |need: &&str| draft.features.contains(need) || *need == "faketime" && !self.missing.contains(need);
+        let has = |need: &&str| match *need {
+            "faketime" => !self.missing.contains(need),
+            "audits" => ["test-restores", "short-timers"].iter().any(|name| draft.features.contains(name)),
+            _ => draft.features.contains(need),
+        };
         let possible: Vec<_> = EVENTS.iter().filter(|event| event.needs.iter().all(has)).collect();
         let mut is_old = draft.features.contains(&"old-node");
         for _ in 0..self.rng.usize(3..=6) {
@@ -129,7 +154,9 @@ impl Search {
             if is_old && NEED_UPGRADE.contains(&event.name) {
                 self.add(&mut draft.story, "upgrade eu.1; settle eu");
             }
-            is_old &= event.name != "upgrade" && !NEED_UPGRADE.contains(&event.name);
+            is_old &= !NEED_UPGRADE.contains(&event.name);
+            draft.old_events += usize::from(is_old);
+            is_old &= event.name != "upgrade";
             let first = draft.story.0.len();
             self.add(&mut draft.story, &event.lines.replace('@', name));
             draft.events.push((event.name, first..draft.story.0.len()));
@@ -154,9 +181,21 @@ mod tests {
             let draft = search.next().unwrap();
             let text = draft.story.to_string();
             assert!(!text.contains(['{', '@', '|']) && !text.contains("fill"), "{text}");
-            search.count(&draft, &vec![true; draft.story.0.len()]);
+            search.count(&draft, &vec![true; draft.story.0.len()], true);
         }
         let (tried, all) = search.share();
         assert!(tried * 100 >= all * 80 && tried <= all, "{tried} of {all}");
+    }
+
+    #[test]
+    fn an_event_that_always_breaks_a_promise_becomes_rare() {
+        let (mut search, mut found) = (Search::new(1, Vec::new()), 0);
+        for _ in 0..100 {
+            let draft = search.next().unwrap();
+            let end = draft.story.0.iter().position(|line| line.verb() == "undo");
+            found += usize::from(end.is_some());
+            search.count(&draft, &vec![true; end.unwrap_or(draft.story.0.len())], end.is_none());
+        }
+        assert!((1..8).contains(&found), "{found}");
     }
 }

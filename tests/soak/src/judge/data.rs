@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::broken;
 use crate::ledger::{Attempt, Change, Entries, Outcome};
-use crate::load::{COUNTER, Data};
+use crate::load::{COUNTER, Data, SHARED};
 
 /// A key with a short TTL is gone after this time.
 const EXPIRED_AFTER: Duration = Duration::from_secs(10);
@@ -55,7 +55,9 @@ pub(super) fn lost<'a>(
     let may_expire = |key: &str| key.contains("/ttl/short/") || key.contains("/ttl/") && entries.time_may_jump;
     let check = |(key, attempts): (&'a str, Vec<&'a Attempt>)| {
         let last = attempts.iter().rposition(|attempt| must_have(attempt))?;
-        let is_kept = may_expire(key) || attempts[last..].iter().any(|attempt| leads_to(attempt, data.get(key)));
+        let is_replaced = key.starts_with(SHARED) && data.contains_key(key);
+        let is_kept =
+            is_replaced || may_expire(key) || attempts[last..].iter().any(|attempt| leads_to(attempt, data.get(key)));
         (!is_kept).then(|| (key, attempts[last]))
     };
     by_key(entries).into_iter().filter_map(check).collect()

@@ -1,5 +1,6 @@
 //! The judge knows the promises of the manual, and nothing of the implementation. `docs/internals/soak.md` lists them.
 
+mod conflicts;
 mod data;
 mod history;
 mod recovery;
@@ -11,7 +12,7 @@ use crate::load::{self, Data};
 use crate::node::Side;
 use crate::play::World;
 use crate::until;
-pub(crate) use trials::{try_failover, try_restore};
+pub(crate) use trials::{try_archive, try_failover, try_restore};
 
 /// Maximum time until linked clusters and watches have caught up with a healthy cluster.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,9 +46,11 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
         data::check(&world.ledger.entries(), at, &group, data)?;
         history::check(&world.ledger.entries(), at)?;
     }
+    conflicts::check(world, &all).await?;
     for (cluster, data) in world.clusters.iter_mut().zip(&all) {
         check_watcher(cluster, data).await?;
         trials::try_timelines(cluster, data).await?;
+        try_archive(cluster).await?;
         try_restore(cluster).await?;
     }
     Ok(())

@@ -121,6 +121,7 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
             ("--replace-data", Step::ReplaceData(id)),
             ("empty data directory", Step::StartEmpty(id)),
             ("empty directory", Step::StartEmpty(id)),
+            ("runbook standby-behind", Step::StartEmpty(id)),
             ("--rejoin", Step::Rejoin(id)),
         ];
         steps.splice(..0, advice.into_iter().filter(|(words, _)| trouble.contains(words)).map(|(_, step)| step));

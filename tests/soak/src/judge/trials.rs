@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use mainstay_client::{Ack, Write};
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
@@ -15,7 +16,7 @@ use crate::until;
 
 /// Time in which `status` must notice a failed node.
 const NODE_DETECTION: Duration = Duration::from_secs(3);
-/// The same for a repository that has lost objects, if a test restore is due every few seconds.
+/// The same for a repository that has lost objects, if it is checked every few seconds.
 const REPOSITORY_DETECTION: Duration = Duration::from_secs(20);
 /// The same for another cluster that continues the same data.
 const RIVAL_DETECTION: Duration = Duration::from_secs(70);
@@ -65,6 +66,26 @@ fn export_flags(cluster: &Cluster) -> String {
     format!("--data {} --prefix {PREFIX}", cluster.dir.join("trial").display())
 }
 
+/// While `status` is fine, a cluster with a repository archives its writes.
+pub(crate) async fn try_archive(cluster: &mut Cluster) -> anyhow::Result<()> {
+    let can_archive = cluster.repository.as_ref().is_some_and(|store| !store.fails && store.harmed_at.is_none());
+    if !can_archive || cluster.may_be_off || cluster.is_hampered || !cluster.cuts.is_empty() {
+        return Ok(());
+    }
+    let mut error = None;
+    // Nodes that have just started are not fine yet.
+    cluster.wait_for_detection().await;
+    until(REPOSITORY_DETECTION, async || {
+        error = cluster.client(Side::Member)?.write(Write::new().put("probe", "1").ack(Ack::Archived)).await.err();
+        if error.is_some() && !cluster.status().await?.is_fine {
+            error = None;
+        }
+        Ok(error.is_none())
+    })
+    .await?;
+    error.map_or(Ok(()), |e| Err(broken("status", format!("`status` is fine, but nothing is archived: {e}"))))
+}
+
 /// Restores each repository of which `status` says that it has every write.
 pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
     let has_load = cluster.load.set_steady(false).await;
@@ -77,7 +98,7 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
             continue;
         };
         match harmed_at {
-            Some(at) if cluster.setup.has("test-restores") => {
+            Some(at) if cluster.setup.has("test-restores") || cluster.setup.has("short-timers") => {
                 sleep_until(at.max(cluster.failed_at) + REPOSITORY_DETECTION).await
             }
             Some(_) => continue,

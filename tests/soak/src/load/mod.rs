@@ -1,6 +1,6 @@
 //! The clients of one cluster. They write everything down in the ledger, and judge nothing.
 //!
-//! All keys start with [`PREFIX`]. Each cluster writes below its own name, except for the counter.
+//! All keys start with [`PREFIX`]. Each cluster writes below its own name, except for the counter and the shared keys.
 
 mod doors;
 mod watcher;
@@ -22,6 +22,8 @@ pub(crate) use watcher::Watcher;
 
 pub(crate) const PREFIX: &str = "k/";
 pub(crate) const COUNTER: &str = "k/counter";
+/// The prefix of the keys that all clusters try to create, a new one each second.
+pub(crate) const SHARED: &str = "k/shared/";
 /// Number of clients.
 const CLIENTS: usize = 3;
 /// Pause of a client between two operations of a steady load.
@@ -105,7 +107,7 @@ impl Clients {
         let put = |key: &String| Write::new().put(&**key, &*value);
         let record = |keys: Vec<String>| self.ledger.send(self.cluster, keys, Change::Put(value.clone()));
         let one = |kind: &str| (key(kind), record(vec![key(kind)]));
-        let (number, outcome) = match fastrand::u8(..20) {
+        let (number, outcome) = match fastrand::u8(..22) {
             0..3 => {
                 let (key, number) = one("put");
                 (number, doors.write(put(&key)).await)
@@ -139,6 +141,10 @@ impl Clients {
             12 | 13 => return self.delete(&doors).await,
             14 => return self.use_pair(&doors, n).await,
             15 => return self.hold_lock(&doors.native).await,
+            16 | 17 => {
+                let key = format!("{SHARED}{}", jiff::Timestamp::now().as_second());
+                (record(vec![key.clone()]), doors.write(put(&key).condition(Condition::absent(&*key))).await)
+            }
             _ => return self.use_register(&doors, n).await,
         };
         self.ledger.answer(number, outcome);

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::{SETTLE_TIMEOUT, World};
 use crate::cluster::Cluster;
+use crate::judge;
 use crate::node::{PEER_PORT, Side, faketime};
 use crate::story::Line;
 
@@ -32,7 +33,7 @@ impl Cluster {
             "stop" => self.stop(&ids).await?,
             "start" | "restart" | "upgrade" => return self.restart(&ids, line).await,
             verb => {
-                for id in ids {
+                for &id in &ids {
                     match verb {
                         "kill" => self.node(id)?.kill().await,
                         "pause" => self.node(id)?.pause(true),
@@ -43,6 +44,9 @@ impl Cluster {
                     }
                 }
             }
+        }
+        if matches!(line.verb(), "kill" | "stop") {
+            ids.iter().for_each(|id| self.network.drop_connections(*id));
         }
         self.network.cut(self.cuts.clone());
         self.is_hampered |= matches!(line.verb(), "slow" | "fill");
@@ -154,6 +158,9 @@ impl World {
 
     /// Ends all failures of a cluster. What a disk or a bucket has lost stays lost.
     pub(crate) async fn heal(&mut self, at: usize) -> anyhow::Result<()> {
+        if self.clusters[at].nodes.iter().any(|node| node.is_odd) {
+            judge::try_archive(&mut self.clusters[at]).await?;
+        }
         self.cuts.retain(|cut| cut.site != at as u32);
         self.between.cut(self.cuts.clone());
         self.between.set_round_trip(at as u32, Duration::ZERO);

@@ -30,6 +30,9 @@ pub(crate) struct World {
     pub(crate) clusters: Vec<Cluster>,
     /// The pairs of linked clusters.
     pub(crate) links: Vec<(usize, usize)>,
+    pub(crate) was_unlinked: bool,
+    /// The keys whose losing value may have been written back.
+    pub(crate) taken: Vec<String>,
     pub(crate) ledger: Arc<Ledger>,
     /// Commands that run while the story goes on.
     pub(crate) background: JoinSet<anyhow::Result<()>>,
@@ -58,6 +61,8 @@ pub(crate) async fn play(story: &Story, machine: &Arc<Machine>) -> anyhow::Resul
     let mut world = World {
         clusters: Vec::new(),
         links: Vec::new(),
+        was_unlinked: false,
+        taken: Vec::new(),
         ledger: Arc::default(),
         background: JoinSet::new(),
         between: Network::new(Duration::ZERO),

@@ -7,6 +7,7 @@ use super::World;
 use crate::cluster::{Cluster, NODES_MAX};
 use crate::judge::broken;
 use crate::ledger::{Change, Outcome};
+use crate::load::SHARED;
 use crate::node::{CLIENT_PORT, Side};
 use crate::story::Line;
 
@@ -18,13 +19,17 @@ const IMPORT_RECORDS: usize = 1000;
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Replaces `$primary`, `$replica` and `$extra` with the ID of such a node, and `$other` with a linked cluster. Returns the
-    /// words, or `None` if there is no such thing.
+    /// Replaces `$primary`, `$replica` and `$extra` with the ID of such a node, `$other` with a linked cluster, and `$conflict`
+    /// with the ID of a conflict. Returns the words, or `None` if there is no such thing.
     async fn expand(&mut self, at: usize, line: &Line) -> anyhow::Result<Option<Vec<String>>> {
         let mut words = Vec::new();
         for word in line.rest() {
             words.push(match word.strip_prefix('$') {
                 Some("other") => self.partners(at).first().map(|other| self.clusters[*other].name().to_owned()),
+                Some("conflict") => self.clusters[at].conflicts().await?.first().and_then(|conflict| {
+                    self.taken.extend(conflict["key"].as_str().map(str::to_owned));
+                    conflict["id"].as_str().map(str::to_owned)
+                }),
                 Some("scratch") => Some(format!("file://{}", self.clusters[at].dir.join("scratch").display())),
                 Some(part) => self.clusters[at].select(part).await?.first().map(u32::to_string),
                 None => Some(word.clone()),
@@ -50,8 +55,15 @@ impl World {
         let has_worked = is_unasked && cluster.works(Side::Member, Duration::ZERO).await?;
         let before = cluster.status().await?;
         let primary = before.primary();
+        let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
         let ran = shell.run(&command).await?;
+        if let Some(before) = voters.filter(|_| ran.code == 0)
+            && let Some(after) = cluster.voters().await?.filter(|after| *after < before)
+        {
+            return Err(broken("command", format!("`{command}` has left {after} of {before} voters")));
+        }
         match words[..] {
+            ["backup", "off", ..] => cluster.may_be_off = true,
             ["cluster", "remove" | "replace", id, ..] => cluster.note_removal(id.parse()?, ran.code == 0).await?,
             ["cluster", "switchover", ..] if ran.code == 0 && cluster.has_only_dead_nodes() => {
                 self.ledger.entries().handed_over.extend(primary.map(|(_, epoch)| (at, epoch)));
@@ -171,6 +183,7 @@ impl World {
             }
         }
         self.links.retain(|(a, b)| *a != at && *b != at);
+        self.was_unlinked = true;
         Ok(!partners.is_empty())
     }
 }
@@ -181,6 +194,17 @@ impl Cluster {
             self.shell().run("user confirm --yes").await?;
         }
         Ok(())
+    }
+
+    /// The conflicts of the shared keys.
+    pub(crate) async fn conflicts(&self) -> anyhow::Result<Vec<serde_json::Value>> {
+        let listed = self.shell().run(&format!("link conflicts --prefix {SHARED} -o json --timeout 2s")).await?.out;
+        Ok(listed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+    }
+
+    async fn voters(&self) -> anyhow::Result<Option<usize>> {
+        let listed = self.shell().run("cluster members -o json --timeout 2s").await?.json();
+        Ok(listed["members"].as_array().map(|all| all.iter().filter(|member| member["part"] == "voter").count()))
     }
 
     /// Stops a node that is removed.
