@@ -174,12 +174,22 @@ impl Error {
         Self::unanswered("BROKEN", writes, &text)
     }
 
+    /// Whether this refusal applies to all attempts of a write. A node looks for an earlier attempt before it reads keys, and each
+    /// attempt has the same size. But rights and settings can change in between \[I1\].
+    fn is_final(&self) -> bool {
+        matches!(self.code(), "CONDITION_FAILED" | "NOT_A_NUMBER" | "LEASE_GONE" | "LIMIT")
+    }
+
     /// Combines the errors of two attempts of a call: `earlier`, and then `self`.
     pub(crate) fn after(mut self, earlier: Option<&Self>) -> Self {
         let Some(earlier) = earlier else { return self };
         if earlier.class == ErrorClass::Indeterminate && self.class == ErrorClass::NotExecuted {
             // The last attempt was not executed, but the earlier one may have been.
             return earlier.clone();
+        }
+        if earlier.class == ErrorClass::Indeterminate && self.class == ErrorClass::NeverRetry && !self.is_final() {
+            let message = format!("{}; a later attempt was refused: {}", earlier.message, self.message);
+            return Self { message, ..earlier.clone() };
         }
         if self.code == "TIMEOUT" {
             self.message = format!("{}; the previous attempt failed: {}", self.message, earlier.message);

@@ -254,6 +254,20 @@ async fn a_write_is_retried_if_the_node_is_overloaded_or_the_outcome_is_unknown(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_settles_an_earlier_attempt_only_if_the_node_has_looked_for_it() {
+    for (code, expected) in [
+        ("NO_REPOSITORY", ErrorClass::Indeterminate),
+        ("PERMISSION_DENIED", ErrorClass::Indeterminate),
+        ("CONDITION_FAILED", ErrorClass::NeverRetry),
+    ] {
+        let fake = Fake::start("primary", 1, Act::Fail(Code::FailedPrecondition, code, "never_retry"));
+        fake.script.first.lock().unwrap().push(Act::Fail(Code::Unknown, "INDETERMINATE", "indeterminate"));
+        let e = client(&[&fake.addr], 60_000).put("k", "v").await.unwrap_err();
+        assert_eq!((e.class(), fake.writes()), (expected, 2), "{code}: {e}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_stay_within_the_budget() {
     let a = Fake::start("primary", 1, Act::NotReady);
     let c = client(&[&a.addr], 1000);
