@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::support::load::Load;
-use crate::support::{Cluster, Node, Scratch, replaced, until};
+use crate::support::{Cluster, Node, Scratch, json, replaced, until};
 use mainstay_client::{Client, ErrorClass, StatusResponse, Write};
 
 /// Returns a client that uses only this node and does not retry.
@@ -299,6 +299,10 @@ async fn two_data_nodes_and_a_witness_survive_the_failure_of_each_single_node() 
     cluster.settled().await;
     outcome.check(&cluster.client()).await;
     assert!(!cluster.node(3).data.join("log").exists(), "a witness stores no data");
+    for command in ["scrub", "repair"] {
+        let report = json(&[command, "--endpoints", &cluster.endpoint_list()], &[0]);
+        assert_eq!(report["nodes"].as_array().unwrap().len(), 2, "{report}");
+    }
     // A witness with a new disk takes its old place.
     cluster.node(3).kill();
     std::fs::remove_dir_all(&cluster.node(3).data).unwrap();

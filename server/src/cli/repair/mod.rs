@@ -320,7 +320,7 @@ fn node(addr: &str, status: &StatusResponse, read: Option<Read>, found: &ListDam
     Node { node: Some(status.node_id), addr: addr.to_owned(), read, tables, other: found.log.clone(), next: None }
 }
 
-/// Returns the given node, or all endpoints that answer; and the endpoints that do not answer.
+/// Returns the given node, or all endpoints that answer and may have data; and the endpoints that do not answer.
 async fn nodes_of(
     global: &Global,
     client: &Client,
@@ -334,6 +334,7 @@ async fn nodes_of(
     let mut silent = Vec::new();
     for (addr, answer) in ask(global).await? {
         match answer {
+            Ok(status) if status.role == "witness" => {}
             Ok(status) => all.push((addr, status)),
             Err(e) => {
                 output::eprint(format!("{addr} does not answer and is skipped: {e}"));
@@ -360,10 +361,18 @@ pub(in crate::cli) async fn repair(global: &Global, args: RepairArgs) -> anyhow:
     }
     let only = args.table.or(from.as_ref().map(|c| c.id));
     let client = connect::client(global)?;
-    let (reachable, silent) = nodes_of(global, &client, args.node).await?;
+    let (reachable, mut silent) = nodes_of(global, &client, args.node).await?;
     let mut nodes = Vec::new();
     for (addr, status) in &reachable {
-        let found = client.damage(addr).await?;
+        let found = match client.damage(addr).await {
+            // A node that is joining must not keep the others from being repaired.
+            Err(e) if reachable.len() > 1 => {
+                output::eprint(format!("{addr} is skipped: {e}"));
+                silent.push(addr.clone());
+                continue;
+            }
+            found => found?,
+        };
         let mut damage = node(addr, status, None, &found);
         if let Some(id) = only {
             let id = format!("{id:032x}");
