@@ -33,6 +33,8 @@ use super::{Options, Progress, Scenario};
 
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The load is never lowered below this many writes per second.
+const RATE_MIN: u32 = 20;
 
 /// The state of a run.
 struct ScenarioRun<'a> {
@@ -57,6 +59,8 @@ struct ScenarioRun<'a> {
     skipped: Vec<String>,
     /// Time of each fault.
     faults_us: Vec<u64>,
+    /// The rate of the load. It is lower than planned if the machine cannot keep that up.
+    writes_per_second: u32,
     baseline: f64,
     /// Recovery times of the last fault.
     rto: Rto,
@@ -151,6 +155,7 @@ impl<'a> ScenarioRun<'a> {
             broken: Vec::new(),
             skipped: Vec::new(),
             faults_us: Vec::new(),
+            writes_per_second: options.writes_per_second,
             baseline: 0.0,
             rto: Rto::default(),
             recoveries: Vec::new(),
@@ -261,27 +266,36 @@ impl ScenarioRun<'_> {
     }
 
     fn start_load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
-        Load::start(&self.work, endpoints, self.options.clients, self.options.writes_per_second)
+        Load::start(&self.work, endpoints, self.options.clients, self.writes_per_second)
     }
 
     /// Starts the load and measures its rate as the baseline.
     async fn measure_baseline(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+        let load = self.measure_rate(endpoints, how_long).await?;
+        if self.baseline >= 0.5 * f64::from(self.writes_per_second) {
+            return Ok(load);
+        }
+        // A growing backlog would keep the cluster from recovering.
+        load.stop().await;
+        self.writes_per_second = ((self.baseline / 4.0) as u32).max(RATE_MIN).min(self.writes_per_second);
+        self.skipped.push(format!(
+            "only {:.0} writes/s were acknowledged, less than half of the planned load, so the drill went on with {}",
+            self.baseline, self.writes_per_second
+        ));
+        self.measure_rate(endpoints, how_long).await
+    }
+
+    async fn measure_rate(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
         let load = self.start_load(endpoints)?;
-        let begun =
-            self.mark(format!("load: {} clients, {} writes/s", self.options.clients, self.options.writes_per_second));
+        let begun = self.mark(format!("load: {} clients, {} writes/s", self.options.clients, self.writes_per_second));
         tokio::time::sleep(how_long).await;
         self.work.check()?;
         let now = self.clock.us();
         // Ignore the first quarter as warm-up.
         let measured = rate(&self.work.samples_since(begun), begun + (now - begun) / 4, now);
         // A higher rate than planned only works off a backlog.
-        self.baseline = measured.min(f64::from(self.options.writes_per_second));
+        self.baseline = measured.min(f64::from(self.writes_per_second));
         self.mark(format!("{:.0} writes/s are acknowledged", self.baseline));
-        if self.baseline < 0.5 * f64::from(self.options.writes_per_second) {
-            let text =
-                format!("only {:.0} writes/s were acknowledged, less than half of the planned load", self.baseline);
-            self.skipped.push(text);
-        }
         Ok(load)
     }
 

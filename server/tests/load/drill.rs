@@ -12,8 +12,10 @@ fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let mut all = vec!["drill", "run"];
     all.extend(args);
     // A low rate, because a drill is only valid if the machine can keep it up.
-    let load = ["--records", "500", "--duration", "2s", "--writes-per-second", "100"];
-    all.extend(load);
+    if !args.contains(&"--writes-per-second") {
+        all.extend(["--writes-per-second", "100"]);
+    }
+    all.extend(["--records", "500", "--duration", "2s"]);
     all.extend(["--report", dir.to_str().unwrap()]);
     let out = mainstay(&all);
     let text = std::fs::read_to_string(dir.join("report.json"))
@@ -67,6 +69,13 @@ fn fails(args: &[&str], why: &[&str]) {
     assert_eq!((code, run["verdict"].as_str()), (4, Some("fail")), "{run:#}");
     let reasons = run["reasons"].to_string();
     assert!(why.iter().any(|why| reasons.contains(why)), "{run:#}");
+}
+
+#[test]
+fn a_load_that_the_machine_cannot_take_is_lowered() {
+    let (code, report) = drill(&["primary-crash", "--writes-per-second", "20000"]);
+    assert!(report["runs"][0]["reasons"].to_string().contains("so the drill went on with"), "{report:#}");
+    has_passed(code, &report);
 }
 
 #[test]
