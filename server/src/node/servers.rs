@@ -169,6 +169,8 @@ fn for_clients() -> Server {
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
         .max_concurrent_streams(1024)
+        // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
+        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .trace_fn(trace::span)
 }
 
