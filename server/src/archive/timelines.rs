@@ -355,7 +355,7 @@ impl Archive {
     /// Compares again and again, on every node with data.
     pub(super) async fn compare_timelines(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
         let mut comparison = Comparison { takes_over: self.inner.takes_over, ..Comparison::default() };
-        let mut roles = driver.role();
+        let (mut roles, began) = (driver.role(), driver.now());
         loop {
             let own = store.identity().timeline;
             let role = roles.borrow_and_update().clone();
@@ -393,6 +393,8 @@ impl Archive {
                     }
                 }
             };
+            // A cluster that was given up by mistake shows its life soon after the takeover.
+            let pause = pause.min(DISPUTED_INTERVAL.max(driver.now().saturating_sub(began) / 4));
             let next = driver.now() + pause;
             while driver.now() < next && store.identity().timeline == own && self.newer_in_copy(own) == in_copy {
                 let changed = tokio::time::timeout(LOOK_INTERVAL.min(pause), roles.wait_for(has_changed));
