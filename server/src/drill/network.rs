@@ -25,6 +25,8 @@ pub(crate) const CAN_CUT: bool = cfg!(target_os = "linux");
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks on their way in one direction of a connection.
 const CHUNKS_MAX: usize = 256;
+/// Size of one write to a narrow line.
+const PACKET_BYTES: usize = 2 << 10;
 
 /// Direction in which messages do not arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +77,8 @@ struct Lines {
     delay: Duration,
     /// Delay in each direction on all lines of a site.
     site_delays: BTreeMap<u32, Duration>,
+    /// Bytes per second that a site receives on each connection.
+    rates: BTreeMap<u32, u32>,
     cuts: Vec<Cut>,
     /// How often each site has lost power.
     outages: BTreeMap<u32, u32>,
@@ -155,6 +159,13 @@ impl Network {
         self.lines.send_modify(|lines| *lines.outages.entry(site).or_default() += 1);
     }
 
+    /// Limits the bytes per second that a site receives on each connection. 0 means no limit.
+    pub fn set_rate(&self, site: u32, rate: u32) {
+        self.lines.send_modify(|lines| {
+            lines.rates.insert(site, rate);
+        });
+    }
+
     /// Sets the round-trip time between a site and the others. A line between two such sites has the longer time.
     pub fn set_round_trip(&self, site: u32, time: Duration) {
         self.lines.send_modify(|lines| {
@@ -176,6 +187,19 @@ impl Route {
         let lines = self.lines.borrow();
         let of_sites = [self.from, self.to].into_iter().filter_map(|site| lines.site_delays.get(&site));
         of_sites.max().copied().unwrap_or(lines.delay)
+    }
+
+    /// Writes as fast as the line allows.
+    async fn deliver(&self, mut bytes: &[u8], sink: &mut OwnedWriteHalf) -> std::io::Result<()> {
+        loop {
+            let rate = self.lines.borrow().rates.get(&self.to).copied().filter(|rate| *rate > 0);
+            let Some((rate, (packet, rest))) = rate.zip(bytes.split_at_checked(PACKET_BYTES)) else {
+                return sink.write_all(bytes).await;
+            };
+            tokio::time::sleep(Duration::from_secs(PACKET_BYTES as u64) / rate).await;
+            sink.write_all(packet).await?;
+            bytes = rest;
+        }
     }
 
     async fn wait_for_outage(mut self) -> anyhow::Result<()> {
@@ -226,7 +250,7 @@ async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Ro
                 tokio::task::spawn_blocking(move || std::thread::sleep(due - Instant::now())).await?;
             }
             route.wait_until_open().await?;
-            sink.write_all(&chunk?).await?;
+            route.deliver(&chunk?, &mut sink).await?;
         }
         Ok(sink.shutdown().await?)
     };

@@ -71,6 +71,7 @@ pub(crate) const EVENTS: &[Event] = &[
     event("stop", &[], "stop @.{primary|primary|primary|all}"),
     event("cut", &["replicas", "lines"], "cut @.{primary|primary|replica} {both|both|from|to}"),
     event("slow", &["replicas", "lines"], "slow @.replicas {400ms|3s|6s}; write @ 30"),
+    event("narrow", &["replicas", "lines"], "narrow @.replicas {30000|100000}; write @ 60"),
     event("cut-links", &["links"], "{cut @.links both|cut @.links from|slow @.links 2s}"),
     event("full-disk", &["small-disks"], "fill @.{primary|majority|all}"),
     event("damage", &[], "write @ 150; damage @.{primary|majority}"),
@@ -130,7 +131,7 @@ pub(crate) const EVENTS: &[Event] = &[
     event(
         "users",
         &["tls"],
-        "run @ user create other --role admin; run @ {user quota app --requests 20|user revoke other|user delete other --yes}",
+        "run @ user create other --role admin; run @ {user quota app --requests 20|user revoke other|user delete other}",
     ),
     event("import", &[], "import @; wait 1s"),
     event("undo", &[], "undo @"),
@@ -140,9 +141,10 @@ pub(crate) const EVENTS: &[Event] = &[
 ];
 
 /// The last release has known faults with these events. So its node is upgraded first.
-pub(crate) const NEED_UPGRADE: [&str; 17] = [
+pub(crate) const NEED_UPGRADE: [&str; 18] = [
     "stop",
     "slow",
+    "narrow",
     "full-disk",
     "damage",
     "wrong-clock",

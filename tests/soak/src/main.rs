@@ -82,6 +82,8 @@ struct Tally {
     passed: usize,
     found: usize,
     unplayed: usize,
+    /// How many pairs a search has tried, and how many there are.
+    share: Option<(usize, usize)>,
     /// The start of each finding that was shortened, without its numbers.
     known: BTreeSet<String>,
 }
@@ -116,14 +118,12 @@ impl Soak {
             let draft = search.lock().next().context("no story")?;
             if let Some((happened, has_passed)) = self.judge(&format!("{seed}-{number}"), &draft.story).await? {
                 search.lock().count(&draft, &happened, has_passed);
+                self.tally.lock().share = Some(search.lock().share());
             }
             anyhow::Ok(())
         };
         let numbers = stream::iter(1..).take_while(|_| future::ready(Instant::now() < end));
-        numbers.map(Ok).try_for_each_concurrent(self.args.jobs, one).await?;
-        let (tried, all) = search.lock().share();
-        println!("{} % of the pairs were tried: {tried} of {all}", tried * 100 / all);
-        Ok(())
+        numbers.map(Ok).try_for_each_concurrent(self.args.jobs, one).await
     }
 
     /// Plays a story, and reports the result. If it could be played, returns which lines have had an effect, and whether it has passed.
@@ -181,7 +181,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let machine = Arc::new(Machine::prepare(args.binary.clone(), args.old.clone())?);
     let _ = rustls::crypto::ring::default_provider().install_default();
     let soak = Soak { args, machine, tally: Mutex::default() };
-    tokio::runtime::Runtime::new()?.block_on(async {
+    let ended = tokio::runtime::Runtime::new()?.block_on(async {
         let (mut term, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         // Dropping a story ends its processes.
         tokio::select! {
@@ -189,8 +189,12 @@ fn main() -> anyhow::Result<ExitCode> {
             _ = term.recv() => anyhow::bail!("interrupted"),
             _ = interrupt.recv() => anyhow::bail!("interrupted"),
         }
-    })?;
-    let Tally { passed, found, unplayed, .. } = *soak.tally.lock();
+    });
+    let Tally { passed, found, unplayed, share, .. } = *soak.tally.lock();
+    if let Some((tried, all)) = share {
+        println!("{} % of the pairs were tried: {tried} of {all}", tried * 100 / all);
+    }
     println!("{passed} stories passed, {found} broke a promise, {unplayed} could not be played");
+    ended?;
     Ok(ExitCode::from(if found > 0 { 1 } else { 2 * u8::from(unplayed > 0) }))
 }

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::broken;
 use crate::cluster::{Cluster, last_error};
-use crate::node::Side;
+use crate::node::{CLIENT_PORT, Side};
 use crate::play::World;
 
 /// Time in which a cluster must become healthy, after the last event and after each step.
@@ -15,6 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(65);
 /// Advice that stands for this long is taken, without waiting for the rest of that time.
 const ADVICE_STANDS: Duration = Duration::from_secs(15);
 const STEPS_MAX: usize = 5;
+/// A base backup waits this long for a prune that has died with its node.
+const DEAD_PRUNE: Duration = Duration::from_secs(190);
 const POLL_PAUSE: Duration = Duration::from_millis(700);
 
 /// What an operator can be told to do.
@@ -23,9 +25,10 @@ enum Step {
     StartEmpty(u32),
     Rejoin(u32),
     ReplaceData(u32),
+    Remove(u32),
     Run(&'static str),
     Restart,
-    Wait,
+    Wait(Duration),
     AddVoter,
     Thaw,
     Relink,
@@ -36,7 +39,7 @@ enum Step {
     Restore,
 }
 
-/// Words in `status`, with the step that they ask for. The last ones give up writes.
+/// Words in `status`, with the step that they ask for. Those that give up writes come late.
 const ADVICE: &[(&str, Step)] = &[
     ("mainstay user confirm", Step::Run("user confirm --yes")),
     ("correct-time", Step::Run("cluster correct-time --yes")),
@@ -49,7 +52,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("with the new key file", Step::Restart),
     ("with the right key", Step::Restart),
     ("cluster add-voter", Step::AddVoter),
-    ("a minute later", Step::Wait),
+    ("a minute later", Step::Wait(PATIENCE)),
     ("another URL", Step::NewBuckets),
     ("a new URL", Step::NewBuckets),
     ("Stop the wrong one", Step::Confirm),
@@ -61,6 +64,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("or remove the link", Step::Unlink),
     ("runbook link-down", Step::Relink),
     ("mainstay link invite", Step::Relink),
+    ("on its way", Step::Wait(DEAD_PRUNE)),
 ];
 
 /// Brings all clusters back to health.
@@ -75,7 +79,9 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
             complaints += &said;
             steps.extend(advised.into_iter().map(|step| (cluster.index, step)).filter(|step| !taken.contains(step)));
         }
-        if complaints.is_empty() {
+        // A time that is being corrected takes hours, and `status` says how many.
+        let is_corrected = complaints.contains("it runs slow, and is right in");
+        if complaints.lines().all(|line| is_corrected && line.contains("the time of th")) {
             break;
         }
         // Only a cluster that has lost something may need that, and the problem of a link may be that of the other cluster.
@@ -109,6 +115,9 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
     let can_lose = |step: &Step| cluster.is_harmed || !matches!(step, Step::Promote | Step::Confirm | Step::Restore);
     let mut steps: Vec<_> =
         ADVICE.iter().filter(|(words, _)| said.contains(words)).map(|(_, step)| *step).filter(can_lose).collect();
+    // An emptied node may have joined again between its removal and its end.
+    let rejoined = cluster.on(Side::Gone).filter(|node| node.is_spoiled && said.contains(&node.address(CLIENT_PORT)));
+    steps.extend(rejoined.map(|node| Step::Remove(node.id)));
     for id in cluster.in_use() {
         let node = cluster.node(id)?;
         let own = match (node.is_running(), node.side) {
@@ -171,6 +180,7 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
             let ran = cluster.shell().run(words).await?;
             return Ok(if ran.code == 0 { String::new() } else { ran.err });
         }
+        Step::Remove(id) => drop(cluster.shell().run(&format!("cluster remove {id}")).await?),
         Step::Restart => restart(cluster).await?,
         Step::NewBuckets => {
             cluster.replace_harmed_buckets().await?;
@@ -189,7 +199,7 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
                 world.note(format!("  {linked:?}"));
             }
         }
-        Step::Wait => drop(cluster.settle(PATIENCE).await?),
+        Step::Wait(limit) => drop(cluster.settle(limit).await?),
         Step::AddVoter => {
             let id = cluster
                 .on(Side::Member)
@@ -207,10 +217,8 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
             let Some((primary, _)) = cluster.primary().await? else {
                 return world.promote(at).await.map(|_| String::new());
             };
-            let words = format!(
-                "cluster promote --accept-loss --yes --node {}",
-                cluster.node(primary)?.address(crate::node::CLIENT_PORT)
-            );
+            let words =
+                format!("cluster promote --accept-loss --yes --node {}", cluster.node(primary)?.address(CLIENT_PORT));
             cluster.shell().run(&words).await?;
             cluster.primary().await?;
             cluster.confirm_users().await?;

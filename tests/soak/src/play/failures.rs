@@ -25,7 +25,7 @@ impl Cluster {
     /// Plays a step that concerns some nodes, and destroys no data.
     pub(super) async fn fail(&mut self, line: &Line) -> anyhow::Result<bool> {
         let ids = self.select(line.part()).await?;
-        if ids.is_empty() || matches!(line.verb(), "cut" | "slow") && !self.setup.has("lines") {
+        if ids.is_empty() || matches!(line.verb(), "cut" | "slow" | "narrow") && !self.setup.has("lines") {
             return Ok(false);
         }
         match line.verb() {
@@ -39,6 +39,7 @@ impl Cluster {
                         "pause" => self.node(id)?.pause(true),
                         "cut" => self.cuts.push(cut(id, line)),
                         "slow" => self.network.set_round_trip(id, line.duration(2)?),
+                        "narrow" => self.network.set_rate(id, line.word(2).parse()?),
                         _ if self.node(id)?.fill(true) => {}
                         _ => return Ok(false),
                     }
@@ -49,7 +50,7 @@ impl Cluster {
             ids.iter().for_each(|id| self.network.drop_connections(*id));
         }
         self.network.cut(self.cuts.clone());
-        self.is_hampered |= matches!(line.verb(), "slow" | "fill");
+        self.is_hampered |= matches!(line.verb(), "slow" | "narrow" | "fill");
         self.failed_at = Instant::now();
         Ok(true)
     }
@@ -171,6 +172,7 @@ impl World {
         cluster.repository.iter_mut().chain(&mut cluster.copy).for_each(|store| store.set_failing(false));
         for id in 1..=cluster.nodes.len() as u32 {
             cluster.network.set_round_trip(id, Duration::ZERO);
+            cluster.network.set_rate(id, 0);
             let node = cluster.node(id)?;
             node.fill(false);
             node.pause(false);

@@ -134,7 +134,8 @@ impl World {
             "settle" => drop(cluster.settle(SETTLE_TIMEOUT).await?),
             "heal" => self.heal(at).await?,
             "cut" | "slow" if line.part() == "links" => return self.hamper_links(at, line),
-            "kill" | "stop" | "pause" | "cut" | "slow" | "fill" | "start" | "restart" | "snapshot" | "upgrade" => {
+            "kill" | "stop" | "pause" | "cut" | "slow" | "narrow" | "fill" | "start" | "restart" | "snapshot"
+            | "upgrade" => {
                 return cluster.fail(line).await;
             }
             "wipe" | "damage" | "set-back" => return self.spoil(at, line).await,

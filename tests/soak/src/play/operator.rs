@@ -57,6 +57,9 @@ impl World {
         let primary = before.primary();
         let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
         let ran = shell.run(&command).await?;
+        if ["unexpected argument", "unrecognized subcommand"].iter().any(|words| ran.err.contains(words)) {
+            return Ok(false);
+        }
         if let Some(before) = voters.filter(|_| ran.code == 0)
             && let Some(after) = cluster.voters().await?.filter(|after| *after < before)
         {
@@ -106,8 +109,11 @@ impl World {
             let lost = cluster
                 .on(Side::Member)
                 .filter_map(|n| (!n.is_running() || n.is_spoiled && !n.data().join("IDENTITY").exists()).then_some(n));
-            let ids: Vec<_> = lost.map(|node| node.id.to_string()).collect();
-            ran = cluster.shell().run(&format!("{words} --destroyed {}", ids.join(","))).await?;
+            let ids: Vec<_> = lost.map(|node| node.id).collect();
+            let list: Vec<_> = ids.iter().map(u32::to_string).collect();
+            ran = cluster.shell().run(&format!("{words} --destroyed {}", list.join(","))).await?;
+            // Their data no longer counts.
+            cluster.on(Side::Member).filter(|node| ids.contains(&node.id)).for_each(|node| node.is_spoiled = true);
         }
         // 7 means that the outcome is unknown.
         if matches!(ran.code, 0 | 7) {
