@@ -334,13 +334,16 @@ async fn nodes_of(
     let mut silent = Vec::new();
     for (addr, answer) in ask(global).await? {
         match answer {
-            Ok(status) if status.role == "witness" => {}
             Ok(status) => all.push((addr, status)),
             Err(e) => {
                 output::eprint(format!("{addr} does not answer and is skipped: {e}"));
                 silent.push(addr);
             }
         }
+    }
+    // A witness alone gets the error that it has no data.
+    if all.iter().any(|(_, status)| status.role != "witness") {
+        all.retain(|(_, status)| status.role != "witness");
     }
     Ok((all, silent))
 }
