@@ -25,8 +25,12 @@ fn at_risk(driver: &Driver) -> u64 {
 
 /// Hands over to another node if this one is the primary. If that fails, returns how many records an election has already put at risk.
 pub(super) async fn hand_over(driver: &Arc<Driver>) -> Result<(), u64> {
-    if driver.role().borrow().role != RoleName::Primary {
-        return Ok(());
+    let role = driver.role().borrow().clone();
+    if role.role != RoleName::Primary {
+        // A primary that has stepped down keeps its records until another node leads.
+        let promise = driver.promise();
+        let has_led = role.primary.is_none() && promise.primary.is_some_and(|primary| primary.disk == promise.disk);
+        return if has_led { Err(0) } else { Ok(()) };
     }
     let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {

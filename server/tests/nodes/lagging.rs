@@ -88,6 +88,15 @@ async fn a_switchover_and_a_stop_wait_for_the_replicas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_that_leaves_acknowledged_writes_behind_fails() {
+    stop_with_a_write_that_no_replica_has(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_also_fails_if_the_primary_has_stepped_down_before() {
+    stop_with_a_write_that_no_replica_has(true).await;
+}
+
+async fn stop_with_a_write_that_no_replica_has(steps_down: bool) {
     let scratch = Scratch::new();
     // Without its replicas, the primary still has a majority with the witnesses.
     let mut cluster = Cluster::new(&scratch, 5, "async", &ASYNC);
@@ -98,6 +107,12 @@ async fn a_stop_that_leaves_acknowledged_writes_behind_fails() {
         let lead = cluster.settled().await.node_id;
         cluster.nodes[..3].iter_mut().filter(|node| node.id != lead).for_each(Node::kill);
         if cluster.node(lead).run(&["put", "k", "1", "--timeout", "2s"]).status.success() {
+            if steps_down {
+                cluster.nodes[3..].iter_mut().for_each(Node::kill);
+                let (client, address) = (cluster.client(), &cluster.node(lead).client);
+                let role = async || client.status(address).await.unwrap().role;
+                until("the primary to step down", role, |role| role != "primary").await;
+            }
             cluster.node(lead).signal("-TERM");
             assert_eq!(cluster.node(lead).ended().code(), Some(1), "{}", cluster.node(lead).log());
             return assert!(cluster.node(lead).log().contains("before the replicas had its last"));
