@@ -194,7 +194,7 @@ impl TestRestore {
         result.map(|()| 100)
     }
 
-    /// Runs a command of this program with a low priority. Dropping the future ends the process.
+    /// Runs a command of this program with a low priority. The process ends with the future, or with this node.
     async fn command(&self, arguments: &[&str]) -> anyhow::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         let mut key_file = &self.archive.inner.key_file;
@@ -202,11 +202,11 @@ impl TestRestore {
             key_file = &self.archive.inner.copy_key_file;
             use_credentials_of_copy(&mut command);
         }
-        let child = command
+        let mut child = command
             .args(arguments)
-            .args(["--max-rate", MAX_RATE, "--repository", self.audits.repository.address()])
+            .args(["--end-with-stdin", "--max-rate", MAX_RATE, "--repository", self.audits.repository.address()])
             .args(key_file.iter().flat_map(|file| [OsStr::new("--key-file"), file.as_os_str()]))
-            .stdin(Stdio::null())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true)
@@ -218,6 +218,7 @@ impl TestRestore {
         {
             tracing::debug!(error = %e, "cannot lower the priority of the test restore");
         }
+        let _stays_open = child.stdin.take();
         let output = child.wait_with_output().await?;
         // Exit code 3: done, but something unimportant in the repository was ignored.
         if output.status.success() || output.status.code() == Some(3) {

@@ -67,6 +67,9 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
+    /// End as soon as stdin is closed. For the test restores of a node, which must not write to its directory after its end.
+    #[arg(long, global = true, hide = true)]
+    end_with_stdin: bool,
 }
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
@@ -191,6 +194,12 @@ pub fn main() -> ExitCode {
         // Only help and errors need the layout, so other commands do not pay for it.
         Err(e) => return explain(&help::command().try_get_matches().err().unwrap_or(e)),
     };
+    if cli.end_with_stdin {
+        std::thread::spawn(|| {
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        });
+    }
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -1,6 +1,7 @@
 //! A repository that disappears leaves no gap, one that loses objects is repaired, a copy follows it, and `status` never promises more than can be restored.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::support::{BINARY, Cluster, Node, Scratch, assert_same, json, read_jsonl, skip, succeed, until};
 use mainstay_bucket::{Answer, Behavior, Bucket};
@@ -152,6 +153,28 @@ async fn an_audit_that_an_outage_interrupts_is_repeated_soon() {
     node.attention(&["cannot check whether it is complete", "Later"]).await;
     bucket.answer(|_| None);
     node.attention(&[]).await;
+}
+
+/// It would go on writing to the data directory, also after an operator has emptied that.
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_test_restore_ends_with_its_node() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let flags = ["--repository", &bucket.url(), "--set", "archive.test_restore_interval_s=1"];
+    let mut node = Node::new(&scratch, 1, &flags);
+    with_credentials(&mut node, "");
+    bucket.set(Behavior { delay: Duration::from_millis(50), ..Behavior::default() });
+    node.start();
+    let target = node.data.join("seeds").display().to_string();
+    let is_running = async || {
+        let processes = std::fs::read_dir("/proc").unwrap().flatten();
+        let mut lines = processes.filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok());
+        lines.any(|line| line.contains(&target))
+    };
+    until("a test restore", is_running, |is_running| *is_running).await;
+    bucket.set(Behavior { delay: Duration::from_secs(3600), ..Behavior::default() });
+    node.kill();
+    until("its end", is_running, |is_running| !is_running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
