@@ -140,6 +140,13 @@ pub(crate) const EVENTS: &[Event] = &[
     event("try-restore", &["repository"], "try @ restore"),
 ];
 
+/// These go on while the next event happens.
+pub(crate) const LASTING: [&str; 8] =
+    ["cut", "slow", "narrow", "cut-links", "full-disk", "bucket-fails", "other-settings", "import"];
+
+/// These give the cluster another primary, which is when most is at stake.
+pub(crate) const CHANGES_OF_PRIMARY: [&str; 4] = ["kill-primary", "stop", "switchover", "replace"];
+
 /// The last release has known faults with these events. So its node is upgraded first.
 pub(crate) const NEED_UPGRADE: [&str; 18] = [
     "stop",

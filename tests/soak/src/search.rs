@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use fastrand::Rng;
 
-use crate::catalog::{EVENTS, Event, FEATURES, MODES, NAMES, NEED_UPGRADE};
+use crate::catalog::{CHANGES_OF_PRIMARY, EVENTS, Event, FEATURES, LASTING, MODES, NAMES, NEED_UPGRADE};
 use crate::story::{Line, Story};
 
 /// Number of stories of which the one with the most new pairs is played.
@@ -44,6 +44,10 @@ fn pairs(features: &[&'static str], events: &[&'static str]) -> BTreeSet<Pair> {
     };
     let is_possible = |(first, event): &Pair| *first != "old-node" || !NEED_UPGRADE.contains(event);
     events.iter().copied().flat_map(with).filter(is_possible).collect()
+}
+
+fn is_async(features: &[&str]) -> bool {
+    features.contains(&"async") || features.contains(&"bounded")
 }
 
 /// The state of a search.
@@ -113,6 +117,8 @@ impl Search {
                 name if MODES.contains(&name) => mode == Some(&name),
                 // All nodes must agree on them.
                 "short-timers" if features.contains(&"old-node") => false,
+                // Only with a lag do these modes differ from the others.
+                "lines" if is_async(&features) => true,
                 // Many other features and events need these.
                 "replicas" | "repository" => self.rng.u8(..4) > 0,
                 _ => self.rng.bool(),
@@ -146,8 +152,7 @@ impl Search {
         };
         let possible: Vec<_> = EVENTS.iter().filter(|event| event.needs.iter().all(has)).collect();
         let mut is_old = draft.features.contains(&"old-node");
-        for _ in 0..self.rng.usize(3..=6) {
-            let event = possible[self.rng.usize(..possible.len())];
+        for (event, is_met_by_next) in self.draw_events(&possible, is_async(&draft.features)) {
             // The other clusters have one node, and no further features.
             let is_elsewhere = event.needs.iter().all(|need| *need == "links") && self.rng.u8(..4) == 0;
             let name = NAMES[if is_elsewhere { count - 1 } else { 0 }];
@@ -160,9 +165,28 @@ impl Search {
             let first = draft.story.0.len();
             self.add(&mut draft.story, &event.lines.replace('@', name));
             draft.events.push((event.name, first..draft.story.0.len()));
-            self.add(&mut draft.story, &"{|write @ 20|write @ 20|wait 2s|heal @|heal @; settle @}".replace('@', name));
+            let pause = if is_met_by_next { "" } else { "{|write @ 20|write @ 20|wait 2s|heal @|heal @; settle @}" };
+            self.add(&mut draft.story, &pause.replace('@', name));
         }
         draft
+    }
+
+    /// Returns events, each with whether the next one follows at once. A change of primary often meets what still goes on.
+    fn draw_events(&mut self, possible: &[&'static Event], is_async: bool) -> Vec<(&'static Event, bool)> {
+        let (count, mut events) = (self.rng.usize(3..=6), Vec::<(&Event, bool)>::new());
+        while events.len() < count {
+            let among: &[&str] = match events.last_mut() {
+                None if is_async && self.rng.bool() => &["slow", "narrow"],
+                Some((last, is_met)) if LASTING.contains(&last.name) && self.rng.bool() => {
+                    *is_met = true;
+                    &CHANGES_OF_PRIMARY
+                }
+                _ => &[],
+            };
+            let wanted: Vec<_> = possible.iter().filter(|e| among.is_empty() || among.contains(&e.name)).collect();
+            events.extend(self.rng.choice(wanted).map(|event| (*event, false)));
+        }
+        events
     }
 
     fn add(&mut self, story: &mut Story, template: &str) {

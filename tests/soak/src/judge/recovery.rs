@@ -62,6 +62,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("mainstay restore", Step::Restore),
     ("restore this node", Step::Restore),
     ("or remove the link", Step::Unlink),
+    ("was revoked; see `mainstay runbook link-down", Step::Unlink),
     ("runbook link-down", Step::Relink),
     ("mainstay link invite", Step::Relink),
     ("on its way", Step::Wait(DEAD_PRUNE)),
