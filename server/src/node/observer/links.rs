@@ -43,8 +43,9 @@ impl Links {
                 (*reported, *at) = (link.conflicts, Some(now));
             }
             let [down, compares] = self.alarms.entry(there.to_owned()).or_default();
+            let why = if last_error.is_empty() { "it is connecting" } else { last_error };
             match down.update(state == "down", now, MISSING_AFTER) {
-                Some(true) => out.push((Kind::LinkLost, format!("the link to {there} is down: {last_error}"))),
+                Some(true) => out.push((Kind::LinkLost, format!("the link to {there} is down: {why}"))),
                 Some(false) => out.push((Kind::LinkReturned, format!("the link to {there} works again"))),
                 None => {}
             }
