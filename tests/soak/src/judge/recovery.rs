@@ -14,7 +14,7 @@ use crate::play::World;
 const PATIENCE: Duration = Duration::from_secs(65);
 /// Advice that stands for this long is taken, without waiting for the rest of that time.
 const ADVICE_STANDS: Duration = Duration::from_secs(15);
-const STEPS_MAX: usize = 5;
+const STEPS_MAX: usize = 10;
 /// A base backup waits this long for a prune that has died with its node.
 const DEAD_PRUNE: Duration = Duration::from_secs(190);
 const POLL_PAUSE: Duration = Duration::from_millis(700);
@@ -70,15 +70,17 @@ const ADVICE: &[(&str, Step)] = &[
 
 /// Brings all clusters back to health.
 pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
-    let (mut taken, mut since) = (Vec::new(), Instant::now());
+    let (mut taken, mut since) = (Vec::<(usize, Step)>::new(), Instant::now());
     // For each cluster, the errors of the commands that were advised. They may name the next step.
     let mut errors = vec![String::new(); world.clusters.len()];
     loop {
         let (mut complaints, mut steps) = (String::new(), Vec::new());
+        // A restored cluster may need the same steps again.
+        let recent = &taken[taken.iter().rposition(|(_, step)| *step == Step::Restore).unwrap_or(0)..];
         for cluster in &mut world.clusters {
             let (said, advised) = examine(cluster, &errors[cluster.index]).await?;
             complaints += &said;
-            steps.extend(advised.into_iter().map(|step| (cluster.index, step)).filter(|step| !taken.contains(step)));
+            steps.extend(advised.into_iter().map(|step| (cluster.index, step)).filter(|step| !recent.contains(step)));
         }
         // A time that is being corrected takes hours, and `status` says how many.
         let is_corrected = complaints.contains("it runs slow, and is right in");
@@ -111,7 +113,8 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
 /// Returns what is wrong with a cluster, and the steps that it advises. Starts nodes that have exited, as a supervisor does.
 async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String, Vec<Step>)> {
     forget_removed(cluster).await?;
-    let mut said = cluster.status().await?.complaints();
+    let status = cluster.status().await?;
+    let mut said = status.complaints();
     said += if said.is_empty() { "" } else { errors };
     let can_lose = |step: &Step| cluster.is_harmed || !matches!(step, Step::Promote | Step::Confirm | Step::Restore);
     let mut steps: Vec<_> =
@@ -138,6 +141,8 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
         said += &own;
         cluster.start_node(id, "", None)?;
     }
+    // Only a primary can fill an emptied node.
+    steps.sort_by_key(|step| status.primary().is_none() && matches!(step, Step::StartEmpty(_) | Step::ReplaceData(_)));
     Ok((said.lines().map(|line| format!("{}: {line}\n", cluster.name())).collect(), steps))
 }
 
@@ -197,7 +202,7 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
             for other in world.partners(at) {
                 let (inviting, joining) = if world.clusters[at].is_harmed { (other, at) } else { (at, other) };
                 let linked = world.link(inviting, joining, true).await;
-                world.note(format!("  {linked:?}"));
+                world.note(format!("  {:?}", linked.map_err(|e| e.to_string())));
             }
         }
         Step::Wait(limit) => drop(cluster.settle(limit).await?),

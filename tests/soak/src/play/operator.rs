@@ -109,9 +109,15 @@ impl World {
             let lost = cluster
                 .on(Side::Member)
                 .filter_map(|n| (!n.is_running() || n.is_spoiled && !n.data().join("IDENTITY").exists()).then_some(n));
-            let ids: Vec<_> = lost.map(|node| node.id).collect();
-            let list: Vec<_> = ids.iter().map(u32::to_string).collect();
-            ran = cluster.shell().run(&format!("{words} --destroyed {}", list.join(","))).await?;
+            let mut ids: Vec<_> = lost.map(|node| node.id).collect();
+            // A witness has no data, so it looks empty.
+            loop {
+                let list: Vec<_> = ids.iter().map(u32::to_string).collect();
+                ran = cluster.shell().run(&format!("{words} --destroyed {}", list.join(","))).await?;
+                let alive = ids.iter().position(|id| ran.err.contains(&format!("node {id} answers, so it is not")));
+                let Some(alive) = alive else { break };
+                ids.remove(alive);
+            }
             // Their data no longer counts.
             cluster.on(Side::Member).filter(|node| ids.contains(&node.id)).for_each(|node| node.is_spoiled = true);
         }
@@ -171,8 +177,14 @@ impl World {
         };
         let (invite, join) = (flags(joining, inviting)?, flags(inviting, joining)?);
         let file = self.dir.join("invitation");
-        fs::write(&file, self.clusters[inviting].shell().must(&format!("link invite {invite}")).await?)?;
-        self.clusters[joining].shell().must(&format!("link join {} {join}", file.display())).await?;
+        for attempts_left in (0..3).rev() {
+            fs::write(&file, self.clusters[inviting].shell().must(&format!("link invite {invite}")).await?)?;
+            match self.clusters[joining].shell().must(&format!("link join {} {join}", file.display())).await {
+                Err(e) if attempts_left > 0 && e.to_string().contains("join again with a new invitation") => {}
+                Err(e) => return Err(e),
+                Ok(_) => break,
+            }
+        }
         if !self.partners(inviting).contains(&joining) {
             self.links.push((inviting, joining));
         }
