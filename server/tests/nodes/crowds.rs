@@ -4,10 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use bytes::{Buf, BufMut};
 use mainstay_client::Client;
 use mainstay_proto::v1;
-use mainstay_proto::v1::kv_client::KvClient;
-use prost::Message;
+use prost::encoding::{DecodeContext, WireType};
+use prost::{DecodeError, Message};
 use tonic::Code;
 
 use crate::support::web::http;
@@ -24,27 +25,53 @@ fn started(scratch: &Scratch) -> Node {
     node
 }
 
+/// A message that is encoded already. A client that encodes millions of parts answers no ping meanwhile.
+struct Encoded(Vec<u8>);
+
+impl Message for Encoded {
+    fn encode_raw(&self, out: &mut impl BufMut) {
+        out.put_slice(&self.0);
+    }
+
+    fn merge_field(&mut self, _: u32, _: WireType, _: &mut impl Buf, _: DecodeContext) -> Result<(), DecodeError> {
+        unreachable!("it is only sent")
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.len()
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_with_millions_of_empty_parts_is_refused() {
     let scratch = Scratch::new();
     let node = started(&scratch);
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
-    let mut kv = KvClient::new(endpoint.connect().await.unwrap()).max_encoding_message_size(24 << 20);
-    let limit = |status: tonic::Status| {
+    let grpc = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
+    let send = async |method: &str, part: &[u8], parts: usize| {
+        let (mut grpc, path) = (grpc.clone(), format!("/mainstay.v1.Kv/{method}").parse().unwrap());
+        grpc.ready().await.unwrap();
+        let codec = tonic_prost::ProstCodec::<Encoded, v1::Replies>::default();
+        let response = grpc.server_streaming(tonic::Request::new(Encoded(part.repeat(parts))), path, codec).await;
+        response.map(tonic::Response::into_inner)
+    };
+    let request = v1::Requests { requests: vec![v1::Request::default()] }.encode_to_vec();
+    for (method, part) in [
+        ("Write", v1::WriteRequest { conditions: vec![Default::default()], ..Default::default() }.encode_to_vec()),
+        ("Write", v1::WriteRequest { operations: vec![Default::default()], ..Default::default() }.encode_to_vec()),
+        ("Get", v1::GetRequest { keys: vec![Default::default()], ..Default::default() }.encode_to_vec()),
+        ("Pipeline", request.clone()),
+    ] {
+        let status = async { send(method, &part, PARTS).await?.message().await }.await.unwrap_err();
         let detail = v1::ErrorDetail::decode(status.details()).unwrap_or_default();
         assert_eq!((status.code(), detail.code.as_str()), (Code::InvalidArgument, "LIMIT"), "{status:?}");
-    };
-    let conditions = vec![v1::Condition::default(); PARTS];
-    limit(kv.write(v1::WriteRequest { conditions, ..Default::default() }).await.unwrap_err());
-    let operations = vec![v1::Operation::default(); PARTS];
-    limit(kv.write(v1::WriteRequest { operations, ..Default::default() }).await.unwrap_err());
-    let keys = vec![b""[..].into(); PARTS];
-    limit(kv.get(v1::GetRequest { keys, ..Default::default() }).await.unwrap_err());
-    let requests = |n| tokio_stream::once(v1::Requests { requests: vec![v1::Request::default(); n] });
-    let mut replies = kv.pipeline(requests(PARTS)).await.unwrap().into_inner();
-    limit(replies.message().await.unwrap_err());
+    }
     // This message is small enough. Every request gets a reply.
-    let mut replies = kv.pipeline(requests(200_000)).await.unwrap().into_inner();
+    let mut replies = send("Pipeline", &request, 200_000).await.unwrap();
     let mut left = 200_000;
     while let Some(message) = replies.message().await.unwrap() {
         left -= message.replies.len();
