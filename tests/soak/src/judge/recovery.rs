@@ -93,6 +93,9 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
         match steps.first().filter(|_| since.elapsed() > ADVICE_STANDS && taken.len() < STEPS_MAX) {
             Some(&(at, step)) => {
                 world.note(format!("{complaints}  so: {step:?} in {}", world.clusters[at].name()));
+                if step == Step::Restore {
+                    errors[at].clear();
+                }
                 errors[at] += &take(world, at, step).await?;
                 taken.push((at, step));
                 since = Instant::now();
