@@ -195,6 +195,7 @@ pub fn main() -> ExitCode {
         Err(e) => return explain(&help::command().try_get_matches().err().unwrap_or(e)),
     };
     if cli.end_with_stdin {
+        #[expect(clippy::disallowed_methods, reason = "a command has no executor, and this only waits")]
         std::thread::spawn(|| {
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
