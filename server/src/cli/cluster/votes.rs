@@ -101,12 +101,36 @@ pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Resul
     if until_caught_up(global, new, wait).await? == old {
         // The new node may be the only other one, and only a voter can take over.
         client.add_voter(new).await?;
-        connect::patient_client(global)?.switch_over(new).await?;
+        let next = format!("node {new} votes now; finish with `mainstay cluster remove {old}`");
+        take_over(global, old, new).await.map_err(|e| e.context(next))?;
+    } else {
+        client.replace_member(old, new).await?;
     }
-    client.replace_member(old, new).await?;
     print(global, json!({ "voter": new, "removed": old }), || {
         format!("node {new} is a voter; node {old} has left the cluster and can be switched off")
     })
+}
+
+/// Lets a new voter take the place of the primary. It tries several times, because the whole command cannot be repeated any more.
+async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
+    const ATTEMPTS: usize = 6;
+    const PAUSE: Duration = Duration::from_millis(500);
+    let client = connect::patient_client(global)?;
+    let attempt = async || {
+        if member(global, new).await?.1 == old {
+            client.switch_over(new).await?;
+        }
+        client.replace_member(old, new).await?;
+        anyhow::Ok(())
+    };
+    let Err(first) = attempt().await else { return Ok(()) };
+    for _ in 1..ATTEMPTS {
+        tokio::time::sleep(PAUSE).await;
+        if attempt().await.is_ok() {
+            return Ok(());
+        }
+    }
+    Err(first)
 }
 
 pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
