@@ -123,14 +123,18 @@ async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
         client.replace_member(old, new).await?;
         anyhow::Ok(())
     };
-    let Err(first) = attempt().await else { return Ok(()) };
+    // An unknown outcome may be a failover that has lost writes, and a later success would hide that.
+    let is_unknown = |e: &anyhow::Error| {
+        e.downcast_ref::<mainstay_client::Error>()
+            .is_some_and(|e| e.class() == mainstay_client::ErrorClass::Indeterminate)
+    };
     for _ in 1..ATTEMPTS {
-        tokio::time::sleep(PAUSE).await;
-        if attempt().await.is_ok() {
-            return Ok(());
+        match attempt().await {
+            Err(e) if !is_unknown(&e) => tokio::time::sleep(PAUSE).await,
+            ended => return ended,
         }
     }
-    Err(first)
+    attempt().await
 }
 
 pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
