@@ -29,7 +29,7 @@ impl Balancer {
         let mut cluster = Cluster::with_tls(&scratch, 3);
         for node in &mut cluster.nodes {
             node.client = format!("127.0.0.{}:{client}", node.id);
-            node.args.extend(["--http-listen".to_owned(), format!("127.0.0.{}:{http}", node.id)]);
+            node.http = format!("127.0.0.{}:{http}", node.id);
         }
         cluster.start();
         let certs = scratch.join("certs").display().to_string();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, mpsc};
 use mainstay_bucket::{Answer, Behavior, Bucket};
 
 use crate::support::web::{get, http};
-use crate::support::{Cluster, Node, PATIENCE, Scratch, check_refusal, free_port, json, succeed, until};
+use crate::support::{Cluster, Node, PATIENCE, Scratch, check_refusal, json, succeed, until};
 
 /// The reports that systemd receives from a service.
 struct Systemd(mpsc::Receiver<String>);
@@ -60,14 +60,6 @@ impl Hold {
         *self.0.0.lock().unwrap() = prefix.map(str::to_owned);
         self.0.1.notify_all();
     }
-}
-
-/// Prepares a node whose health checks can be asked before it has printed its ready line.
-fn with_known_http(scratch: &Scratch, id: u64, args: &[&str]) -> Node {
-    let address = format!("127.0.0.1:{}", free_port());
-    let mut node = Node::new(scratch, id, &[args, &["--http-listen", &address]].concat());
-    node.ready = format!("http={address}");
-    node
 }
 
 /// Checks that a node is alive and not ready, and that it tells systemd and `/readyz` what it is doing.
@@ -180,7 +172,7 @@ async fn a_standby_is_ready_and_reports_its_lag() {
 fn a_new_node_says_that_it_waits_for_its_bucket_and_stops_at_a_signal() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     Hold::new(&bucket).set(Some(""));
-    let mut node = with_known_http(&scratch, 1, &["--repository", &bucket.url()]);
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket.url()]);
     let systemd = Systemd::supervise(&scratch, &mut node);
     node.spawn();
     check_busy(&node, &systemd, "waiting for the other nodes or the repository");
@@ -203,7 +195,7 @@ async fn a_new_standby_that_may_only_read_reports_each_step_and_continues_after_
     let port = bucket.another_port();
     port.set(Behavior { read_only: true, ..Behavior::default() });
     let hold = Hold::new(&port);
-    let mut standby = with_known_http(&scratch, 1, &["--repository", &port.url(), "--standby"]);
+    let mut standby = Node::new(&scratch, 1, &["--repository", &port.url(), "--standby"]);
     let systemd = Systemd::supervise(&scratch, &mut standby);
 
     for (held, step) in [("", "looking for the newest base backup"), ("manifest/", "restoring the newest base backup")]

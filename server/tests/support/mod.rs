@@ -106,6 +106,8 @@ pub struct Node {
     pub id: u64,
     pub client: String,
     pub peer: String,
+    /// Not the default port, which a node of another test would take as soon as this one has ended.
+    pub http: String,
     pub data: PathBuf,
     /// Flags in addition to the ID, the addresses and the data directory.
     pub args: Vec<String>,
@@ -128,6 +130,7 @@ impl Node {
             id,
             client: format!("127.0.0.1:{}", free_port()),
             peer: format!("127.0.0.1:{}", free_port()),
+            http: format!("127.0.0.1:{}", free_port()),
             data: scratch.join(&format!("node{id}")),
             args: args.iter().map(|a| (*a).to_owned()).collect(),
             env: Vec::new(),
@@ -144,7 +147,7 @@ impl Node {
         let mut c = Command::new(words.next().unwrap());
         c.args(words).envs(stores::no_cloud()).envs(self.env.iter().cloned());
         c.args(["server", "--node-id", &self.id.to_string(), "--listen", &self.client, "--peer-listen", &self.peer]);
-        c.arg("--data").arg(&self.data).args(&self.args);
+        c.args(["--http-listen", &self.http]).arg("--data").arg(&self.data).args(&self.args);
         c
     }
 

@@ -15,8 +15,7 @@ const JSON: &str = "content-type: application/json";
 
 /// The address of the node's HTTP port, from its ready line.
 pub fn http(node: &Node) -> String {
-    let address = node.ready.split_whitespace().find_map(|word| word.strip_prefix("http="));
-    address.unwrap().to_owned()
+    node.http.clone()
 }
 
 /// Sends a request. Returns the status code, the headers and the body.
