@@ -382,9 +382,9 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
             .map(|p| format!("node {} is not connected to the primary", p.node_id)),
     );
     if lead.archive.as_ref().is_some_and(|a| a.no_base) {
-        out.push(
-            "archive: there is no base backup yet, so nothing can be restored; the first one is on its way".into(),
-        );
+        let next =
+            if lead.damaged_files > 0 { "damaged data cannot be backed up" } else { "the first one is on its way" };
+        out.push(format!("archive: there is no base backup yet, so nothing can be restored; {next}"));
     }
     let test = lead.archive.as_ref().and_then(|a| a.test_restore.as_ref());
     if let Some(test) = test.filter(|t| !t.error.is_empty()) {

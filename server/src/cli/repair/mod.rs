@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use futures::Stream;
 use mainstay_client::{Client, DamagedTable, ListDamageResponse, StatusResponse};
+use mainstay_proto::v1::ArchiveStatus;
 use serde::Serialize;
 
 use super::backup::key::KeyArgs;
@@ -389,11 +390,9 @@ pub(in crate::cli) async fn repair(global: &Global, args: RepairArgs) -> anyhow:
                 Err(e) => table.error = Some(e.to_string()),
             }
         }
-        if damage.damaged() {
-            damage.next = Some(next_step(addr, status, &damage));
-        }
-        nodes.push(damage);
+        nodes.push((addr, status, damage));
     }
+    let nodes = with_advice(nodes);
     if let Some(id) = only.filter(|_| nodes.iter().all(|n| n.tables.is_empty())) {
         return Err(Hint {
             what: format!("table {id:032x} is not known to be damaged on any of these nodes"),
@@ -423,10 +422,31 @@ fn exit_code(report: &Report, dry_run: bool) -> anyhow::Result<Exit> {
         .into())
 }
 
-/// Returns advice for damage that cannot be repaired with a copy.
-fn next_step(addr: &str, s: &StatusResponse, damage: &Node) -> String {
+/// Adds advice to the nodes whose damage remains.
+fn with_advice(nodes: Vec<(&String, &StatusResponse, Node)>) -> Vec<Node> {
+    let damaged: Vec<_> = nodes.iter().filter(|(.., node)| node.damaged()).map(|(_, s, _)| s.node_id).collect();
+    // The primary knows most about the backups.
+    let archive = nodes.iter().max_by_key(|(_, s, _)| s.role == "primary").and_then(|(_, s, _)| s.archive.as_ref());
+    let advise = |(addr, status, node): (&String, _, Node)| Node {
+        next: node.damaged().then(|| next_step(addr, status, &node, &damaged, archive)),
+        ..node
+    };
+    nodes.into_iter().map(advise).collect()
+}
+
+/// Returns advice for damage that cannot be repaired with a copy. The `damaged` nodes cannot give their data to others.
+fn next_step(
+    addr: &str,
+    s: &StatusResponse,
+    damage: &Node,
+    damaged: &[u64],
+    archive: Option<&ArchiveStatus>,
+) -> String {
     let me = s.node_id;
-    let other = |parts: &[&str]| s.members.iter().find(|m| m.node_id != me && parts.contains(&&*m.part));
+    let other = |parts: &[&str]| s.members.iter().find(|m| !damaged.contains(&m.node_id) && parts.contains(&&*m.part));
+    if damaged.len() > 1 && other(&["voter", "joining", "learner", "spare"]).is_none() {
+        return last_resort(&format!("node {me} has no intact replicas"), archive, damage);
+    }
     // A primary copies only after another voter has taken over.
     if s.role == "primary" && other(&["voter", "joining"]).is_none() {
         return match other(&["learner", "spare"]) {
@@ -434,7 +454,7 @@ fn next_step(addr: &str, s: &StatusResponse, damage: &Node) -> String {
                 "node {me} is the only voter with data; run `mainstay cluster add-voter {}`, so that it can hand over and copy all data",
                 m.node_id
             ),
-            None => single_node_advice(s, damage),
+            None => last_resort(&format!("node {me} has no replicas"), archive, damage),
         };
     }
     format!(
@@ -443,19 +463,17 @@ fn next_step(addr: &str, s: &StatusResponse, damage: &Node) -> String {
     )
 }
 
-/// Advice for a node without replicas.
-fn single_node_advice(s: &StatusResponse, damage: &Node) -> String {
-    let me = s.node_id;
-    let archive = s.archive.as_ref().filter(|a| !a.repository.is_empty());
-    match archive {
-        Some(a) if !a.no_base => format!(
-            "node {me} has no replicas: wait until `mainstay status` shows the same LSN for ARCHIVED and COMMIT, stop the \
-             node, run `mainstay restore --repository {} --data NEW --to-latest`, and start the node with --data NEW",
+/// Advice if no node has intact data.
+fn last_resort(why: &str, archive: Option<&ArchiveStatus>, damage: &Node) -> String {
+    match archive.filter(|a| !a.repository.is_empty() && !a.no_base && !a.gone) {
+        Some(a) => format!(
+            "{why}: wait until `mainstay status` shows the same LSN for ARCHIVED and COMMIT, stop all nodes, run `mainstay \
+             restore --repository {} --data NEW --to-latest`, and start one node with --data NEW",
             a.repository
         ),
-        _ => format!(
-            "node {me} has no replicas and no base backup: if you have a copy of the disk, pass the file from it with \
-             --from; otherwise, save the keys that can be read ({}) with `mainstay scan --start … --end …`",
+        None => format!(
+            "{why} and no base backup: if you have a copy of the disk, pass the file from it with --from; otherwise, save \
+             the keys that can be read ({}) with `mainstay scan --start … --end …`",
             intact(damage)
         ),
     }
@@ -505,12 +523,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_primary_with_another_voter_heals_by_itself() {
-        for (part, advice) in [("voter", "by itself"), ("learner", "add-voter 2"), ("witness", "has no replicas")] {
+    fn only_a_primary_with_another_intact_voter_heals_by_itself() {
+        for (part, damaged, advice) in [
+            ("voter", &[1][..], "by itself"),
+            ("learner", &[1], "add-voter 2"),
+            ("witness", &[1], "has no replicas"),
+            ("voter", &[1, 2], "has no intact replicas"),
+        ] {
             let member = |node_id, part: &str| Member { node_id, part: part.to_owned(), ..Member::default() };
             let members = vec![member(1, "voter"), member(2, part)];
             let status = StatusResponse { node_id: 1, role: "primary".to_owned(), members, ..Default::default() };
-            let next = next_step("a:1", &status, &Node::default());
+            let next = next_step("a:1", &status, &Node::default(), damaged, None);
             assert!(next.contains(advice), "{part}: {next}");
         }
     }
