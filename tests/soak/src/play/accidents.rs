@@ -27,6 +27,11 @@ impl Store {
 
 impl Cluster {
     pub(super) fn misbehave(&mut self, line: &Line) -> anyhow::Result<bool> {
+        let has_data = self.on(Side::Member).any(|node| node.part == "voter" && !node.is_spoiled);
+        if !has_data && line.word(2).starts_with("forgets") && line.part() != "copy" {
+            // No data would be left.
+            return Ok(false);
+        }
         let store = if line.part() == "copy" { &mut self.copy } else { &mut self.repository };
         let Some(store) = store else { return Ok(false) };
         let old = jiff::Timestamp::now() - RULE_AGE;
