@@ -13,7 +13,7 @@ use super::{Node, free_port, skip_unless_set, until};
 
 const JSON: &str = "content-type: application/json";
 
-/// The address of the node's HTTP port, from its ready line.
+/// The address of the node's HTTP port.
 pub fn http(node: &Node) -> String {
     node.http.clone()
 }
