@@ -213,6 +213,9 @@ impl Route {
             .keep_alive_timeout(Duration::from_secs(4))
             .keep_alive_while_idle(true)
             .tcp_nodelay(true)
+            // Responses to canceled calls may still arrive. They must not end the other calls of the connection.
+            .http2_max_concurrent_reset_streams(4096)
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_BYTES_MAX)
             .connect_lazy();

@@ -13,6 +13,7 @@ mod directory;
 pub mod drill;
 pub mod events;
 mod format;
+pub mod limits;
 pub mod links;
 pub mod metrics;
 pub mod net;

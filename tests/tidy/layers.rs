@@ -1,7 +1,7 @@
 //! Checks that the modules of the server use each other in one direction only.
 
 /// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 19] = [
+const SERVER: [&str; 20] = [
     "cli",
     "drill",
     "node",
@@ -18,6 +18,7 @@ const SERVER: [&str; 19] = [
     "net",
     "metrics",
     "overview",
+    "limits",
     "events",
     "codes",
     "format",

@@ -169,6 +169,8 @@ kinds! {
     WritesRefused "writes_refused" Error,
     /// The node accepts writes again.
     WritesAccepted "writes_accepted" Info,
+    /// Clients have reached a limit of the node.
+    LimitReached "limit_reached" Warning,
     /// The archive has not made progress for a while.
     ArchiveStuck "archive_stuck" Warning,
     /// The archive has caught up again.

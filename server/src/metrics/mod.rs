@@ -31,7 +31,7 @@ pub use storage::{Disk, StorageFacts};
 use timer::Timer;
 
 use crate::codes::Code;
-use crate::events;
+use crate::{events, limits};
 
 /// Pause between two measurements of the commit stages.
 const STAGES_INTERVAL: Duration = Duration::from_millis(100);
@@ -181,6 +181,11 @@ impl Metrics {
             "events",
             "Events of this node by name, since it was started",
             events::counts().map(|(kind, n)| (vec![("event", kind.as_str().to_owned())], n as f64)),
+        );
+        samples.counters(
+            "limit_reached",
+            "Requests that were refused and connections that were closed, by limit",
+            limits::counts().map(|(limit, n)| (vec![("limit", limit.to_owned())], n as f64)),
         );
         storage::add_process(&mut samples);
         if let Some(storage) = storage {

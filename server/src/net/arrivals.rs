@@ -14,6 +14,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use super::MESSAGE_BYTES_MAX;
+use crate::limits::Limit;
 
 /// Minimum size of all requests together that is always allowed. The largest message must fit.
 const BYTES_MIN: usize = 32 << 20;
@@ -96,6 +97,7 @@ impl Arrival {
             all.bytes -= bytes;
             silent.is_dropped.store(true, Relaxed);
             silent.reader.wake();
+            Limit::PartialRequests.reached();
         }
     }
 

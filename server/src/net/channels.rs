@@ -114,6 +114,9 @@ impl Channels {
             .keep_alive_timeout(Duration::from_secs(2))
             .keep_alive_while_idle(true)
             .tcp_nodelay(true)
+            // Responses to canceled calls may still arrive. They must not end the other calls of the connection.
+            .http2_max_concurrent_reset_streams(4096)
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(self.stream_window)
             .initial_connection_window_size(self.connection_window);
         if open.by_addr.len() >= CHANNELS_MAX {

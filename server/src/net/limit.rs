@@ -1,12 +1,12 @@
-//! Limits the number of open connections of a port.
+//! Limits the number of open connections.
 //!
-//! When all places are taken, a new connection replaces the one that has been silent for the longest time. Connections that
-//! have not started to speak HTTP are replaced first. So idle or hostile connections cannot lock out anyone, and active ones
-//! are not affected.
+//! When all places are taken, a new connection replaces the one that has been silent for the longest time. If many have not
+//! started to speak HTTP, it replaces the oldest of those. So idle or hostile connections cannot lock out anyone, active ones are
+//! not affected, and a health check has time for its first bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
@@ -14,8 +14,12 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::limits::Limit;
+
 /// Memory that an idle connection may need, in bytes: buffers of TLS and of HTTP/2.
 const CONNECTION_BYTES: u64 = 64 << 10;
+/// Memory that a call in progress may need, in bytes.
+const CALL_BYTES: u64 = 16 << 10;
 
 /// Returns the maximum number of open connections of clients, if `others` are reserved for other callers. The store keeps at
 /// least half of the files that the process may open, and connections use at most as much memory as the store.
@@ -26,9 +30,18 @@ pub fn connections_max(others: usize, memory_limit: u64) -> usize {
     usize::try_from(max).unwrap_or(usize::MAX)
 }
 
-/// The open connections of a port.
+/// Returns the maximum number of calls in progress at a node, and on one of its connections.
+#[must_use]
+pub fn calls_max(memory_limit: u64) -> (usize, usize) {
+    let all = (memory_limit / CALL_BYTES).min(1 << 24) as usize;
+    (all, (all / 2).max(1024))
+}
+
+/// The open connections of one or more ports.
 #[derive(Debug)]
-pub(super) struct Places {
+pub struct Places {
+    max: usize,
+    limit: Limit,
     free: Arc<Semaphore>,
     open: Mutex<BTreeMap<u64, Arc<Activity>>>,
     /// Counts new connections and reads, to order them.
@@ -44,6 +57,8 @@ pub(super) struct Activity {
     is_open: AtomicBool,
     /// Number of bytes written to the socket.
     written: AtomicU64,
+    /// Number of calls in progress that count towards the limit.
+    calls: AtomicUsize,
     must_close: AtomicBool,
     reader: AtomicWaker,
 }
@@ -58,8 +73,16 @@ pub(super) struct Place {
 }
 
 impl Places {
-    pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { free: Arc::new(Semaphore::new(max)), open: Mutex::default(), clock: AtomicU64::new(0) })
+    /// Creates `max` places. `limit` is reported when a connection loses its place.
+    #[must_use]
+    pub fn new(max: usize, limit: Limit) -> Arc<Self> {
+        Arc::new(Self {
+            max,
+            limit,
+            free: Arc::new(Semaphore::new(max)),
+            open: Mutex::default(),
+            clock: AtomicU64::new(0),
+        })
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Activity>>> {
@@ -93,10 +116,12 @@ impl Places {
 
     fn replace_most_silent(&self) {
         let mut open = self.open();
-        let rank = |a: &Activity| (a.is_open.load(Relaxed), a.last.load(Relaxed));
+        let many_are_mute = open.values().filter(|a| !a.is_open.load(Relaxed)).count() > self.max / 8;
+        let rank = |a: &Activity| (many_are_mute && a.is_open.load(Relaxed), a.last.load(Relaxed));
         let Some((&id, _)) = open.iter().min_by_key(|(_, a)| rank(a)) else { return };
         if let Some(activity) = open.remove(&id) {
             activity.close();
+            self.limit.reached();
         }
     }
 }
@@ -111,6 +136,25 @@ impl Activity {
     pub(super) fn close(&self) {
         self.must_close.store(true, Relaxed);
         self.reader.wake();
+    }
+}
+
+/// A call that counts towards the limit of its connection until it is dropped.
+#[derive(Debug)]
+pub struct Call(Arc<Activity>);
+
+impl Call {
+    /// Returns `None` if the connection has `max` calls already.
+    #[must_use]
+    pub fn start(connection: &super::Connection, max: usize) -> Option<Self> {
+        let call = Self(Arc::clone(&connection.activity));
+        (call.0.calls.fetch_add(1, Relaxed) < max).then_some(call)
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.0.calls.fetch_sub(1, Relaxed);
     }
 }
 
@@ -157,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_replaces_the_most_silent_one() {
-        let places = Places::new(2);
+        let places = Places::new(2, Limit::Connections);
         let first = places.take().await;
         let second = places.take().await;
         first.heard();
@@ -176,12 +220,23 @@ mod tests {
 
     #[tokio::test]
     async fn connections_without_http_are_replaced_first() {
-        let places = Places::new(2);
+        let places = Places::new(2, Limit::Connections);
         let client = places.take().await;
         let silent = places.take().await;
         client.opened();
         places.replace_most_silent();
         poll_fn(|cx| silent.poll_closed(cx)).await;
         assert!(poll_fn(|cx| Poll::Ready(client.poll_closed(cx))).await.is_pending());
+    }
+
+    #[tokio::test]
+    async fn the_newest_connection_has_time_for_its_first_bytes() {
+        let places = Places::new(16, Limit::Connections);
+        let idle = places.take().await;
+        idle.opened();
+        let health_check = places.take().await;
+        places.replace_most_silent();
+        poll_fn(|cx| idle.poll_closed(cx)).await;
+        assert!(poll_fn(|cx| Poll::Ready(health_check.poll_closed(cx))).await.is_pending());
     }
 }

@@ -6,12 +6,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::either::Either;
 
 use super::limit::Places;
-use super::stream::{AcceptedStream, Socket};
+use super::stream::{AcceptedStream, Bytes, Socket};
 use super::{Certificate, Connection, H2, Port, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
@@ -47,7 +44,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept connections, up to `connections_max` at a time. Must be called in the runtime that handles them.
+    /// Starts to accept connections, each of which takes one of the `places`. Must be called in the runtime that handles them.
     ///
     /// # Errors
     /// The runtime cannot watch the socket.
@@ -55,29 +52,18 @@ impl Listener {
         port: Port,
         socket: std::net::TcpListener,
         tls: Option<Arc<Tls>>,
-        connections_max: usize,
+        places: Arc<Places>,
     ) -> io::Result<Self> {
         let tcp = TcpListener::from_std(socket)?;
         let (tx, streams) = mpsc::channel(1);
-        let state =
-            Arc::new(PortState { port, tls, places: Places::new(connections_max), rejections: Mutex::default() });
+        let state = Arc::new(PortState { port, tls, places, rejections: Mutex::default() });
         tokio::spawn(state.accept_all(tcp, tx));
         Ok(Self { streams })
     }
-}
 
-impl Listener {
     /// Returns the next connection, or `None` if the port cannot accept any more.
-    pub async fn next(&mut self) -> Option<AcceptedStream> {
+    pub(super) async fn next(&mut self) -> Option<AcceptedStream> {
         self.streams.recv().await
-    }
-}
-
-impl Stream for Listener {
-    type Item = io::Result<AcceptedStream>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.streams.poll_recv(cx).map(|stream| stream.map(Ok))
     }
 }
 
@@ -178,20 +164,17 @@ impl PortState {
             }
         };
         let connection = Connection { remote, certificate, activity };
-        let mut read_again: &[u8] = &[];
-        if self.port.alpn == [H2] {
-            let mut first = [0; PREFACE.len()];
-            bytes.read_exact(&mut first).await?;
-            if first != PREFACE {
-                return Err(rejected("the caller does not speak HTTP/2"));
-            }
-            read_again = PREFACE;
+        let first = first_bytes(&mut bytes).await?;
+        let is_http2 = first == PREFACE;
+        if self.port.alpn == [H2] && !is_http2 {
+            return Err(rejected("the caller does not speak HTTP/2"));
         }
         match &bytes {
             Either::Left(socket) => socket.place.opened(),
             Either::Right(tls) => tls.get_ref().0.place.opened(),
         }
-        Ok(AcceptedStream { bytes, connection, read_again, _watching: watching })
+        let adapter = (is_http2 && !self.port.is_for_nodes).then(Box::default);
+        Ok(AcceptedStream { bytes, connection, is_http2, unread: first.into(), adapter, _watching: watching })
     }
 
     /// Closes a connection when its certificate, which was valid at the time `at`, no longer is. That also ends its watches.
@@ -227,6 +210,18 @@ impl Default for Rejections {
     fn default() -> Self {
         Self { since: Instant::now(), logged: BTreeSet::new() }
     }
+}
+
+/// Reads until the bytes are the preface of HTTP/2, or cannot become it.
+async fn first_bytes(stream: &mut Bytes) -> io::Result<Vec<u8>> {
+    let (mut first, mut read) = ([0; PREFACE.len()], 0);
+    while read < first.len() && PREFACE.starts_with(&first[..read]) {
+        match stream.read(&mut first[read..]).await? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            more => read += more,
+        }
+    }
+    Ok(first[..read].to_vec())
 }
 
 /// Sends a last message and waits until the caller has read it.

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod arrivals;
+pub(crate) mod authority;
 mod certificate;
 mod channels;
 mod limit;
@@ -11,6 +12,7 @@ mod listener;
 #[cfg(feature = "otel")]
 pub(crate) mod otel;
 mod reply_budget;
+mod serve;
 mod stream;
 mod tls;
 pub(crate) mod trace;
@@ -23,10 +25,10 @@ pub use addresses::{AddressBook, Addresses};
 pub use arrivals::{Arrival, Arrivals};
 pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
 pub use channels::{AddressError, Channels};
-pub use limit::connections_max;
+pub use limit::{Call, Places, calls_max, connections_max};
 pub use listener::Listener;
 pub use reply_budget::{Counted, ReplyBudget};
-pub use stream::AcceptedStream;
+pub use serve::{Http2, grpc_timeout, serve};
 pub(crate) use tls::read;
 pub use tls::{Pem, Tls, TlsFiles};
 pub use validity::Validity;

@@ -15,17 +15,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use super::Connection;
 use super::limit::Activity;
+use crate::limits::Limit;
 
 /// Minimum limit in bytes. The largest message must fit.
 const BYTES_MIN: usize = 32 << 20;
 /// Number of bytes that a connection must take while others wait for memory, so that it is not closed.
 const TAKEN_MIN: u64 = 256 << 10;
-/// Minimum time between two log lines about closed connections.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The answers that the clients of a node have not taken yet. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -47,7 +45,6 @@ struct Inner {
 struct Sent {
     last: u64,
     chunks: BTreeMap<u64, Chunk>,
-    logged: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -136,7 +133,7 @@ impl ReplyBudget {
     /// Closes the connections that have taken neither a chunk nor enough bytes since `before`. Those that hold much less than
     /// another one stay open, because closing them would not help.
     fn close_late(&self, before: &BTreeMap<u64, u64>) {
-        let mut sent = self.sent();
+        let sent = self.sent();
         let mut late = BTreeMap::new();
         for (number, chunk) in &sent.chunks {
             if before.get(number).is_some_and(|before| chunk.to.written() - before < TAKEN_MIN) {
@@ -144,12 +141,9 @@ impl ReplyBudget {
             }
         }
         let Some(most) = late.values().map(|(bytes, _)| *bytes).max() else { return };
-        late.values().filter(|(bytes, _)| *bytes >= most / 2).for_each(|(_, connection)| connection.close());
-        if sent.logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            sent.logged = Some(Instant::now());
-            tracing::warn!(
-                "closed connections of clients that did not take their answers, because others need the memory"
-            );
+        for (_, connection) in late.values().filter(|(bytes, _)| *bytes >= most / 2) {
+            connection.close();
+            Limit::UnreadResponses.reached();
         }
     }
 
@@ -232,7 +226,7 @@ mod tests {
     #[tokio::test]
     async fn a_large_answer_waits_until_clients_have_taken_others() {
         let answers = ReplyBudget::with(3 << 20, Duration::from_secs(3600));
-        let (_place, client) = connection(&Places::new(1)).await;
+        let (_place, client) = connection(&Places::new(1, Limit::Connections)).await;
         let value = answers.hold(&vec![7; 2 << 20]);
         answers.until_few().now_or_never().expect("there is memory");
         let chunk = answers.send(value.clone(), &client);
@@ -250,7 +244,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_takes_nothing_loses_its_connection_when_others_need_the_memory() {
         let answers = ReplyBudget::with(1 << 20, Duration::from_millis(1));
-        let places = Places::new(2);
+        let places = Places::new(2, Limit::Connections);
         let (late, client) = connection(&places).await;
         let (other, _) = connection(&places).await;
         let chunk = answers.send(vec![7; 1 << 20].into(), &client);
@@ -266,7 +260,7 @@ mod tests {
     #[tokio::test]
     async fn a_slow_client_keeps_its_connection_if_it_holds_little_or_takes_something() {
         let answers = ReplyBudget::with(1 << 20, Duration::from_millis(1));
-        let places = Places::new(3);
+        let places = Places::new(3, Limit::Connections);
         let (slow, client) = connection(&places).await;
         let small = answers.send(vec![7; 64 << 10].into(), &client);
         let (steady, client) = connection(&places).await;

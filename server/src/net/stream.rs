@@ -3,16 +3,16 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-use tonic::transport::server::Connected;
 
 use super::Connection;
+use super::authority::Adapter;
 use super::limit::Place;
 
 /// A TCP connection that fails when the node needs its place or its memory, or no longer accepts its certificate.
@@ -100,33 +100,37 @@ pub(super) type Bytes = Either<Socket, Box<TlsStream<Socket>>>;
 
 /// A connection that a [`Listener`](super::Listener) has accepted and checked.
 #[derive(Debug)]
-pub struct AcceptedStream {
+pub(super) struct AcceptedStream {
     pub(super) bytes: Bytes,
     pub(super) connection: Connection,
-    /// What the listener has already read, and the HTTP server has to read again.
-    pub(super) read_again: &'static [u8],
+    pub(super) is_http2: bool,
+    /// What was read from `bytes`, but not by the HTTP server.
+    pub(super) unread: bytes::Bytes,
+    /// Removed if the first request does not need it.
+    pub(super) adapter: Option<Box<Adapter>>,
     /// The task that closes the connection when its certificate is no longer valid. It ends with the connection.
     pub(super) _watching: JoinSet<()>,
-}
-
-impl AcceptedStream {
-    /// Describes the caller.
-    #[must_use]
-    pub const fn connection(&self) -> &Connection {
-        &self.connection
-    }
 }
 
 impl AsyncRead for AcceptedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !this.read_again.is_empty() {
-            let (now, later) = this.read_again.split_at(this.read_again.len().min(buf.remaining()));
-            buf.put_slice(now);
-            this.read_again = later;
-            return Poll::Ready(Ok(()));
+        while this.unread.is_empty() {
+            let before = buf.filled().len();
+            ready!(Pin::new(&mut this.bytes).poll_read(cx, buf))?;
+            let Some(adapter) = this.adapter.as_mut().filter(|_| buf.filled().len() > before) else {
+                return Poll::Ready(Ok(()));
+            };
+            this.unread = adapter.push(&buf.filled()[before..])?.into();
+            buf.set_filled(before);
+            this.adapter.take_if(|adapter| adapter.is_needless());
         }
-        Pin::new(&mut this.bytes).poll_read(cx, buf)
+        buf.put_slice(&this.unread.split_to(this.unread.len().min(buf.remaining())));
+        if this.unread.is_empty() {
+            // An idle connection must not keep the buffer.
+            this.unread = bytes::Bytes::new();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -153,13 +157,5 @@ impl AsyncWrite for AcceptedStream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().bytes).poll_shutdown(cx)
-    }
-}
-
-impl Connected for AcceptedStream {
-    type ConnectInfo = Connection;
-
-    fn connect_info(&self) -> Connection {
-        self.connection.clone()
     }
 }

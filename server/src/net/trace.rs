@@ -5,7 +5,7 @@ use tonic::codegen::http::Request;
 use tracing::Span;
 
 /// Returns the span of a request, or none if its sender does not trace it.
-pub(crate) fn span(request: &Request<()>) -> Span {
+pub(crate) fn span<B>(request: &Request<B>) -> Span {
     let header = request.headers().get("traceparent").and_then(|h| h.to_str().ok());
     let Some(trace_id) = header.and_then(trace_id) else { return Span::none() };
     let span = tracing::info_span!("request", trace_id, method = request.uri().path());

@@ -2,17 +2,20 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
 use mainstay_engine::Env;
 use mainstay_engine::fs::LockGuard;
 use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
 
 use super::servers::Servers;
 use crate::config::{Config, KEYS};
 use crate::directory;
-use crate::net::{Addresses, H2, HTTP1, Listener, Port, Tls};
+use crate::limits::Limit;
+use crate::net::{Addresses, H2, HTTP1, Listener, Places, Port, Tls};
 
 /// Everything that a node must know about one of its ports.
 #[derive(Debug)]
@@ -26,13 +29,15 @@ pub struct PortEntry {
     /// The scheme without TLS, if other nodes tell clients the URL of this port.
     scheme: Option<&'static str>,
     pub(super) port: Port,
-    /// Maximum number of connections. The ports without one share the files and the memory for clients.
-    pub(super) connections_max: Option<usize>,
     /// Returns the work that serves the connections until the node stops.
     pub(super) serve: fn(&Servers, Listener) -> anyhow::Result<BoxFuture<'static, ()>>,
 }
 
 const HTTP: &str = "listen.http";
+/// Maximum number of connections before the node can serve clients.
+const HEALTH_CHECKS_MAX: usize = 256;
+/// Maximum time to wait for a port or the data directory. A process that was killed holds them until it has freed its memory.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// All ports. Every node opens the first three.
 pub static PORTS: &[PortEntry] = &[
@@ -42,7 +47,6 @@ pub static PORTS: &[PortEntry] = &[
         fallback: None,
         scheme: None,
         port: Port { callers: "clients", alpn: &[H2], is_for_nodes: false },
-        connections_max: None,
         serve: Servers::clients,
     },
     PortEntry {
@@ -51,8 +55,6 @@ pub static PORTS: &[PortEntry] = &[
         fallback: None,
         scheme: None,
         port: Port { callers: "peers", alpn: &[H2], is_for_nodes: true },
-        // Each node opens a few.
-        connections_max: Some(64),
         serve: Servers::peers,
     },
     PortEntry {
@@ -61,8 +63,6 @@ pub static PORTS: &[PortEntry] = &[
         fallback: Some(7402),
         scheme: Some("http"),
         port: Port { callers: "HTTP", alpn: &[HTTP1], is_for_nodes: false },
-        // A browser opens up to six.
-        connections_max: Some(64),
         serve: Servers::http,
     },
     PortEntry {
@@ -71,7 +71,6 @@ pub static PORTS: &[PortEntry] = &[
         fallback: None,
         scheme: Some("http"),
         port: Port { callers: "etcd clients", alpn: &[H2, HTTP1], is_for_nodes: false },
-        connections_max: None,
         serve: Servers::etcd,
     },
 ];
@@ -87,7 +86,8 @@ impl PortEntry {
             let flag = KEYS.iter().find(|key| key.path == self.setting).and_then(|key| key.flag);
             let how = flag.map_or_else(String::new, |flag| format!(" with --{}", flag.name));
             let failed = || format!("cannot listen on {addr}; choose another address{how}");
-            return TcpListener::bind(addr).await.with_context(failed).map(Some);
+            let bound = when_free(|| TcpListener::bind(addr), |e| e.kind() == std::io::ErrorKind::AddrInUse).await;
+            return bound.with_context(failed).map(Some);
         }
         let Some(port) = self.fallback else { return Ok(None) };
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -99,6 +99,21 @@ impl PortEntry {
         let addr = socket.local_addr()?;
         tracing::info!(%addr, "port {port} is in use, so the {} port of this node is another one", self.port.callers);
         Ok(Some(socket))
+    }
+}
+
+/// Repeats `take` for a moment while it fails because another process has what it needs.
+async fn when_free<T, E, F: Future<Output = Result<T, E>>>(
+    take: impl Fn() -> F,
+    is_in_use: fn(&E) -> bool,
+) -> Result<T, E> {
+    let end = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        match take().await {
+            Err(e) if is_in_use(&e) && Instant::now() < end => {}
+            taken => return taken,
+        }
+        sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -118,7 +133,12 @@ impl HttpPort {
 
     /// Accepts connections. The port stays open when the listener is dropped.
     pub(super) fn listen(&self, tls: Option<Arc<Tls>>) -> std::io::Result<Listener> {
-        Listener::new(self.entry.port, self.socket.try_clone()?, tls, self.entry.connections_max.unwrap_or(1))
+        Listener::new(
+            self.entry.port,
+            self.socket.try_clone()?,
+            tls,
+            Places::new(HEALTH_CHECKS_MAX, Limit::Connections),
+        )
     }
 }
 
@@ -174,14 +194,16 @@ pub(super) async fn bind_and_lock(
 ) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
     // Check the directory lock before binding the ports, so that starting a node twice reports "directory in use" and not
     // "address in use". Create the directory only after the ports are bound.
+    let is_in_use = |e: &anyhow::Error| matches!(e.downcast_ref(), Some(mainstay_engine::Error::InUse(_)));
+    let take_lock = || when_free(|| std::future::ready(directory::lock(env, &config.data)), is_in_use);
     let mut lock = None;
     if directory::has_node(env, &config.data)? {
-        lock = Some(directory::lock(env, &config.data)?);
+        lock = Some(take_lock().await?);
     }
     let listeners = bind(config, http).await?;
     let lock = match lock {
         Some(lock) => lock,
-        None => directory::lock(env, &config.data)?,
+        None => take_lock().await?,
     };
     Ok((listeners, lock))
 }

@@ -19,15 +19,15 @@ use mainstay_replication::driver::Driver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 use super::http;
-use super::ports::{Listeners, PORTS};
+use super::ports::Listeners;
 use crate::access::{Accounts, Gate};
 use crate::admin::Node;
 use crate::config::Config;
 use crate::console::Trend;
-use crate::net::{AddressBook, Listener, MESSAGE_BYTES_MAX, connections_max, trace};
+use crate::limits::Limit;
+use crate::net::{AddressBook, Http2, Listener, MESSAGE_BYTES_MAX, Places, calls_max, connections_max, serve};
 use crate::peers::PeerApi;
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::etcd::{self, Etcd};
@@ -42,6 +42,21 @@ use crate::protocols::{self, guard};
 
 type Serving = anyhow::Result<BoxFuture<'static, ()>>;
 
+/// Maximum number of connections of other nodes. Each opens a few.
+const PEER_CONNECTIONS: usize = 64;
+
+const FOR_PEERS: Http2 =
+    Http2 { streams: 4096, windows: (4 << 20, 16 << 20), pings: (Duration::from_secs(2), Duration::from_secs(4)) };
+
+pub(super) const FOR_CLIENTS: Http2 = Http2 {
+    // In addition to the calls for keys. So a client gets an error at their limit, and can still ask for the status.
+    streams: 1024,
+    // A node has many clients, and each could fill its windows with requests that have to wait.
+    windows: (1 << 20, 4 << 20),
+    // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
+    pings: (Duration::from_secs(2), Duration::from_secs(10)),
+};
+
 /// What the ports of a node share.
 pub(super) struct Servers {
     pub(super) node: Node,
@@ -50,8 +65,9 @@ pub(super) struct Servers {
     pub(super) end: CancellationToken,
     driver: Arc<Driver>,
     accounts: Accounts,
-    /// Maximum number of connections of all ports for clients together.
-    client_connections: usize,
+    /// The connections of all ports for clients.
+    places: Arc<Places>,
+    grpc: Http2,
     limits: Limits,
     web: Router,
     trend: Arc<Trend>,
@@ -66,9 +82,8 @@ impl Servers {
         let service = &node.service;
         let accounts = Accounts::new(service.clone());
         let gate = Gate::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real());
-        let reserved = PORTS.iter().filter_map(|entry| entry.connections_max).sum();
-        let client_connections = connections_max(reserved, config.memory_limit);
-        let limits = Limits::new(service.arrivals(), client_connections, service.answers(), service.streams());
+        let calls = calls_max(config.memory_limit);
+        let limits = Limits::new(service.arrivals(), calls, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));
         let trend = Trend::new(node.clone());
         let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
@@ -83,7 +98,8 @@ impl Servers {
             end,
             driver,
             accounts,
-            client_connections,
+            places: Places::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
+            grpc: Http2 { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
             limits,
             web,
             trend,
@@ -97,12 +113,14 @@ impl Servers {
         listeners: Listeners,
         peers: &tokio::runtime::Handle,
     ) -> anyhow::Result<Vec<JoinHandle<()>>> {
-        let for_clients = listeners.open.iter().filter(|(entry, ..)| entry.connections_max.is_none()).count();
         let mut tasks = Vec::new();
         for (entry, _, socket) in listeners.open {
             let _entered = entry.port.is_for_nodes.then(|| peers.enter());
-            let max = entry.connections_max.unwrap_or_else(|| self.client_connections.div_ceil(for_clients));
-            let listener = Listener::new(entry.port, socket, self.node.tls.clone(), max).context("cannot listen")?;
+            let places = match entry.port.is_for_nodes {
+                true => Places::new(PEER_CONNECTIONS, Limit::PeerConnections),
+                false => Arc::clone(&self.places),
+            };
+            let listener = Listener::new(entry.port, socket, self.node.tls.clone(), places).context("cannot listen")?;
             tasks.push(tokio::spawn((entry.serve)(self, listener)?));
         }
         Ok(tasks)
@@ -131,7 +149,7 @@ impl Servers {
             .merge(self.trend.router())
             .layer(from_fn_with_state(self.gate.clone(), guard::check))
             .layer(from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check));
-        let serving = serve(for_clients().add_routes(routes.into()), listener, end.clone());
+        let serving = serve(routes, listener, self.grpc, end.clone());
         Ok(futures::future::join(serving, reporting).map(drop).boxed())
     }
 
@@ -141,7 +159,7 @@ impl Servers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own())?;
         let routes = Routes::new(peer).into_axum_router().route(AddressBook::PATH, axum::routing::get(addresses));
-        Ok(serve(base().add_routes(routes.into()), listener, self.end.clone()).boxed())
+        Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
     }
 
     pub(super) fn http(&self, listener: Listener) -> Serving {
@@ -153,49 +171,9 @@ impl Servers {
     pub(super) fn etcd(&self, listener: Listener) -> Serving {
         let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?;
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.
-        let mut server = for_clients()
-            .http2_keepalive_interval(Some(Duration::from_secs(10)))
-            .http2_keepalive_timeout(Some(Duration::from_secs(20)))
-            .accept_http1(true);
-        let serving = serve(server.add_routes(router.into()), listener, self.end.clone());
+        let http2 = Http2 { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
+        let serving = serve(router, listener, http2, self.end.clone());
         let retaining = self.node.service.clone().retain_log(self.history_window, self.end.clone());
         Ok(futures::future::join(serving, retaining).map(drop).boxed())
-    }
-}
-
-fn for_clients() -> Server {
-    // A node has many clients, and each could fill its windows with requests that have to wait.
-    base()
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .max_concurrent_streams(1024)
-        // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-        .trace_fn(trace::span)
-}
-
-fn base() -> Server {
-    Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(2)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(4)))
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(16 << 20)
-        .max_concurrent_streams(4096)
-}
-
-/// Serves requests until `end` is canceled. Open connections then have two seconds to finish.
-async fn serve(router: tonic::transport::server::Router, listener: Listener, end: CancellationToken) {
-    let shutdown = end.clone().cancelled_owned();
-    let grace = async {
-        end.cancelled().await;
-        tokio::time::sleep(Duration::from_secs(2)).await;
-    };
-    tokio::select! {
-        served = router.serve_with_incoming_shutdown(listener, shutdown) => {
-            if let Err(e) = served {
-                tracing::error!(error = %e, "stopped listening");
-            }
-        }
-        () = grace => {}
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{Extensions, HeaderValue, Method};
@@ -108,7 +107,7 @@ pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
     let (login, route) = (login(&request), route(request.uri().path()));
-    let connection = connection(request.extensions());
+    let connection = request.extensions().get::<Connection>();
     let Some(action) = action(request.method(), request.uri().path()) else {
         // The port for clients has stricter limits for callers that it does not know.
         let caller = gate.authenticate(login, connection, route);
@@ -150,11 +149,6 @@ fn refuse(failure: &Failure) -> Response {
 
 fn login(request: &Request) -> Login {
     request.headers().get(AUTHORIZATION).map_or(Login::None, |v| token(v).map_or(Login::Malformed, Login::Token))
-}
-
-/// Returns the connection of a request. The servers for gRPC and for HTTP store it in different forms.
-pub(super) fn connection(extensions: &Extensions) -> Option<&Connection> {
-    extensions.get::<Connection>().or_else(|| extensions.get::<ConnectInfo<Connection>>().map(|info| &info.0))
 }
 
 /// Returns the caller of a request.

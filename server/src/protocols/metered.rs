@@ -5,14 +5,13 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::http::{Request, Response};
 use axum::middleware::Next;
 use axum::response::IntoResponse;
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
-use futures::{FutureExt, StreamExt};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
@@ -20,11 +19,7 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 
 use crate::access::{CallKind, Caller, Pass};
-use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::Failure;
-
-/// Maximum time to read the body of a refused HTTP request.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn kind(path: &str) -> Option<CallKind> {
     Some(match path {
@@ -49,14 +44,7 @@ pub(super) async fn http(request: axum::extract::Request, next: Next) -> axum::r
     let pass = match admit(&request) {
         Ok(Some((_, pass))) => pass,
         Ok(None) => return next.run(request).await,
-        Err(failure) => {
-            // Closing a connection with an unread body resets it, and the client would not learn that it can retry.
-            let body = http_body_util::Limited::new(request.into_body(), MESSAGE_BYTES_MAX);
-            let mut parts = http_body_util::BodyExt::into_data_stream(body);
-            let _ =
-                tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = parts.next().await {} }).await;
-            return ([(axum::http::header::RETRY_AFTER, "1")], failure).into_response();
-        }
+        Err(failure) => return ([(axum::http::header::RETRY_AFTER, "1")], failure).into_response(),
     };
     if !pass.wait.is_zero() {
         sleep(pass.wait).await;

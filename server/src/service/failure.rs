@@ -5,6 +5,7 @@
 use mainstay_engine::{Error, Lsn};
 
 pub use crate::codes::Code;
+use crate::limits::Limit;
 
 /// Tells the client whether the operation was executed, and whether it can retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +73,12 @@ impl Failure {
             Class::NotExecuted,
             "a new epoch has started, and this node may no longer be the primary",
         )
+    }
+
+    /// Creates the failure of a request that was not executed because of a limit, and tells the operator.
+    pub(crate) fn at_limit(limit: Limit, message: impl Into<String>) -> Self {
+        limit.reached();
+        Self::new(Code::Overloaded, Class::NotExecuted, message)
     }
 
     pub(crate) fn bad(message: impl Into<String>) -> Self {

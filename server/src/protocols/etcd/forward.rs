@@ -25,8 +25,9 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Etcd;
-use super::error::{Error, NOT_EXECUTED, status};
+use super::error::{NOT_EXECUTED, status};
 use super::frames::{Frames, PREFIX_BYTES};
+use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::protocols::body::receive;
 use crate::protocols::forward::{Effect, Forwarded, PRIMARY_TIMEOUT, Protocol};
@@ -80,7 +81,7 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
 
 async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Result<Response, Failure> {
     let (head, body) = request.into_parts();
-    let body = Bytes::from(receive(etcd.service().arrivals(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?);
+    let body = receive(etcd.service().arrivals(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?;
     let is_serializable = |message| RangeRequest::decode(message).is_ok_and(|range| range.serializable);
     let has_data = etcd.service().identity().is_some();
     if head.uri.path() == RANGE && has_data && body.get(PREFIX_BYTES..).is_some_and(is_serializable) {
@@ -103,7 +104,9 @@ fn after_catching_up(etcd: Etcd, body: Body) -> Body {
 
 /// Sends each keep-alive of a stream as a call of its own. So the stream stays open when the primary changes.
 fn keep_alive(etcd: Etcd, request: Request, next: Next) -> Response {
-    let Ok(place) = KEEP_ALIVE_STREAMS.try_acquire() else { return Status::from(Error::TooManyRequests).into_http() };
+    let Ok(place) = KEEP_ALIVE_STREAMS.try_acquire() else {
+        return status(Failure::at_limit(Limit::Forwarding, "too many streams of keep-alives")).into_http();
+    };
     let (mut head, body) = request.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     let head = Arc::new(head);

@@ -12,9 +12,10 @@ use super::error::Error;
 /// Each message follows a flag for compression and its length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// Returns a message with its prefix.
-pub(super) fn frame(message: &[u8]) -> Bytes {
-    [&[0][..], &u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes(), message].concat().into()
+/// Returns the prefix of a message with this length.
+pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
+    [0, a, b, c, d]
 }
 
 /// The messages of a body.

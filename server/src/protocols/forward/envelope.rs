@@ -4,7 +4,7 @@
 //! different versions exchange this message: never change the number or the meaning of a field.
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::Request;
 use axum::http::Method;
 use axum::http::request::Parts;
 use bytes::Bytes;
@@ -112,7 +112,7 @@ impl Envelope {
         for header in self.headers {
             request = request.header(header.name, header.value);
         }
-        let request = request.extension(Forwarded).extension(ConnectInfo(connection.clone())).extension(connection);
+        let request = request.extension(Forwarded).extension(connection);
         request.body(Body::from(self.body)).ok()
     }
 }

@@ -24,8 +24,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::envelope::Envelope;
 use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
 use crate::admin::Node;
+use crate::limits::Limit;
 use crate::net::{Channels, Connection, ReplyBudget};
-use crate::protocols::guard::connection;
 use crate::service::{Class, Code, Failure, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
@@ -123,7 +123,7 @@ impl Forwarder {
         local: &Next,
     ) -> Result<Response, Failure> {
         let service = &self.node.service;
-        let from = connection(&head.extensions).ok_or_else(|| Failure::bad("the request has no connection"))?;
+        let from = head.extensions.get::<Connection>().ok_or_else(|| Failure::bad("the request has no connection"))?;
         let envelope = Envelope::new(service, protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
         let waiting = if effect == Effect::WriteAndWait { places } else { 0 };
@@ -254,5 +254,5 @@ impl Forwarder {
 fn overloaded() -> Failure {
     let mib = (PLACES as usize * PLACE_BYTES) >> 20;
     let text = format!("this node forwards at most {PLACES} requests or {mib} MiB at a time; try again shortly");
-    Failure::new(Code::Overloaded, Class::NotExecuted, text)
+    Failure::at_limit(Limit::Forwarding, text)
 }

@@ -47,7 +47,7 @@ async fn execute(
     }
     let service = &receiver.node.service;
     let bytes = receive(service.arrivals(), body, ENVELOPE_BYTES_MAX).await.map_err(|_| DAMAGED)?;
-    let envelope = Envelope::open(&bytes.into()).ok_or(DAMAGED)?;
+    let envelope = Envelope::open(&bytes).ok_or(DAMAGED)?;
     let is_primary = || service.role().borrow().role == RoleName::Primary;
     if !is_primary() {
         return Err(NOT_PRIMARY);

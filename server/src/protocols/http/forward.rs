@@ -32,7 +32,7 @@ pub(super) async fn to_primary(
         let (head, body) = request.into_parts();
         let body = receive(node, body).await?;
         let effect = if head.method.is_safe() { Effect::Read } else { Effect::Write };
-        forwarder.send(&PROTOCOL, effect, &head, body.into(), &next).await.into_response()
+        forwarder.send(&PROTOCOL, effect, &head, body, &next).await.into_response()
     };
     // The service knows only the address for native clients, which is of no use to this caller.
     match response.extensions_mut().remove::<Refusal>() {

@@ -1,7 +1,7 @@
 //! `GET /v1/history`: the changes of a key, or of all keys with a prefix, from new to old.
 
 use axum::Extension;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::Uri;
 use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
@@ -22,7 +22,7 @@ const CHANGES_MAX: u32 = 1000;
 pub(super) async fn history(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    ConnectInfo(connection): ConnectInfo<Connection>,
+    Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let query = Query::new(&uri, &["key", "prefix", "limit"])?;

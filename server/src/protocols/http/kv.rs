@@ -5,7 +5,7 @@
 
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::header::{
     CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
@@ -43,7 +43,7 @@ fn tag(version: Lsn) -> HeaderValue {
 pub(super) async fn read(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    ConnectInfo(connection): ConnectInfo<Connection>,
+    Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let at = Query::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;

@@ -3,7 +3,7 @@
 //! A page contains the request for the next one. That names the LSN of the first page, so all pages show the same moment.
 
 use axum::Extension;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
@@ -39,7 +39,7 @@ struct Page {
 pub(super) async fn scan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    ConnectInfo(connection): ConnectInfo<Connection>,
+    Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let mut query = Query::new(&uri, &PARAMETERS)?;

@@ -22,7 +22,7 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
 /// Receives the body of a request.
-pub(super) async fn receive(node: &Node, body: Body) -> Result<Vec<u8>, Refused> {
+pub(super) async fn receive(node: &Node, body: Body) -> Result<bytes::Bytes, Refused> {
     body::receive(node.service.arrivals(), body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
         Code::Limit => Refused(StatusCode::PAYLOAD_TOO_LARGE, failure),
         _ => failure.into(),

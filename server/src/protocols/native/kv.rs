@@ -20,6 +20,7 @@ use super::{pipeline, status};
 use crate::access::{Action, Caller, Keys};
 use crate::links::Links;
 use crate::metrics::Request as Call;
+use crate::net::grpc_timeout;
 use crate::protocols::guard;
 use crate::service::{
     Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Service, Write, Written, deadline,
@@ -38,22 +39,6 @@ pub struct KvApi {
 
 type Answer<T> = Result<Response<T>, Status>;
 type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
-
-/// Returns the client's timeout from the gRPC metadata.
-fn timeout<T>(request: &Request<T>) -> Option<Duration> {
-    let text = request.metadata().get("grpc-timeout")?.to_str().ok()?;
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let n: u64 = number.parse().ok()?;
-    match unit {
-        "H" => Some(Duration::from_secs(n.saturating_mul(3600))),
-        "M" => Some(Duration::from_secs(n.saturating_mul(60))),
-        "S" => Some(Duration::from_secs(n)),
-        "m" => Some(Duration::from_millis(n)),
-        "u" => Some(Duration::from_micros(n)),
-        "n" => Some(Duration::from_nanos(n)),
-        _ => None,
-    }
-}
 
 fn condition(c: v1::Condition) -> Result<Condition, Failure> {
     let expect = match c.expect {
@@ -201,7 +186,7 @@ impl Kv for KvApi {
     type WatchStream = BoxStream<v1::WatchEvent>;
 
     async fn write(&self, request: Request<v1::WriteRequest>) -> Answer<v1::WriteResponse> {
-        let deadline = deadline(timeout(&request));
+        let deadline = deadline(grpc_timeout(request.metadata().as_ref()));
         let caller = caller(&request)?;
         let request = request.into_inner();
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;

@@ -24,8 +24,9 @@ use tonic::server::NamedService;
 use super::parts::{self, Fields, Parts};
 use super::status;
 use crate::access::Caller;
-use crate::net::{Arrival, Arrivals, Connection, ReplyBudget};
-use crate::protocols::links;
+use crate::limits::Limit;
+use crate::net::{Arrival, Arrivals, Call, Connection, ReplyBudget};
+use crate::protocols::{body, links};
 use crate::service::{Class, Code, Failure};
 
 /// Maximum size of a message from a caller that the node does not know, in bytes. So strangers cannot crowd out the large
@@ -41,14 +42,6 @@ const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 const STREAMS: [&str; 4] =
     ["/mainstay.v1.Kv/Scan", "/mainstay.v1.Kv/Watch", "/etcdserverpb.Watch/Watch", "/v3electionpb.Election/Observe"];
 
-const ARRIVED_TOO_SLOWLY: &str =
-    "the request arrived too slowly, and the node needs its memory for others; send it again";
-
-/// Returns the error of a request that was not executed because of a limit.
-fn overloaded(why: &str) -> Failure {
-    Failure::new(Code::Overloaded, Class::NotExecuted, why)
-}
-
 /// The limits that the clients of a node share.
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -62,9 +55,35 @@ pub struct Limits {
 #[derive(Clone, Debug)]
 struct Data {
     requests: Arc<Semaphore>,
+    /// Maximum number of them on one connection.
+    of_connection: usize,
     answers: ReplyBudget,
     /// The same for the calls in `STREAMS`.
     streams: ReplyBudget,
+}
+
+/// The place of a call among those in progress.
+#[derive(Default)]
+struct Place {
+    _of_node: Option<OwnedSemaphorePermit>,
+    _of_connection: Option<Call>,
+}
+
+impl Place {
+    fn take(places: &Arc<Semaphore>, limit: Limit) -> Result<Self, Failure> {
+        let full = |_| Failure::at_limit(limit, "too many requests are in progress; try again shortly");
+        Ok(Self { _of_node: Some(Arc::clone(places).try_acquire_owned().map_err(full)?), _of_connection: None })
+    }
+}
+
+impl Data {
+    fn enter(&self, connection: Option<&Connection>) -> Result<Place, Failure> {
+        let max = self.of_connection;
+        let full =
+            || Failure::at_limit(Limit::CallsOfConnection, format!("this connection has {max} calls in progress"));
+        let call = connection.map(|connection| Call::start(connection, max).ok_or_else(full)).transpose()?;
+        Ok(Place { _of_connection: call, ..Place::take(&self.requests, Limit::Calls)? })
+    }
 }
 
 /// The places of callers that the node does not know. Without a certificate or a token, nobody can use up those of others.
@@ -92,16 +111,15 @@ impl Strangers {
 }
 
 impl Limits {
-    /// Creates the limits of a node with this maximum number of connections.
+    /// Creates the limits of a node. `calls` is the maximum number in progress: in all, and on one connection.
     #[must_use]
-    pub fn new(arrivals: &Arrivals, connections_max: usize, answers: &ReplyBudget, streams: &ReplyBudget) -> Self {
-        // A connection usually has one request in progress, which is a stream of many.
-        let requests = connections_max.saturating_mul(4).min(Semaphore::MAX_PERMITS);
+    pub fn new(arrivals: &Arrivals, calls: (usize, usize), answers: &ReplyBudget, streams: &ReplyBudget) -> Self {
         Self {
             arrivals: arrivals.clone(),
             status,
             data: Data {
-                requests: Arc::new(Semaphore::new(requests)),
+                requests: Arc::new(Semaphore::new(calls.0)),
+                of_connection: calls.1,
                 answers: answers.clone(),
                 streams: streams.clone(),
             },
@@ -158,19 +176,19 @@ where
         let status = self.limits.status;
         let data = self.is_data.then_some(&self.limits.data);
         let is_stream = request.uri().path() == HEALTH_WATCH;
-        let places = match is_known {
-            true => data.map(|data| &data.requests),
-            false if is_stream => Some(&self.limits.strangers.streams),
-            false => None,
+        let connection = request.extensions().get::<Connection>();
+        let place = match data {
+            Some(data) if is_known => data.enter(connection),
+            _ if is_stream && !is_known => Place::take(&self.limits.strangers.streams, Limit::Strangers),
+            _ => Ok(Place::default()),
         };
-        let place = places.map(|p| Arc::clone(p).try_acquire_owned()).transpose();
-        let Ok(place) = place else {
-            let why = "too many requests are in progress; try again shortly";
-            return std::future::ready(Ok(status(overloaded(why)).into_http())).boxed();
+        let place = match place {
+            Ok(place) => place,
+            Err(failure) => return std::future::ready(Ok(status(failure).into_http())).boxed(),
         };
         let is_slow = STREAMS.contains(&request.uri().path());
         let answers = data.map(|data| if is_slow { &data.streams } else { &data.answers });
-        let answers = answers.cloned().zip(request.extensions().get::<Connection>().cloned());
+        let answers = answers.cloned().zip(connection.cloned());
         let framing = Framing {
             bytes_max: match request.uri().path() {
                 _ if is_known => usize::MAX,
@@ -192,7 +210,10 @@ where
         async move {
             match tokio::time::timeout(STRANGER_TIMEOUT, Abortable::new(response, call)).await {
                 Ok(Ok(response)) => response,
-                _ => Ok(status(overloaded("the request arrived too slowly; send it again")).into_http()),
+                _ => {
+                    Ok(status(Failure::at_limit(Limit::Strangers, "the request took too long; send it again"))
+                        .into_http())
+                }
             }
         }
         .boxed()
@@ -204,7 +225,7 @@ struct Outgoing {
     body: Body,
     /// Counts the parts of the response until this connection has taken them.
     answers: Option<(ReplyBudget, Connection)>,
-    _place: Option<OwnedSemaphorePermit>,
+    _place: Place,
 }
 
 impl hyper::body::Body for Outgoing {
@@ -241,7 +262,7 @@ impl hyper::body::Body for Incoming {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         if this.arrival.poll_dropped(cx).is_ready() {
-            return Poll::Ready(Some(Err((this.status)(overloaded(ARRIVED_TOO_SLOWLY)))));
+            return Poll::Ready(Some(Err((this.status)(body::too_slow()))));
         }
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         if let Some(data) = frame.as_ref().and_then(|f| f.as_ref().ok()).and_then(Frame::data_ref) {
@@ -329,7 +350,7 @@ mod tests {
 
     fn limits() -> Limits {
         let answers = ReplyBudget::new(0, Duration::ZERO);
-        Limits::new(&Arrivals::new(0), 1, &answers, &answers)
+        Limits::new(&Arrivals::new(0), (4, 4), &answers, &answers)
     }
 
     /// A service that either answers at once, with a stream that never ends, or never.

@@ -16,6 +16,7 @@ use tokio::task::block_in_place;
 
 use super::expiry::{SCAN_INTERVAL, SCANS_PER_PASS};
 use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};
+use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
 pub(super) use stored::{attach, put};
@@ -96,7 +97,7 @@ impl Service {
         // Count the lease before the write. Otherwise, many calls at once could exceed the limit.
         if !self.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT) {
             let text = format!("there are already {LEASES_MAX} leases; revoke some, or use one lease for several keys");
-            return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
+            return Err(Failure::at_limit(Limit::Leases, text));
         }
         let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
             let is_new = stored::grant(newest.view(), batch, id, ttl)?;

@@ -23,6 +23,7 @@ use tokio::sync::mpsc::error::SendTimeoutError;
 
 use super::metadata::Portable;
 use super::{Class, Code, Failure, RoleChecks, Service, without_advice};
+use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 
 /// The consistency and the position of a read.
@@ -290,7 +291,7 @@ impl Service {
         range: Range,
         at: ReadAt,
     ) -> Result<(mpsc::Receiver<Result<Vec<Entry>, Failure>>, Lsn), Failure> {
-        let full = |_| Failure::new(Code::Overloaded, Class::NotExecuted, "too many scans are open; try again shortly");
+        let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
         let place = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
         let (view, _) = self.view(at).await?;
         self.check_whole_range(&view, at, &range.start, &range.end)?;

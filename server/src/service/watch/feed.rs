@@ -19,7 +19,8 @@ use tokio::time::Instant;
 
 use super::change::{Change, KeyRange, follows_gap, user_ops};
 use super::index::{Index, WatchKey};
-use crate::service::{Class, Code, Failure};
+use crate::limits::Limit;
+use crate::service::Failure;
 
 /// Maximum size of the records that are read at once, in bytes. A larger record is read on its own.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
@@ -101,7 +102,7 @@ impl Feed {
         let mut state = self.state();
         if state.watches_bytes + watch_bytes(&range) > WATCHES_BYTES_MAX {
             let text = "this node has too many watches; end some, or use another node";
-            return Err(Failure::new(Code::Overloaded, Class::NotExecuted, text));
+            return Err(Failure::at_limit(Limit::Watches, text));
         }
         if !std::mem::replace(&mut state.is_running, true) {
             self.position.raise(store.applied().get());

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::backlog::Backlog;
 use super::session;
 use crate::config::Config;
+use crate::limits::Limit;
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
@@ -137,7 +138,9 @@ impl Limits {
         let archive_wait = demand.needs_archive.then(|| self.reserve_archive_wait()).transpose()?;
         let kib = u32::try_from((demand.bytes / 1024 + 1).max(WRITE_KIB_MIN)).unwrap_or(u32::MAX);
         let memory = (demand.source != Source::Link).then(|| Arc::clone(&self.memory).try_acquire_many_owned(kib));
-        let memory = memory.transpose().map_err(|_| overloaded("too many writes are waiting; try again shortly"))?;
+        let memory = memory
+            .transpose()
+            .map_err(|_| Failure::at_limit(Limit::Writes, "too many writes are waiting; try again shortly"))?;
         Ok(Permits { _memory: memory, archive_wait })
     }
 
@@ -147,7 +150,7 @@ impl Limits {
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
         }
         let text = "too many writes are waiting for the archive; try again later, or use another level";
-        Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| overloaded(text))
+        Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| Failure::at_limit(Limit::ArchiveWaits, text))
     }
 }
 

@@ -10,7 +10,7 @@ use prost_reflect::{DeserializeOptions, DynamicMessage, FieldDescriptor, Kind, M
 use tonic::Status;
 
 use crate::protocols::etcd::error::Error;
-use crate::protocols::etcd::frames::frame;
+use crate::protocols::etcd::frames::{PREFIX_BYTES, prefix};
 
 /// Maximum number of objects and fields in a request. Each needs much more memory than its JSON.
 const PARTS_MAX: usize = 20_000;
@@ -27,7 +27,11 @@ pub(super) fn to_grpc(method: &MethodDescriptor, json: &[u8]) -> Result<Vec<u8>,
     let mut body = Vec::new();
     loop {
         let message = DynamicMessage::deserialize_with_options(method.input(), &mut json, &options).map_err(invalid)?;
-        body.extend_from_slice(&frame(&message.encode_to_vec()));
+        let length = message.encoded_len();
+        body.reserve(PREFIX_BYTES + length);
+        body.extend_from_slice(&prefix(length));
+        // Cannot fail: a vector has room for everything.
+        let _ = message.encode(&mut body);
         match json.end() {
             Ok(()) => return Ok(body),
             Err(_) if method.is_client_streaming() => {}

@@ -1,0 +1,145 @@
+//! The HTTP server of all ports. It sets every limit of hyper and h2, because their defaults suit web pages.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderMap, Request, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::codegen::Service as _;
+use tracing::Instrument;
+
+use super::stream::AcceptedStream;
+use super::{Connection, Listener, trace};
+
+/// Time that open connections have to finish when the node stops.
+const GRACE: Duration = Duration::from_secs(2);
+/// Maximum size of the head of a request in HTTP/1, in bytes. The path can have 64 KiB.
+const HEAD_BYTES_MAX: usize = 80 << 10;
+/// Maximum time to discard the rest of a refused request, and maximum pause in it.
+const LINGER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
+
+/// How a port uses HTTP/2.
+#[derive(Clone, Copy, Debug)]
+pub struct Http2 {
+    /// Maximum number of streams of a connection. A client that needs more waits without an error, so the node must refuse
+    /// calls before that.
+    pub streams: u32,
+    /// Number of bytes that can arrive before they are read: for a request, and for a connection. h2 also closes a connection
+    /// that has one unread frame of a few bytes for each 512 bytes of the latter.
+    pub windows: (u32, u32),
+    /// Silence after which the node sends a ping, and the time that the caller has to answer.
+    pub pings: (Duration, Duration),
+}
+
+impl Http2 {
+    fn builder(self) -> http2::Builder<TokioExecutor> {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(self.streams)
+            .initial_stream_window_size(self.windows.0)
+            .initial_connection_window_size(self.windows.1)
+            .keep_alive_interval(self.pings.0)
+            .keep_alive_timeout(self.pings.1)
+            // All calls can time out while the node is paused. That must not end the other calls of their connection.
+            .max_pending_accept_reset_streams(4 * self.streams as usize)
+            // Counts for the life of a connection, also the late parts of refused requests. Each can queue a frame.
+            .max_local_error_reset_streams(1 << 16)
+            .max_header_list_size(16 << 10)
+            .max_frame_size(16 << 10)
+            .max_send_buf_size(400 << 10);
+        builder
+    }
+}
+
+/// Serves requests until `end` is canceled.
+pub async fn serve(router: Router, mut listener: Listener, http2: Http2, end: CancellationToken) {
+    // Otherwise, each request would build the services of its route.
+    let router = router.with_state(());
+    let connections = TaskTracker::new();
+    while let Some(Some(stream)) = end.run_until_cancelled(listener.next()).await {
+        if stream.is_http2 {
+            connections.spawn(serve_http2(router.clone(), stream, http2, end.clone()));
+        } else {
+            connections.spawn(serve_http1(router.clone(), stream, end.clone()));
+        }
+    }
+    drop(listener);
+    connections.close();
+    let _ = timeout(GRACE, connections.wait()).await;
+}
+
+async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2, end: CancellationToken) {
+    let from = stream.connection.clone();
+    let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
+    let mut serving = pin!(settings.builder().serve_connection(TokioIo::new(stream), service));
+    match end.run_until_cancelled(&mut serving).await {
+        Some(Ok(())) => {}
+        Some(Err(error)) => tracing::debug!(?error, "a connection has failed"),
+        None => {
+            serving.as_mut().graceful_shutdown();
+            let _ = serving.await;
+        }
+    }
+}
+
+async fn serve_http1(router: Router, mut stream: AcceptedStream, end: CancellationToken) {
+    let from = stream.connection.clone();
+    {
+        let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
+        let mut builder = http1::Builder::new();
+        // A timeout would close idle connections just as a balancer sends a write. They give up their place when it is needed.
+        builder.header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX).keep_alive(true).half_close(false);
+        let mut serving = pin!(builder.serve_connection(TokioIo::new(&mut stream), service));
+        if end.run_until_cancelled(&mut serving).await.is_none() {
+            serving.as_mut().graceful_shutdown();
+            let _ = serving.await;
+        }
+    }
+    // Closing a socket with unread bytes resets the connection. A client that is still sending would not see its response.
+    let discard = async {
+        let _ = stream.shutdown().await;
+        let mut unread = vec![0; 16 << 10];
+        while let Ok(Ok(1..)) = timeout(LINGER.1, stream.read(&mut unread)).await {}
+    };
+    end.run_until_cancelled(timeout(LINGER.0, discard)).await;
+}
+
+async fn respond(
+    mut router: Router,
+    from: Connection,
+    mut request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
+    request.extensions_mut().insert(from);
+    let (limit, span) = (grpc_timeout(request.headers()), trace::span(&request));
+    let response = span.in_scope(|| router.call(request)).instrument(span);
+    let Some(limit) = limit else { return response.await };
+    timeout(limit, response).await.unwrap_or_else(|_| Ok(tonic::Status::cancelled("Timeout expired").into_http()))
+}
+
+/// Returns how long a gRPC client waits for its response.
+#[must_use]
+pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let n: u64 = number.parse().ok()?;
+    match unit {
+        "H" => Some(Duration::from_secs(n.saturating_mul(3600))),
+        "M" => Some(Duration::from_secs(n.saturating_mul(60))),
+        "S" => Some(Duration::from_secs(n)),
+        "m" => Some(Duration::from_millis(n)),
+        "u" => Some(Duration::from_micros(n)),
+        "n" => Some(Duration::from_nanos(n)),
+        _ => None,
+    }
+}
