@@ -87,11 +87,19 @@ impl Caller {
             let role = permissions.role.as_str();
             return Err(refused(format!("the role {role} of this user does not allow this request")));
         }
-        if !permissions.prefixes.is_empty() && !keys.into_iter().all(|k| permissions.allow_keys(k)) {
-            let allowed = list(&permissions.prefixes);
-            return Err(refused(format!(
-                "this user may only use keys that start with {allowed}, and the request has others"
-            )));
+        for keys in keys.into_iter().take_while(|_| !permissions.prefixes.is_empty()) {
+            let (is_allowed, what) = match keys {
+                Keys::Lease(id @ 1..) => {
+                    let is_own = |key: &[u8]| permissions.allow_keys(Keys::Prefix(key));
+                    (self.gate.0.accounts.service().lease_is_open_to(id, self.lease_owner()?, is_own)?, "lease")
+                }
+                _ => (permissions.allow_keys(keys), "request"),
+            };
+            if !is_allowed {
+                let allowed = list(&permissions.prefixes);
+                let text = format!("this user may only use keys that start with {allowed}, and the {what} has others");
+                return Err(refused(text));
+            }
         }
         Ok(())
     }
@@ -140,6 +148,14 @@ impl Caller {
         let permissions = accounts.permissions(&name)?;
         self.notes.user.get_or_init(|| (Who::User(name), permissions.quota));
         Ok(permissions)
+    }
+
+    /// Returns the name of the user that the first check has found.
+    pub(super) fn user(&self) -> Option<&str> {
+        match self.notes.user.get()? {
+            (Who::User(name), _) => Some(name),
+            _ => None,
+        }
     }
 
     /// Starts to count a request of this caller, with the quota that the first check has read.

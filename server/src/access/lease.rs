@@ -1,9 +1,20 @@
-//! Who may revoke a lease: its keys are deleted with it, so the caller must be allowed to write all of them.
+//! Who may use a lease. Its keys live and end with it, so the caller must be allowed to write all of them.
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Action, Caller, Keys};
-use crate::service::{Decided, Failure, Revoked, Service};
+use crate::service::{Decided, Failure, LeaseOwner, Revoked, Service};
 
 impl Caller {
+    /// Returns the owner of the leases that this caller creates.
+    ///
+    /// # Errors
+    /// Those of [`Self::permissions`].
+    pub fn lease_owner(&self) -> Result<LeaseOwner, Failure> {
+        let is_limited = !self.permissions()?.prefixes.is_empty();
+        Ok(self.user().filter(|_| is_limited).and_then(|name| xxh3_64(name.as_bytes()).try_into().ok()))
+    }
+
     /// Revokes a lease on behalf of this caller. The result says whether the lease existed.
     ///
     /// # Errors

@@ -82,6 +82,8 @@ pub enum Keys<'a> {
     Prefix(&'a [u8]),
     /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
     Range(&'a [u8], &'a [u8]),
+    /// The keys of a lease, for an operation that keeps it alive or adds a key to it. 0 is no lease.
+    Lease(u64),
 }
 
 /// The permissions of a user.
@@ -121,6 +123,8 @@ impl Permissions {
     pub fn allow_keys(&self, keys: Keys<'_>) -> bool {
         let contains = |prefix: &Vec<u8>| match keys {
             Keys::Prefix(key) => key.starts_with(prefix),
+            // Its keys are not known here.
+            Keys::Lease(id) => id == 0,
             Keys::Range(start, end) => {
                 start.starts_with(prefix) && (end.starts_with(prefix) || end == prefix_end(prefix))
             }

@@ -117,6 +117,10 @@ impl Accounts {
         Self { service, changing: Arc::default() }
     }
 
+    pub(super) const fn service(&self) -> &Service {
+        &self.service
+    }
+
     /// Returns the counters of the load of each caller.
     pub(super) fn callers(&self) -> crate::metrics::Callers {
         self.service.metrics().callers.clone()

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use mainstay_engine::Lsn;
+use mainstay_engine::log::Slot;
 use mainstay_proto::v1::{LinkComparison, LinkPosition, LinkState};
 use mainstay_replication::driver::Driver;
 use tokio::sync::{Notify, watch};
@@ -59,6 +60,8 @@ pub struct Links {
     calls: AtomicU64,
     /// By the ID of the link.
     live: Mutex<BTreeMap<u64, Progress>>,
+    /// They retain the log that the other clusters have not read. By the ID of the link.
+    slots: Mutex<BTreeMap<u64, Slot>>,
 }
 
 /// The state of a link on the primary.
@@ -98,6 +101,7 @@ impl Links {
         Self {
             service,
             driver,
+            slots: Mutex::default(),
             known: watch::Sender::default(),
             changed: Notify::new(),
             markers: AtomicU64::new(0),

@@ -3,13 +3,11 @@
 //! A marker stays until every linked cluster has seen it, and every comparison has reached its key. Otherwise an older write
 //! that is still on its way would bring the key back.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_proto::v1::{FollowReport, LinkPosition, LinkState};
@@ -67,7 +65,7 @@ impl Links {
     /// Reads the stored links again and again, and retains the log that other clusters have not read. Replicas do this, too,
     /// so that a link needs no comparison after a failover. Never ends.
     pub async fn watch_links(&self) {
-        let (mut slots, mut witness) = (BTreeMap::new(), Witness::default());
+        let mut witness = Witness::default();
         loop {
             witness.look(self);
             if let Ok(store) = self.driver.require_store() {
@@ -80,7 +78,7 @@ impl Links {
                     }
                     let is_joining = known.state.as_ref().is_some_and(|state| state.joining);
                     self.service.stamps().observe_join(lsn, is_joining);
-                    self.retain_log_for(store, &known, &mut slots);
+                    self.retain_log_for(store, &known);
                     if **self.known.borrow() != known {
                         self.known.send_replace(Arc::new(known));
                     }
@@ -100,7 +98,16 @@ impl Links {
         self.live(link.id, report).unwrap_or_default()
     }
 
-    fn retain_log_for(&self, store: &Store, known: &StoredLinks, slots: &mut BTreeMap<u64, Slot>) {
+    /// Retains the log for the stored links, before [`Self::watch_links`] has read them.
+    pub fn retain_log(&self, store: &Store) {
+        // If this fails, a link may have to compare all keys.
+        if let Ok(known) = StoredLinks::read(&store.view()) {
+            self.retain_log_for(store, &known);
+        }
+    }
+
+    fn retain_log_for(&self, store: &Store, known: &StoredLinks) {
+        let mut slots = self.slots.lock();
         slots.retain(|id, slot| !slot.lost() && known.links.iter().any(|link| link.id == *id));
         for link in &known.links {
             let at = Lsn(self.report_of(store, link).stored_lsn);

@@ -29,7 +29,7 @@ use std::time::Duration;
 use anyhow::Context;
 use mainstay_backup::timers;
 use mainstay_engine::Env;
-use mainstay_engine::store::{Identity, Workers};
+use mainstay_engine::store::{Identity, Store, Workers};
 use mainstay_replication::core::Start;
 use mainstay_replication::driver::{Driver, ExitReason, RoleName, Settings, give_up_disk};
 use mainstay_replication::policy::Policy;
@@ -205,7 +205,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     let tasks = start_tasks(config, &driver, &node, &end);
 
     let outcome = tokio::select! {
-        outcome = run_driver(&driver, &archive, ready_line, stop, &mut driving, how) => outcome,
+        outcome = run_driver(&driver, &node, ready_line, stop, &mut driving, how) => outcome,
         ended = data_check.repeat(&archive) => ended,
         ended = addresses.warn_if_unreachable(&driver) => ended,
         ended = check_new_cluster(new_cluster) => ended,
@@ -382,7 +382,7 @@ impl ReadyLine<'_> {
 /// and prints the ready line.
 async fn run_driver(
     driver: &Arc<Driver>,
-    archive: &Archive,
+    node: &Node,
     ready_line: ReadyLine<'_>,
     stop: CancellationToken,
     driving: &mut JoinHandle<mainstay_engine::Result<ExitReason>>,
@@ -396,7 +396,7 @@ async fn run_driver(
     let mut lead_by = None;
     // A script may use a single node as soon as it is ready. Any other node may never lead.
     let had_members = driver.cluster().configuration.is_some();
-    let expects_to_lead = archive.standby().is_none() && is_only_voter(ready_line.config, driver);
+    let expects_to_lead = node.archive.standby().is_none() && is_only_voter(ready_line.config, driver);
     loop {
         let view = role.borrow_and_update().clone();
         let needs_operator = lead_by.is_some_and(|by| Instant::now() >= by || view.trouble.is_some() && had_members);
@@ -426,8 +426,7 @@ async fn run_driver(
             is_ready = ready.wait_for(|r| *r), if workers.is_none() => {
                 is_ready.context("replication ended unexpectedly")?;
                 if let Some(store) = driver.store() {
-                    // Retain the log before the workers start, because they delete old log.
-                    archive.retain_log(store);
+                    retain_log(ready_line.config, node, store);
                     workers = Some(store.start_workers()?);
                     lead_by = Some(Instant::now() + LEAD_TIMEOUT);
                 }
@@ -435,6 +434,15 @@ async fn run_driver(
             () = tokio::time::sleep(MODE_CHECK_INTERVAL), if !printed || !checked => {}
             changed = role.changed(), if !printed || !checked => { changed.context("replication ended unexpectedly")?; }
         }
+    }
+}
+
+/// Lets all readers of the log retain what they need. This must come before the store's workers, which delete the rest.
+fn retain_log(config: &Config, node: &Node, store: &Store) {
+    node.archive.retain_log(store);
+    node.links.retain_log(store);
+    if config.etcd_listen.is_some() {
+        node.service.retain_window(store, Duration::from_secs(config.history_window_s));
     }
 }
 

@@ -19,6 +19,8 @@ use mainstay_replication::driver::Driver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::HealthService;
 
 use super::http;
 use super::ports::Listeners;
@@ -69,6 +71,7 @@ pub(super) struct Servers {
     places: Arc<Places>,
     grpc: Http2,
     limits: Limits,
+    health: HealthServer<HealthService>,
     web: Router,
     trend: Arc<Trend>,
     etcd: Etcd,
@@ -89,8 +92,11 @@ impl Servers {
         let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
         let etcd = Etcd::new(node.clone(), gate.clone(), forwarder, config.memory_limit, end.clone());
+        let (health, reporting) = health::service(node.clone(), end.clone());
+        tokio::spawn(reporting);
         Self {
-            etcd_services: etcd::router(&etcd, &limits),
+            etcd_services: etcd::router(&etcd, &limits, health.clone()),
+            health,
             copy_rate: config.copy_rate,
             history_window: Duration::from_secs(config.history_window_s),
             node,
@@ -133,12 +139,11 @@ impl Servers {
             KvServer::new(kv).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
         let links = LinksApi { node: node.clone(), accounts: self.accounts.clone(), end: end.clone() };
         let links = LinksServer::new(links).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let (health, reporting) = health::service(node.clone(), end.clone());
         let routes = Routes::new(Metered(limits.data(kv), native::status))
             .add_service(limits.administration(AdminServer::new(AdminApi(node.clone()))))
             .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone()))))
             .add_service(limits.administration(links))
-            .add_service(limits.administration(health))
+            .add_service(limits.administration(self.health.clone()))
             .add_service(limits.administration(native::reflection()?));
         let routers =
             vec![(&protocols::http::PROTOCOL, self.web.clone()), (&etcd::PROTOCOL, self.etcd_services.clone())];
@@ -149,8 +154,7 @@ impl Servers {
             .merge(self.trend.router())
             .layer(from_fn_with_state(self.gate.clone(), guard::check))
             .layer(from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check));
-        let serving = serve(routes, listener, self.grpc, end.clone());
-        Ok(futures::future::join(serving, reporting).map(drop).boxed())
+        Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
     }
 
     pub(super) fn peers(&self, listener: Listener) -> Serving {
@@ -169,7 +173,8 @@ impl Servers {
     }
 
     pub(super) fn etcd(&self, listener: Listener) -> Serving {
-        let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?;
+        let router =
+            etcd::with_http(&self.etcd, self.etcd_services.clone())?.route_service("/metrics", self.web.clone());
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.
         let http2 = Http2 { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
         let serving = serve(router, listener, http2, self.end.clone());

@@ -49,6 +49,11 @@ static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
     calls.collect()
 });
 
+/// Whether this is the path of a call of Mainstay's or etcd's API.
+pub(super) fn is_call(path: &str) -> bool {
+    CALLS.contains(path)
+}
+
 /// Returns the name of a request for the log. It contains nothing that the caller can choose freely: a path can contain a
 /// key, and many different paths would use up the limit for refusals.
 pub(super) fn route(path: &str) -> &'static str {
@@ -105,6 +110,9 @@ fn action(method: &Method, path: &str) -> Option<Action> {
 /// Executes a request only if its caller may send it. Records administrative actions and refusals in the audit log.
 pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
+    if is_grpc && request.uri().path().starts_with("/mainstay.v1.") && !is_call(request.uri().path()) {
+        return Status::unimplemented("this release does not know the call").into_http();
+    }
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
     let (login, route) = (login(&request), route(request.uri().path()));
     let connection = request.extensions().get::<Connection>();

@@ -25,7 +25,7 @@ fn kind(path: &str) -> Option<CallKind> {
     Some(match path {
         "/mainstay.v1.Kv/FindPrimary" => return None,
         "/mainstay.v1.Kv/Pipeline" => CallKind::Pipeline,
-        "/mainstay.v1.Kv/Scan" => CallKind::Scan,
+        "/mainstay.v1.Kv/Scan" | "/etcdserverpb.KV/RangeStream" => CallKind::Scan,
         "/mainstay.v1.Kv/KeepLeaseAlive" | "/etcdserverpb.Lease/LeaseKeepAlive" => CallKind::KeepAlive,
         "/mainstay.v1.Kv/Watch" | "/etcdserverpb.Watch/Watch" | "/v3electionpb.Election/Observe" => CallKind::Watch,
         "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => CallKind::Lock,

@@ -20,8 +20,10 @@ mod write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_engine::log::Slot;
 use mainstay_engine::watermark::Watermark;
 use mainstay_replication::driver::Driver;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::config::Config;
@@ -31,8 +33,11 @@ use crate::net::{Arrivals, ReplyBudget};
 pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
 pub use history::{History, KeyChange};
-pub use lease::{LEASE_TTL_MAX, Lease, LeaseState, Revoked, detach as detach_from_lease, exists as lease_exists};
+pub use lease::{
+    LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
+};
 pub use range::prefix_end;
+pub(crate) use read::not_arrived;
 pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
 pub use watch::{Change, Changed};
@@ -63,6 +68,8 @@ pub struct Service {
     /// Allows only one table at a time to be checked after a failed read.
     checking: Arc<Semaphore>,
     feed: Arc<watch::Feed>,
+    /// Retains the log for watches that start in the past.
+    retained: Arc<Mutex<Option<Slot>>>,
     stamps: Arc<stamps::Stamps>,
     metrics: Metrics,
 }
@@ -85,6 +92,7 @@ impl Service {
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
             checking: Arc::new(Semaphore::new(1)),
             feed: Arc::default(),
+            retained: Arc::default(),
             stamps: Arc::default(),
             metrics: Metrics::default(),
         }

@@ -53,6 +53,8 @@ pub struct Collector<'a> {
     pub(super) known_count: usize,
     /// Whether a page that is too large ends before its limit, with `more`, and does not fail.
     pub(super) may_end_early: bool,
+    /// Size from which no further key is added, so that another collector can continue after the last one.
+    pub(super) part_bytes: usize,
 }
 
 impl<'a> Collector<'a> {
@@ -73,6 +75,7 @@ impl<'a> Collector<'a> {
             keys_max: usize::MAX,
             known_count: 0,
             may_end_early: false,
+            part_bytes: usize::MAX,
         }
     }
 
@@ -116,7 +119,12 @@ impl<'a> Collector<'a> {
         if self.kvs.len() / 2 >= self.limit {
             self.keep_best();
         }
-        Ok(true)
+        Ok(!self.is_only_a_part())
+    }
+
+    /// Whether it has stopped because of `part_bytes`.
+    pub(super) const fn is_only_a_part(&self) -> bool {
+        self.bytes >= self.part_bytes && self.kvs.len() < self.limit
     }
 
     /// Adds all keys of the range from a view.

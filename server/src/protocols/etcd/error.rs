@@ -1,8 +1,10 @@
 //! The errors of the etcd API. Clients compare their texts, and decide by the status code whether to retry.
 
+use mainstay_engine::Lsn;
 use mainstay_engine::codec::Malformed;
 use tonic::{Code as Grpc, Status};
 
+use super::large::READ_AT;
 use crate::service::{Class, Code, Failure};
 
 /// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
@@ -15,6 +17,8 @@ macro_rules! errors {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Error {
             $(#[doc = $text] $name,)+
+            /// The replica that has forwarded a read can execute it, once it has this LSN.
+            ReadAt(Lsn),
             /// A failure that all protocols share.
             Failed(Failure),
         }
@@ -25,6 +29,7 @@ macro_rules! errors {
             pub const fn code(&self) -> Code {
                 match self {
                     $(Self::$name => Code::$code,)+
+                    Self::ReadAt(_) => Code::NotReady,
                     Self::Failed(failure) => failure.code,
                 }
             }
@@ -34,6 +39,11 @@ macro_rules! errors {
             fn from(error: Error) -> Self {
                 match error {
                     $(Error::$name => Self::new(Grpc::$grpc, concat!("etcdserver: ", $text)),)+
+                    Error::ReadAt(lsn) => {
+                        let mut status = Self::aborted("mainstay: read this range at another node");
+                        status.metadata_mut().insert(READ_AT, lsn.0.into());
+                        status
+                    }
                     Error::Failed(failure) => status(failure),
                 }
             }
@@ -50,7 +60,7 @@ errors! {
     DuplicateKey: InvalidArgument, BadRequest, "duplicate key given in txn request";
     InvalidSort: InvalidArgument, BadRequest, "invalid sort option";
     RequestTooLarge: InvalidArgument, Limit, "request is too large";
-    ResponseTooLarge: ResourceExhausted, Limit, "response is too large; read the range in pages, with a limit";
+    ResponseTooLarge: ResourceExhausted, Limit, "response is too large; read the range in pages, with a limit, or raise storage.memory_limit";
     TooManyReads: InvalidArgument, Limit, "txn request with writes reads too much; read large ranges separately";
     Compacted: OutOfRange, HistoryGone, "mvcc: required revision has been compacted";
     FutureRevision: OutOfRange, BadRequest, "mvcc: required revision is a future revision";

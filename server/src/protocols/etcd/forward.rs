@@ -18,20 +18,22 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use mainstay_engine::Lsn;
 use mainstay_proto::etcd::RangeRequest;
 use prost::Message;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
 
 use super::Etcd;
 use super::error::{NOT_EXECUTED, status};
 use super::frames::{Frames, PREFIX_BYTES};
+use super::large::{Delivery, READ_AT};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::protocols::body::receive;
 use crate::protocols::forward::{Effect, Forwarded, PRIMARY_TIMEOUT, Protocol};
-use crate::service::Failure;
+use crate::service::{Class, Code, Failure};
 
 pub(crate) const PROTOCOL: Protocol = Protocol {
     name: "etcd",
@@ -41,6 +43,7 @@ pub(crate) const PROTOCOL: Protocol = Protocol {
 };
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -59,7 +62,12 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
         // Also on the primary, because the stream can outlast its role.
         KEEP_ALIVE if request.extensions().get::<Forwarded>().is_none() => return keep_alive(etcd, request, next),
         _ if etcd.forwarder.is_local(&request) => return next.run(request).await,
+        "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Maintenance/HashKV" => {
+            etcd.forwarder.catch_up().await;
+            return next.run(request).await;
+        }
         RANGE
+        | RANGE_STREAM
         | "/etcdserverpb.Lease/LeaseTimeToLive"
         | "/etcdserverpb.Lease/LeaseLeases"
         | "/v3electionpb.Election/Leader" => Effect::Read,
@@ -80,15 +88,35 @@ pub(super) async fn to_primary(etcd: Etcd, request: Request, next: Next) -> Resp
 }
 
 async fn single(etcd: &Etcd, effect: Effect, request: Request, next: Next) -> Result<Response, Failure> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let body = receive(etcd.service().arrivals(), body, PREFIX_BYTES + MESSAGE_BYTES_MAX).await?;
-    let is_serializable = |message| RangeRequest::decode(message).is_ok_and(|range| range.serializable);
-    let has_data = etcd.service().identity().is_some();
-    if head.uri.path() == RANGE && has_data && body.get(PREFIX_BYTES..).is_some_and(is_serializable) {
-        etcd.forwarder.catch_up().await;
-        return Ok(next.run(Request::from_parts(head, body.into())).await);
+    head.headers.remove(READ_AT);
+    if matches!(head.uri.path(), RANGE | RANGE_STREAM) && etcd.service().identity().is_some() {
+        let is_serializable = |message| RangeRequest::decode(message).is_ok_and(|range| range.serializable);
+        if body.get(PREFIX_BYTES..).is_some_and(is_serializable) {
+            etcd.forwarder.catch_up().await;
+            return Ok(next.run(Request::from_parts(head, body.into())).await);
+        }
+        if head.extensions.get::<Delivery>().is_none() {
+            head.headers.insert(READ_AT, 0.into());
+            let response = etcd.forwarder.send(&PROTOCOL, effect, &head, body.clone(), &next).await?;
+            let Some(lsn) = read_at(&response) else { return Ok(response) };
+            // The data is then at least as new as that of the primary was during this call.
+            if timeout(PRIMARY_TIMEOUT, etcd.service().until_applied(lsn)).await.is_ok() {
+                head.extensions.insert(Delivery::CaughtUp);
+                return Ok(next.run(Request::from_parts(head, body.into())).await);
+            }
+            head.headers.remove(READ_AT);
+        }
     }
-    etcd.forwarder.send(&PROTOCOL, effect, &head, body, &next).await
+    let response = etcd.forwarder.send(&PROTOCOL, effect, &head, body, &next).await?;
+    let behind = || Failure::new(Code::NotReady, Class::NotExecuted, "this node lacks the data for the range");
+    if read_at(&response).is_some() { Err(behind()) } else { Ok(response) }
+}
+
+/// Returns the LSN from which on this node can read a range that is too large to be forwarded.
+fn read_at(response: &Response) -> Option<Lsn> {
+    response.headers().get(READ_AT)?.to_str().ok()?.parse().ok().map(Lsn)
 }
 
 /// Delays each request of a stream until this node has caught up.
@@ -146,7 +174,7 @@ async fn keep_alive_once(etcd: Etcd, head: Arc<Parts>, request: Bytes, next: Nex
             Ok(None) => Status::unavailable(NOT_EXECUTED),
             Err(status) => status,
         };
-        if failed.code() != Code::Unavailable || Instant::now() >= end {
+        if failed.code() != tonic::Code::Unavailable || Instant::now() >= end {
             return Err(failed);
         }
         tokio::time::sleep(KEEP_ALIVE_PAUSE).await;

@@ -11,17 +11,17 @@ use super::error::{Error, status, verbatim};
 use super::{Etcd, forward, unsupported};
 use crate::access::{Action, Caller, Login};
 use crate::net::Connection;
-use crate::protocols::guard::route;
+use crate::protocols::guard::{is_call, route};
 use crate::service::{Code, Failure};
 
-/// The only call that everybody may send.
+/// Besides health checks, the only call that everybody may send.
 pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Returns the action of a call. Calls that are not listed are reserved for administrators.
 fn action(service: &str, method: &str) -> Action {
     match (service, method) {
         // The handler of a transaction checks its writes.
-        ("KV", "Range" | "Txn")
+        ("KV", "Range" | "RangeStream" | "Txn")
         | ("Watch", _)
         | ("Lease", "LeaseTimeToLive" | "LeaseLeases")
         | ("Election", "Leader" | "Observe") => Action::Read,
@@ -36,24 +36,23 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
     // gRPC would report an unknown path with status 200, which other clients take for success.
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if request.method() != Method::POST || !is_grpc {
-        return (
-            StatusCode::NOT_FOUND,
-            "this port serves the etcd v3 API, with JSON at /v3/; metrics are on the HTTP port\n",
-        )
-            .into_response();
+        return (StatusCode::NOT_FOUND, "this port serves the etcd v3 API, with JSON at /v3/\n").into_response();
     }
     // A browser lets any page send a POST to this port, and always adds this header to it.
     if request.headers().contains_key(ORIGIN) {
         return Status::permission_denied("mainstay: a web page may not use the etcd API").into_http();
     }
     let path = request.uri().path();
-    if path == AUTHENTICATE {
+    if path == AUTHENTICATE || path.starts_with("/grpc.health.v1.Health/") {
         // Without a caller, the call has the limits for strangers.
         return next.run(request).await;
     }
     let (service, method) = path.split_once('.').and_then(|(_, call)| call.split_once('/')).unwrap_or_default();
     if let Some(refusal) = unsupported::refusal(service, method) {
         return refusal.into_http();
+    }
+    if !is_call(path) {
+        return Status::unimplemented("mainstay: unknown service or method").into_http();
     }
     let action = action(service, method);
     let login = login(request.headers());
@@ -73,6 +72,9 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
         Ok(caller) => caller,
         Err(failure) => return refusal(failure).into_http(),
     };
+    if needs_primary(request.headers()) && !etcd.has_primary().await {
+        return Status::from(Error::NoLeader).into_http();
+    }
     let audited = action.is_audited().then(|| caller.clone());
     request.extensions_mut().insert(caller);
     // Not a layer of its own, because each layer clones all below it twice for each call.
@@ -85,6 +87,11 @@ pub(super) async fn check(State(etcd): State<Etcd>, mut request: Request, next: 
         });
     }
     response
+}
+
+/// Whether a client prefers an error to a node without a primary.
+pub(super) fn needs_primary(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 pub(super) fn login(headers: &HeaderMap) -> Login {

@@ -15,6 +15,8 @@ use crate::protocols::http::query::Query;
 
 /// Maximum age of the data of a healthy node.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(3);
+/// Time after its start in which a node waits for a primary before it says that there is none.
+const START_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) fn router(etcd: Etcd) -> Router {
     let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION }).to_string();
@@ -22,8 +24,25 @@ pub(super) fn router(etcd: Etcd) -> Router {
         .route("/version", get(([(CONTENT_TYPE, "application/json")], version)))
         .route("/health", get(health))
         .route("/livez", get("ok\n"))
+        .route("/livez/serializable_read", get("ok\n"))
         .route("/readyz", get(ready))
+        .route("/readyz/linearizable_read", get(ready))
         .with_state(etcd)
+}
+
+impl Etcd {
+    /// Whether this node has a primary, or had one a moment ago. An ordinary failover or restart must not end the watches of an
+    /// apiserver.
+    pub(super) async fn has_primary(&self) -> bool {
+        let service = self.service();
+        while !service.cluster().has_live_primary && service.data_age().is_none_or(|age| age > AGE_MAX) {
+            if self.started.elapsed() > START_PATIENCE {
+                return false;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        true
+    }
 }
 
 /// Returns why this node is not ready, if it is not.

@@ -1,23 +1,46 @@
 //! The service `KV`.
 
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use mainstay_proto::etcd::kv_server::Kv;
 use mainstay_proto::etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use tonic::{Request, Response, Status};
 
 use super::Etcd;
 use super::guard::caller;
+use super::large::{Delivery, has_parts};
 use crate::metrics;
 
 #[tonic::async_trait]
 impl Kv for Etcd {
+    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let caller = caller(&request)?;
+        let delivery = Delivery::of(request.extensions(), request.metadata().as_ref());
         let request = request.into_inner();
         let kind = if request.range_end.is_empty() { metrics::Request::Get } else { metrics::Request::Scan };
-        self.counted(kind, self.read_range(&caller, request)).await
+        let (response, large) = self.counted(kind, self.answer_range(&caller, request, delivery)).await?.into_inner();
+        let mut response = Response::new(response);
+        if let Some(large) = large {
+            response.extensions_mut().insert(large);
+        }
+        Ok(response)
+    }
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let caller = caller(&request)?;
+        let delivery = Delivery::of(request.extensions(), request.metadata().as_ref());
+        let request = request.into_inner();
+        if !has_parts(&request) {
+            return Err(Status::unimplemented("mainstay: RangeStream returns keys only in ascending order"));
+        }
+        let parts = self.counted(metrics::Request::Scan, self.stream_range(&caller, request, delivery)).await?;
+        let message = |part| RangeStreamResponse { range_response: Some(part) };
+        Ok(parts.map(|parts| parts.into_stream().map_ok(message).boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

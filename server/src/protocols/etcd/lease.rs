@@ -30,7 +30,7 @@ const fn seconds(time: Duration) -> i64 {
 impl Etcd {
     async fn keep_alive(self, caller: Caller, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Each request is checked again, so that the stream ends with the permission.
-        caller.authorize(Action::Write, []).map_err(status)?;
+        caller.authorize(Action::Write, [Keys::Lease(id.cast_unsigned())]).map_err(status)?;
         let renewed = self.service().renew_lease(id.cast_unsigned()).await.map_err(status)?;
         // An ended lease is not an error, because the stream serves other leases, too.
         let ttl = renewed.result.map_or(0, |lease| seconds(lease.ttl));
@@ -43,12 +43,13 @@ impl Lease for Etcd {
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
+        let owner = caller(&request)?.lease_owner().map_err(status)?;
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(TTL_MIN).cast_unsigned());
         if ttl > LEASE_TTL_MAX {
             return Err(Error::LeaseTtlTooLarge.into());
         }
-        let granted = self.service().grant_lease(request.id.cast_unsigned(), ttl).await.map_err(status)?;
+        let granted = self.service().grant_lease(request.id.cast_unsigned(), ttl, owner).await.map_err(status)?;
         let id = granted.result.ok_or(Error::LeaseExists)?.id.cast_signed();
         let header = self.header(granted.lsn);
         Ok(Response::new(LeaseGrantResponse { header, id, ttl: seconds(ttl), error: String::new() }))
@@ -90,7 +91,7 @@ impl Lease for Etcd {
     }
 
     async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
-        // With the ID, a user with prefixes could keep the lock of another user alive.
+        // The list has the leases of all users.
         caller(&request)?.authorize(Action::Read, [Keys::Prefix(b"")]).map_err(status)?;
         let ids = self.service().lease_ids().await.map_err(status)?;
         let leases = ids.result.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();

@@ -14,6 +14,7 @@ mod guard;
 mod health;
 pub mod keys;
 mod kv;
+mod large;
 mod lease;
 mod lock;
 mod maintenance;
@@ -41,12 +42,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Response, Status};
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::HealthService;
 
 use super::forward::Forwarder;
 use super::metered::Metered;
 use super::native::Limits;
 use crate::access::Gate;
 use crate::admin::Node;
+use crate::limits::Limit;
 use crate::metrics;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::Service;
@@ -69,6 +73,7 @@ pub struct State {
     pub end: CancellationToken,
     forwarder: Arc<Forwarder>,
     ranges: range::Ranges,
+    started: Instant,
 }
 
 impl Deref for Etcd {
@@ -89,7 +94,14 @@ impl Etcd {
         memory_limit: u64,
         end: CancellationToken,
     ) -> Self {
-        Self(Arc::new(State { node, gate, end, forwarder, ranges: range::Ranges::new(memory_limit) }))
+        Self(Arc::new(State {
+            node,
+            gate,
+            end,
+            forwarder,
+            ranges: range::Ranges::new(memory_limit),
+            started: Instant::now(),
+        }))
     }
 
     fn service(&self) -> &Service {
@@ -120,7 +132,16 @@ impl Etcd {
     ) -> Result<Response<T>, Status> {
         let began = Instant::now();
         let result = work.await;
-        self.service().metrics().finished(request, began.elapsed(), result.as_ref().err().map(Error::code));
+        match result.as_ref().err() {
+            // The replica counts it.
+            Some(Error::ReadAt(_)) => {}
+            error => {
+                if error == Some(&Error::ResponseTooLarge) {
+                    Limit::ResponseSize.reached();
+                }
+                self.service().metrics().finished(request, began.elapsed(), error.map(Error::code));
+            }
+        }
         Ok(Response::new(result?))
     }
 }
@@ -131,10 +152,10 @@ pub(crate) fn with_http(etcd: &Etcd, services: Router) -> anyhow::Result<Router>
 }
 
 /// Returns the gRPC services, with the check of callers and the limits.
-pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
+pub fn router(etcd: &Etcd, limits: &Limits, health: HealthServer<HealthService>) -> Router {
     let limits = limits.reporting_with(error::status);
     let kv = KvServer::new(etcd.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    Routes::new(Metered(limits.data(kv), error::status))
+    Routes::new(Metered(limits.data(large::InParts(kv)), error::status))
         .add_service(Metered(limits.data(LeaseServer::new(etcd.clone())), error::status))
         .add_service(Metered(limits.data(WatchServer::new(etcd.clone())), error::status))
         .add_service(Metered(limits.data(LockServer::new(etcd.clone())), error::status))
@@ -142,6 +163,7 @@ pub fn router(etcd: &Etcd, limits: &Limits) -> Router {
         .add_service(limits.administration(ClusterServer::new(etcd.clone())))
         .add_service(limits.administration(MaintenanceServer::new(etcd.clone())))
         .add_service(limits.administration(AuthServer::new(etcd.clone())))
+        .add_service(limits.administration(health))
         .into_axum_router()
         .layer(from_fn_with_state(etcd.clone(), guard::check))
 }

@@ -1,7 +1,8 @@
 //! Executes `Range` calls within the limits of memory and threads.
 //!
 //! An answer is one message, and its size is not known in advance. So a call is tried as a small one first, and starts
-//! again with more memory if that is not enough. While it waits for its turn, it holds no keys.
+//! again with more memory if that is not enough. While it waits for its turn, it holds no keys. Large answers in the order of the
+//! keys are sent in parts; see `large.rs`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_engine::Lsn;
 use mainstay_engine::tree::View;
-use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{RangeRequest, RangeResponse};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -18,6 +18,7 @@ use super::Etcd;
 use super::collect::{Collector, check};
 use super::error::Error;
 use super::keys::{Span, revision};
+use super::large::{Delivery, Large, Parts, has_parts};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
 use crate::service::{ReadAt, blocking};
@@ -77,7 +78,7 @@ impl Ranges {
     }
 
     /// Remembers the number of keys after a page.
-    fn keep_count(&self, lsn: Lsn, request: &RangeRequest, page: &RangeResponse) {
+    pub(super) fn keep_count(&self, lsn: Lsn, request: &RangeRequest, page: &RangeResponse) {
         let Some(last) = page.kvs.last().filter(|_| page.more && is_page(request)) else { return };
         let rest = Rest::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
         let mut lists = self.lists.lock();
@@ -90,17 +91,16 @@ impl Ranges {
 fn is_page(r: &RangeRequest) -> bool {
     r.limit > 0
         && !r.range_end.is_empty()
-        && r.sort_target() == SortTarget::Key
-        && r.sort_order() != SortOrder::Descend
+        && has_parts(r)
         && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4]
 }
 
 /// A call that is ready to be read.
 #[derive(Clone)]
-struct Read {
-    request: RangeRequest,
-    view: View,
-    known_count: usize,
+pub(super) struct Read {
+    pub(super) request: RangeRequest,
+    pub(super) view: View,
+    pub(super) known_count: usize,
 }
 
 impl Read {
@@ -111,22 +111,29 @@ impl Read {
         // Kubernetes asks for 10,000 objects of any size, and could not start if that failed.
         collector.may_end_early = bytes_max == etcd.ranges.bytes_max;
         collector.read(etcd.service(), &self.view)?;
-        let bytes = collector.bytes();
-        let mut response = collector.finish();
-        if let Some(first) = response.kvs.first_mut().filter(|_| bytes > ReplyBudget::SMALL) {
-            first.key = etcd.service().answers().count_with(Bytes::clone(&first.key), bytes);
-        }
-        Ok(response)
+        Ok(etcd.finish(collector))
     }
 }
 
 impl Etcd {
-    pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
+    /// Returns the answer of a collector. Its memory counts until it is dropped.
+    pub(super) fn finish(&self, collector: Collector<'_>) -> RangeResponse {
+        let bytes = collector.bytes();
+        let mut response = collector.finish();
+        if let Some(first) = response.kvs.first_mut().filter(|_| bytes > ReplyBudget::SMALL) {
+            first.key = self.service().answers().count_with(Bytes::clone(&first.key), bytes);
+        }
+        response
+    }
+
+    /// Checks a request, and chooses its view. Also returns the newest LSN.
+    async fn prepare(&self, caller: &Caller, request: RangeRequest, delivery: Delivery) -> Result<(Read, Lsn), Error> {
         check(&request)?;
         let span = Span::new(&request.key, &request.range_end);
         caller.authorize(Action::Read, span.keys())?;
         let at = ReadAt { stale: request.serializable, ..ReadAt::default() };
-        let (mut view, _) = self.service().view(at).await?;
+        let (mut view, _) =
+            self.service().view(ReadAt { stale: at.stale || delivery == Delivery::CaughtUp, ..at }).await?;
         let newest = view.lsn();
         if request.revision > revision(newest) {
             return Err(Error::FutureRevision);
@@ -137,22 +144,65 @@ impl Etcd {
             self.service().check_whole_range(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
-        let is_long_page = known_count.min(usize::try_from(request.limit).unwrap_or(0)) > SMALL_KEYS;
-        let read = Read { request, view, known_count };
-        let answers = self.service().answers();
-        let small = if answers.are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
+        Ok((Read { request, view, known_count }, newest))
+    }
+
+    fn parts(&self, rest: Read, newest: Lsn, delivery: Delivery) -> Result<Parts, Error> {
+        match delivery {
+            Delivery::Direct | Delivery::CaughtUp => {
+                Ok(Parts { etcd: self.clone(), rest, header: self.header(newest), counted: 0 })
+            }
+            Delivery::ByReplica | Delivery::Whole => Err(Error::ReadAt(newest)),
+        }
+    }
+
+    /// Executes `RangeStream`.
+    pub(super) async fn stream_range(
+        &self,
+        caller: &Caller,
+        request: RangeRequest,
+        delivery: Delivery,
+    ) -> Result<Parts, Error> {
+        let (read, newest) = self.prepare(caller, request, delivery).await?;
+        self.parts(read, newest, delivery)
+    }
+
+    /// Reads a range into memory.
+    pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
+        Ok(self.answer_range(caller, request, Delivery::Whole).await?.0)
+    }
+
+    /// Executes `Range`. The response is empty if there is a large one.
+    pub(super) async fn answer_range(
+        &self,
+        caller: &Caller,
+        request: RangeRequest,
+        delivery: Delivery,
+    ) -> Result<(RangeResponse, Option<Large>), Error> {
+        let (read, newest) = self.prepare(caller, request, delivery).await?;
+        let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
+        let small = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
         let mut result =
             if is_long_page { Err(Error::ResponseTooLarge) } else { read.attempt(self, SMALL_KEYS, small) };
-        for (places, bytes_max) in [(&self.ranges.medium, MEDIUM_BYTES), (&self.ranges.large, self.ranges.bytes_max)] {
-            if !matches!(result, Err(Error::ResponseTooLarge)) {
-                break;
-            }
+        let in_turn = |places, bytes_max| {
             let read = read.clone();
-            result = Box::pin(self.in_turn(places, move |etcd| read.attempt(etcd, usize::MAX, bytes_max))).await;
+            Box::pin(self.in_turn(places, move |etcd| read.attempt(etcd, usize::MAX, bytes_max)))
+        };
+        if matches!(result, Err(Error::ResponseTooLarge)) {
+            result = in_turn(&self.ranges.medium, MEDIUM_BYTES).await;
+        }
+        if matches!(result, Err(Error::ResponseTooLarge)) {
+            if delivery != Delivery::Whole
+                && has_parts(&read.request)
+                && let Some(large) = Box::pin(self.parts(read.clone(), newest, delivery)?.measure()).await?
+            {
+                return Ok((RangeResponse::default(), Some(large)));
+            }
+            result = in_turn(&self.ranges.large, self.ranges.bytes_max).await;
         }
         let response = result?;
         self.ranges.keep_count(read.view.lsn(), &read.request, &response);
-        Ok(RangeResponse { header: self.header(newest), ..response })
+        Ok((RangeResponse { header: self.header(newest), ..response }, None))
     }
 
     /// Runs a long read on a thread of its own, as soon as there are a place and memory for its answer.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
-use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::admin::Node;
 
@@ -14,8 +15,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 2] = ["", "mainstay.v1.Kv"];
 
 /// Returns the service, and a future that keeps its answer up to date until `end` is canceled.
-pub fn service(node: Node, end: CancellationToken) -> (HealthServer<impl Health>, impl Future<Output = ()> + Send) {
-    let (reporter, service) = tonic_health::server::health_reporter();
+pub fn service(node: Node, end: CancellationToken) -> (HealthServer<HealthService>, impl Future<Output = ()> + Send) {
+    let reporter = HealthReporter::new();
+    let service = HealthServer::new(HealthService::from_health_reporter(reporter.clone()));
     let report = async move {
         loop {
             let is_ready = !end.is_cancelled() && node.is_ready().await;

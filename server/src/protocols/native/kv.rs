@@ -86,7 +86,12 @@ pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = Keys<'_
             Op::DeleteRange(d) => Keys::Range(&d.start, &d.end),
         })
     });
-    r.conditions.iter().map(|c| Keys::Prefix(&c.key)).chain(operations)
+    let mut last = 0;
+    let leases = r.operations.iter().filter_map(move |operation| match &operation.op {
+        Some(Op::Put(p)) if std::mem::replace(&mut last, p.lease) != p.lease => Some(Keys::Lease(p.lease)),
+        _ => None,
+    });
+    r.conditions.iter().map(|c| Keys::Prefix(&c.key)).chain(operations).chain(leases)
 }
 
 /// Returns the caller of a request.
@@ -201,12 +206,16 @@ impl Kv for KvApi {
     }
 
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::Lease> {
-        let r = request.into_inner();
-        self.service.ensure_lease(r.id, Duration::from_millis(r.ttl_ms)).await.map(lease).map_err(status)
+        let (caller, r) = (caller(&request)?, request.into_inner());
+        caller.authorize(Action::Write, [Keys::Lease(r.id)]).map_err(status)?;
+        let owner = caller.lease_owner().map_err(status)?;
+        self.service.ensure_lease(r.id, Duration::from_millis(r.ttl_ms), owner).await.map(lease).map_err(status)
     }
 
     async fn keep_lease_alive(&self, request: Request<v1::KeepLeaseAliveRequest>) -> Answer<v1::Lease> {
-        self.service.keep_lease_alive(request.into_inner().id).await.map(lease).map_err(status)
+        let id = request.get_ref().id;
+        caller(&request)?.authorize(Action::Write, [Keys::Lease(id)]).map_err(status)?;
+        self.service.keep_lease_alive(id).await.map(lease).map_err(status)
     }
 
     async fn revoke_lease(&self, request: Request<v1::RevokeLeaseRequest>) -> Answer<v1::RevokeLeaseResponse> {

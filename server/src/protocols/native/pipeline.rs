@@ -25,7 +25,9 @@ use super::{detail, kv};
 use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
 use crate::net::ReplyBudget;
-use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline};
+use crate::service::{
+    Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline, not_arrived,
+};
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
 const REQUESTS_MAX: usize = 4096;
@@ -330,7 +332,13 @@ async fn read(service: Service, replies: Replies, at: ReadAt, mut reads: Vec<Rea
     let age = kv::age(&service, at);
     let keys =
         service.lists_keys().then(|| reads.iter().flat_map(|(.., keys)| keys).map(|k| &k[..]).collect::<Vec<_>>());
-    let view = service.view_for(at, keys.as_deref()).await;
+    let view = service.view_for(at, keys.as_deref());
+    let view = match at.lsn.zip(reads.iter().map(|(_, deadline, _)| *deadline).max()) {
+        Some((lsn, end)) if at.stale => {
+            tokio::time::timeout_at(end, view).await.unwrap_or_else(|_| Err(not_arrived(lsn)))
+        }
+        _ => view.await,
+    };
     // Without room for a message, the values would stay in memory until the client takes earlier replies. If the client has
     // closed the stream, the pipeline ends soon.
     let Ok(mut room) = replies.reserve().await else { return done };

@@ -6,6 +6,7 @@
 mod stored;
 mod timers;
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
@@ -19,6 +20,7 @@ use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
+use stored::Grant;
 pub(super) use stored::{attach, put};
 pub use stored::{detach, exists};
 pub(super) use timers::Timers;
@@ -34,6 +36,9 @@ pub const LEASE_TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
 const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of leases that the primary ends before it waits for their records to commit.
 const ENDS_AT_ONCE: usize = 64;
+
+/// The user who has created a lease, as a hash of its name, if that user is limited to prefixes.
+pub type Owner = Option<NonZeroU64>;
 
 /// A lease, as a client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +92,7 @@ impl Service {
     ///
     /// # Errors
     /// The time to live is too short or too long, there are too many leases, or the errors of [`Service::transact`].
-    pub async fn grant_lease(&self, id: u64, ttl: Duration) -> Result<Decided<Option<Lease>>, Failure> {
+    pub async fn grant_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Decided<Option<Lease>>, Failure> {
         if !(TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from 1 to 9 billion seconds"));
         }
@@ -95,12 +100,15 @@ impl Service {
         // The clients of etcd expect a positive i64.
         let id = if id == 0 { (store.env().rng.next_u64() >> 1).max(1) } else { id };
         // Count the lease before the write. Otherwise, many calls at once could exceed the limit.
-        if !self.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT) {
-            let text = format!("there are already {LEASES_MAX} leases; revoke some, or use one lease for several keys");
+        if !self.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT, owner) {
+            let text = format!(
+                "the cluster can have {LEASES_MAX} leases, and a user with prefixes half of what others leave; revoke some, \
+                 or use one lease for several keys"
+            );
             return Err(Failure::at_limit(Limit::Leases, text));
         }
         let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
-            let is_new = stored::grant(newest.view(), batch, id, ttl)?;
+            let is_new = stored::grant(newest.view(), batch, id, Grant { ttl, owner })?;
             if is_new {
                 // On a full disk, new leases must not use up the space for deletes.
                 store.check_disk_space()?;
@@ -111,7 +119,7 @@ impl Service {
         if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
             timers.remove(id, Lsn::ZERO);
             if let Ok(Decided { result: Some(_), lsn, .. }) = granted {
-                timers.get_or_start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl) });
+                timers.get_or_start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl), owner });
             }
         }
         granted
@@ -121,11 +129,11 @@ impl Service {
     ///
     /// # Errors
     /// Those of [`Service::grant_lease`].
-    pub async fn ensure_lease(&self, id: u64, ttl: Duration) -> Result<Lease, Failure> {
+    pub async fn ensure_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Lease, Failure> {
         if id == 0 && !(TTL_MIN..=NATIVE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from one second to one day"));
         }
-        if let Some(lease) = self.grant_lease(id, ttl).await?.result {
+        if let Some(lease) = self.grant_lease(id, ttl, owner).await?.result {
             return Ok(lease);
         }
         let ending = || Failure::new(Code::NotReady, Class::NotExecuted, "the lease is just ending; try again shortly");
@@ -165,7 +173,9 @@ impl Service {
         let mut timers = self.timers(epoch)?;
         let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
         let now = self.driver.now();
-        Ok(found.map(|(granted, ttl)| with(ttl, timers.get_or_start(id, Timer { granted, ends: Some(now + ttl) }))))
+        Ok(found.map(|(granted, Grant { ttl, owner })| {
+            with(ttl, timers.get_or_start(id, Timer { granted, ends: Some(now + ttl), owner }))
+        }))
     }
 
     /// Describes a lease. The result is `None` if it has ended.
@@ -194,13 +204,27 @@ impl Service {
         Ok(Decided { result: state, lsn: view.lsn(), epoch })
     }
 
+    /// Whether a lease belongs to `owner`, or has only keys that `allowed` accepts, as far as this node has applied the log.
+    ///
+    /// # Errors
+    /// This node has no data, or reading failed.
+    pub fn lease_is_open_to(&self, id: u64, owner: Owner, allowed: impl Fn(&[u8]) -> bool) -> Result<bool, Failure> {
+        let view = self.local_view()?;
+        if stored::find(&view, id).map_err(|e| self.read_failed(e))?.is_none_or(|(_, grant)| grant.owner == owner) {
+            return Ok(true);
+        }
+        let foreign =
+            block_in_place(|| stored::keys(&view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key))));
+        Ok(foreign.transpose().map_err(|e| self.read_failed(e))?.is_none())
+    }
+
     /// Returns the IDs of all leases.
     ///
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn lease_ids(&self) -> Result<Decided<Vec<u64>>, Failure> {
         let (view, epoch) = self.lease_view().await?;
-        let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, ttl)| ttl.map(|_| id)).transpose());
+        let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, grant)| grant.map(|_| id)).transpose());
         let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(|e| self.read_failed(e))?;
         Ok(Decided { result: ids, lsn: view.lsn(), epoch })
     }
@@ -228,7 +252,7 @@ impl Service {
         let ended = lsn;
         if !is_done && let Some(mut timers) = self.leases.of(epoch) {
             // The deletion must continue if this call is dropped.
-            timers.get_or_start(id, Timer { granted: ended, ends: None });
+            timers.get_or_start(id, Timer { granted: ended, ends: None, owner: None });
         }
         while !is_done {
             let next =
@@ -284,8 +308,9 @@ impl Service {
     /// Gives each lease in the store that has no timer its full time to live.
     fn start_timers(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
         for lease in stored::all(&store.view()) {
-            let (id, granted, ttl) = lease?;
-            self.timers(epoch)?.get_or_start(id, Timer { granted, ends: ttl.map(|ttl| self.driver.now() + ttl) });
+            let (id, granted, grant) = lease?;
+            let (ends, owner) = (grant.map(|g| self.driver.now() + g.ttl), grant.and_then(|g| g.owner));
+            self.timers(epoch)?.get_or_start(id, Timer { granted, ends, owner });
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! One record ends a lease and deletes its keys. If they are too many, that record leaves a marker, and any primary can
 //! continue from there. No write can use the lease or its ID meanwhile.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError};
@@ -12,11 +13,13 @@ use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Error, Lsn};
 
+use super::Owner;
 use crate::service::expiry::{add_index_entry, index_key, indexed_key};
+use crate::service::metadata::EtcdField;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Write, prefix_end};
 
-/// First byte of the key of a lease. Its value is the time to live in milliseconds.
+/// First byte of the key of a lease. Its value is the time to live in milliseconds, and its metadata the owner, if it has one.
 const LIVE: u8 = SystemKey::Lease as u8;
 /// First byte of the marker of a lease that has ended. Its value is the index key at which the deletion continues.
 const ENDED: u8 = SystemKey::EndedLease as u8;
@@ -31,11 +34,19 @@ fn lease_key(kind: u8, id: u64) -> Vec<u8> {
     index_key(kind, id, b"")
 }
 
-fn ttl(envelope: &[u8]) -> Result<Duration, Error> {
-    let mut data = Cursor::new(Value::decode(envelope)?.data);
+/// A lease that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grant {
+    pub(super) ttl: Duration,
+    pub(super) owner: Owner,
+}
+
+fn decode(envelope: &[u8]) -> Result<Grant, Error> {
+    let value = Value::decode(envelope)?;
+    let mut data = Cursor::new(value.data);
     let ttl = Duration::from_millis(data.u64()?);
     data.finish()?;
-    Ok(ttl)
+    Ok(Grant { ttl, owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))) })
 }
 
 /// Whether a transaction can give keys to this lease.
@@ -46,35 +57,39 @@ pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
     Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
 }
 
-/// Returns the LSN of a lease's grant and its time to live.
-pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Duration)>, Error> {
-    view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, ttl(envelope)?)))?.transpose()
+/// Returns the LSN of a lease's grant, and the lease.
+pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> {
+    view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
 }
 
-/// Iterates over all leases: the ID, the LSN of the entry, and the time to live unless the lease has ended.
-pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Duration>), Error>> {
+/// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
+pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
     view.scan(Keyspace::SYSTEM, &[LIVE], &[ENDED + 1], false).map(|entry| {
         let entry = entry?;
         let mut key = Cursor::new(&entry.key);
-        let ttl = (key.u8()? == LIVE).then(|| ttl(&entry.envelope)).transpose()?;
-        Ok((u64::from_be_bytes(key.array()?), entry.lsn, ttl))
+        let grant = (key.u8()? == LIVE).then(|| decode(&entry.envelope)).transpose()?;
+        Ok((u64::from_be_bytes(key.array()?), entry.lsn, grant))
     })
 }
 
 /// Adds a new lease. Returns false if the ID is in use.
-pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, ttl: Duration) -> Result<bool, Error> {
+pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner }: Grant) -> Result<bool, Error> {
     if exists(view, id)? || view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
         return Ok(false);
     }
     let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).to_le_bytes();
-    batch.put_with(Keyspace::SYSTEM, &lease_key(LIVE, id), &Value::plain(&millis))?;
+    let owner = owner.map(|owner| owner.get().to_le_bytes());
+    let value = Value { metadata: owner.as_ref().map_or(&[], |bytes| bytes), ..Value::plain(&millis) };
+    batch.put_with(Keyspace::SYSTEM, &lease_key(LIVE, id), &value)?;
     Ok(true)
 }
 
 /// Adds a native put of a key that is deleted when the lease ends.
 pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u64) -> Result<(), LimitError> {
     write.may_be_lost = false;
-    write.batch.put(key, value)?;
+    let mut metadata = Vec::new();
+    EtcdField::next(None, id).write(&mut metadata);
+    write.batch.put_with(Keyspace::USER, key, &Value { metadata: &metadata, ..Value::plain(value) })?;
     attach(&mut write.batch, key, id)?;
     let condition = Condition { keyspace: Keyspace::SYSTEM, key: lease_key(LIVE, id), expect: Expect::Exists };
     if write.conditions.last() != Some(&condition) {

@@ -9,12 +9,22 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::Owner;
+
 /// Maximum number of leases.
 pub(super) const LEASES_MAX: usize = 100_000;
 
 /// The timers of all leases, by ID.
 #[derive(Debug, Default)]
-pub(in crate::service) struct Timers(Mutex<(Epoch, HashMap<u64, Timer>)>);
+pub(in crate::service) struct Timers(Mutex<Known>);
+
+#[derive(Debug, Default)]
+struct Known {
+    epoch: Epoch,
+    timers: HashMap<u64, Timer>,
+    /// Number of timers of each owner.
+    owned: HashMap<Owner, usize>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Timer {
@@ -22,51 +32,58 @@ pub(super) struct Timer {
     pub(super) granted: Lsn,
     /// Time of the monotonic clock. `None` once it is decided that the lease ends.
     pub(super) ends: Option<Duration>,
+    pub(super) owner: Owner,
 }
 
 /// The locked timers of an epoch.
-pub(super) struct Locked<'a>(MutexGuard<'a, (Epoch, HashMap<u64, Timer>)>);
+pub(super) struct Locked<'a>(MutexGuard<'a, Known>);
 
 impl Timers {
     /// Locks the timers, and forgets those of earlier epochs. Returns `None` if `epoch` has ended.
     pub(super) fn of(&self, epoch: Epoch) -> Option<Locked<'_>> {
         let mut known = self.0.lock();
-        if known.0 < epoch {
-            *known = (epoch, HashMap::new());
+        if known.epoch < epoch {
+            *known = Known { epoch, ..Known::default() };
         }
-        (known.0 == epoch).then_some(Locked(known))
+        (known.epoch == epoch).then_some(Locked(known))
     }
 }
 
 impl Locked<'_> {
-    /// Counts a lease that will be written before `until`. Returns false if there are too many.
-    pub(super) fn reserve(&mut self, id: u64, until: Duration) -> bool {
-        let has_room = self.0.1.len() < LEASES_MAX || self.0.1.contains_key(&id);
+    /// Counts a lease that will be written before `until`. Returns false if there are too many. An owner gets no more leases than
+    /// are left for the others.
+    pub(super) fn reserve(&mut self, id: u64, until: Duration, owner: Owner) -> bool {
+        let owned = owner.and(self.0.owned.get(&owner)).copied().unwrap_or(0);
+        let has_room = self.0.timers.len() + owned < LEASES_MAX || self.0.timers.contains_key(&id);
         if has_room {
-            self.get_or_start(id, Timer { granted: Lsn::ZERO, ends: Some(until) });
+            self.get_or_start(id, Timer { granted: Lsn::ZERO, ends: Some(until), owner });
         }
         has_room
     }
 
     /// Starts a timer unless its lease, or a later one with this ID, has one. Returns the timer of the ID.
     pub(super) fn get_or_start(&mut self, id: u64, timer: Timer) -> &mut Timer {
-        let known = self.0.1.entry(id).or_insert(timer);
-        if known.granted < timer.granted {
-            *known = timer;
+        if timer.granted > Lsn::ZERO {
+            self.remove(id, timer.granted.prev());
         }
-        known
+        let Known { timers, owned, .. } = &mut *self.0;
+        timers.entry(id).or_insert_with(|| {
+            *owned.entry(timer.owner).or_default() += 1;
+            timer
+        })
     }
 
     /// Removes the timer of a lease, unless the lease was granted after `lsn`.
     pub(super) fn remove(&mut self, id: u64, lsn: Lsn) {
-        if self.0.1.get(&id).is_some_and(|timer| timer.granted <= lsn) {
-            self.0.1.remove(&id);
+        if let Some(&Timer { owner, .. }) = self.0.timers.get(&id).filter(|timer| timer.granted <= lsn) {
+            self.0.timers.remove(&id);
+            self.0.owned.entry(owner).and_modify(|count| *count -= 1);
         }
     }
 
     /// Returns the leases that must end, with the LSNs of their grants. They can no longer be kept alive.
     pub(super) fn due(&mut self, now: Duration) -> Vec<(u64, Lsn)> {
-        let due = self.0.1.iter_mut().filter(|(_, timer)| timer.ends.is_none_or(|end| end <= now));
+        let due = self.0.timers.iter_mut().filter(|(_, timer)| timer.ends.is_none_or(|end| end <= now));
         due.map(|(id, timer)| {
             timer.ends = None;
             (*id, timer.granted)
@@ -82,7 +99,7 @@ mod tests {
     #[test]
     fn there_is_a_limit_for_leases() {
         let timers = Timers::default();
-        let add = |id| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1));
+        let add = |id| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1), None);
         assert!((0..LEASES_MAX as u64).all(add));
         assert!(!add(u64::MAX));
         timers.of(Epoch(1)).unwrap().remove(7, Lsn::ZERO);
@@ -90,12 +107,23 @@ mod tests {
     }
 
     #[test]
+    fn an_owner_leaves_leases_for_others() {
+        let timers = Timers::default();
+        let add = |id, owner| timers.of(Epoch(1)).unwrap().reserve(id, Duration::from_secs(1), Owner::Some(owner));
+        let [greedy, other] = [1, 2].map(|n| std::num::NonZeroU64::new(n).unwrap());
+        assert_eq!((0..LEASES_MAX as u64).filter(|id| add(*id, greedy)).count(), LEASES_MAX / 2);
+        assert!(add(u64::MAX, other));
+        [7, 8].into_iter().for_each(|id| timers.of(Epoch(1)).unwrap().remove(id, Lsn::ZERO));
+        assert!(add(7, greedy));
+    }
+
+    #[test]
     fn the_end_of_a_lease_does_not_affect_a_later_one_with_its_id() {
         let timers = Timers::default();
         let mut timers = timers.of(Epoch(1)).unwrap();
-        let ended = Timer { granted: Lsn(1), ends: None };
+        let ended = Timer { granted: Lsn(1), ends: None, owner: None };
         timers.get_or_start(7, ended);
-        timers.get_or_start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)) });
+        timers.get_or_start(7, Timer { granted: Lsn(3), ends: Some(Duration::from_secs(9)), owner: None });
         timers.remove(7, Lsn(2));
         timers.get_or_start(7, ended);
         assert_eq!(timers.due(Duration::from_secs(8)), []);

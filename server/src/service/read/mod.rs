@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
 use super::metadata::Portable;
-use super::{Class, Code, Failure, RoleChecks, Service, without_advice};
+use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 
@@ -137,6 +137,11 @@ impl Service {
     async fn view_once(&self, at: ReadAt, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
+            if let Some(lsn) = at.lsn.filter(|_| self.driver.require_primary().is_err())
+                && tokio::time::timeout_at(deadline(None), store.applied().reached(lsn)).await.is_err()
+            {
+                return Err(not_arrived(lsn));
+            }
             if let Some(max_lag) = at.max_lag {
                 self.check_age(max_lag)?;
             }
@@ -332,6 +337,15 @@ impl Service {
         }
         failure
     }
+}
+
+/// Returns the failure of a read whose LSN has not reached this replica in time.
+pub(crate) fn not_arrived(lsn: Lsn) -> Failure {
+    Failure::new(
+        Code::TooStale,
+        Class::NotExecuted,
+        format!("this node has not applied LSN {lsn} yet; ask another node"),
+    )
 }
 
 /// Returns the failure of a request for an LSN that belonged to a record which no longer exists.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mainstay_engine::log::{Log, Slot};
+use mainstay_engine::log::Log;
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
@@ -16,16 +16,21 @@ use crate::service::{RoleChecks, Service};
 const INTERVAL: Duration = Duration::from_millis(250);
 
 impl Service {
-    /// Retains the log of the last `window` until `end` is canceled.
+    /// Retains the log of the last `window`, and releases what is older.
+    pub fn retain_window(&self, store: &Store, window: Duration) {
+        let mut slot = self.retained.lock();
+        let at = last_unneeded(store, window);
+        match &*slot {
+            Some(slot) if !slot.lost() => slot.advance(at),
+            _ => *slot = Some(store.log().slot("watches", at)),
+        }
+    }
+
+    /// Repeats [`Self::retain_window`] until `end` is canceled.
     pub async fn retain_log(self, window: Duration, end: CancellationToken) {
-        let mut slot: Option<Slot> = None;
         loop {
             if let Ok(store) = self.driver.require_store() {
-                let at = tokio::task::block_in_place(|| last_unneeded(store, window));
-                match &slot {
-                    Some(slot) if !slot.lost() => slot.advance(at),
-                    _ => slot = Some(store.log().slot("watches", at)),
-                }
+                tokio::task::block_in_place(|| self.retain_window(store, window));
             }
             if tokio::time::timeout(INTERVAL, end.cancelled()).await.is_ok() {
                 return;

@@ -294,3 +294,17 @@ fn the_backups_of_a_prepared_cluster_are_complete() {
         succeed(&[command, &["--endpoints", &node.client, "--timeout", "60s"]].concat());
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_from_mainstay_ends_although_the_last_record_is_a_lease() {
+    let (old, new) = (Scratch::new(), Scratch::new());
+    let (source, target) = (cluster(&old, 1), cluster(&new, 1));
+    let api = Api(channel(&source.nodes[0]));
+    let mut import = Import::start(&new, &url(&source.nodes[0]), &target).await;
+    api.put("k", "v", 0).await;
+    api.grant(7, 600).await;
+    let pid = import.child.id().unwrap().to_string();
+    assert!(Command::new("kill").args(["-INT", &pid]).status().unwrap().success());
+    assert!(tokio::time::timeout(PATIENCE, import.child.wait()).await.unwrap().unwrap().success());
+    assert_eq!(Api(channel(&target.nodes[0])).content().await, api.content().await);
+}

@@ -1,5 +1,6 @@
 //! Tests of the etcd API.
 
+mod calls;
 mod etcdctl;
 mod forwarding;
 mod gateway;

@@ -2,7 +2,8 @@
 
 use mainstay_client::Write;
 use mainstay_proto::etcd::kv_client::KvClient;
-use mainstay_proto::etcd::{KeyValue, PutRequest, RangeRequest};
+use mainstay_proto::etcd::{KeyValue, PutRequest, RangeRequest, RangeResponse};
+use prost::Message;
 
 use super::{bytes, channel, cluster, enable, prefix};
 use crate::support::{Cluster, Scratch};
@@ -94,25 +95,40 @@ async fn a_very_long_list_is_complete_although_its_pages_count_only_a_part() {
     assert!(metrics.contains(r#"mainstay_requests_total{operation="scan",result="ok"} 25"#), "{metrics}");
 }
 
-#[tokio::test]
-async fn a_range_that_exceeds_the_memory_for_an_answer_is_read_in_pages() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_that_exceeds_the_memory_for_an_answer_is_sent_in_parts_by_every_node() {
     let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 1, "quorum", &["--set", "storage.memory_limit=64MiB"]);
-    enable(cluster.node(1));
+    let mut cluster = Cluster::new(&scratch, 2, "quorum", &["--set", "storage.memory_limit=64MiB"]);
+    cluster.nodes.iter_mut().for_each(enable);
     cluster.start();
     let native = cluster.client();
     for i in 0..40 {
         native.put(format!("k/{i:02}"), vec![i; 1 << 20]).await.unwrap();
     }
-    let mut kv = KvClient::new(channel(&cluster.nodes[0])).max_decoding_message_size(usize::MAX);
-    assert!(kv.range(prefix("k/")).await.unwrap_err().message().contains("in pages"));
-    assert_eq!(kv.range(RangeRequest { keys_only: true, ..prefix("k/") }).await.unwrap().get_ref().kvs.len(), 40);
-    // Together, these answers have 620 MiB.
-    let pages = (0..20).map(|_| async {
-        let page = kv.clone().range(RangeRequest { limit: 10_000, ..prefix("k/") }).await.unwrap().into_inner();
-        assert_eq!((page.kvs.len(), page.more, page.count), (31, true, 40));
-    });
-    futures::future::join_all(pages).await;
+    cluster.settled().await;
+    let client = |node| KvClient::new(channel(node)).max_decoding_message_size(usize::MAX);
+    for node in &cluster.nodes {
+        let mut kv = client(node);
+        for (limit, keys) in [(0, 40), (39, 39)] {
+            let request = RangeRequest { limit, ..prefix("k/") };
+            let whole = kv.range(request.clone()).await.unwrap().into_inner();
+            assert_eq!((whole.kvs.len(), whole.more, whole.count), (keys, keys < 40, 40));
+            assert!((0..).zip(&whole.kvs).all(|(i, kv)| kv.value == vec![i; 1 << 20]));
+            let mut parts = kv.range_stream(request).await.unwrap().into_inner();
+            let mut merged = RangeResponse::default();
+            while let Some(part) = parts.message().await.unwrap() {
+                assert!(merged.header.is_none() && part.encoded_len() < 2 << 20);
+                merged.merge(&part.range_response.unwrap().encode_to_vec()[..]).unwrap();
+            }
+            assert!(merged.header.is_some() && RangeResponse { header: whole.header, ..merged } == whole);
+        }
+        let sorted = kv.range(RangeRequest { sort_target: 3, ..prefix("k/") }).await.unwrap_err();
+        assert!(sorted.message().contains("storage.memory_limit"), "{sorted}");
+    }
+    // Together, these answers have 480 MiB.
+    let before = cluster.nodes[0].peak_mib();
+    let lists = (0..12).map(|_| async { client(&cluster.nodes[0]).range(prefix("k/")).await.unwrap().get_ref().count });
+    assert_eq!(futures::future::join_all(lists).await, [40; 12]);
     let peak = cluster.nodes[0].peak_mib();
-    assert!(peak < 450, "{peak} MiB");
+    assert!(peak < before + 100, "{before} MiB, then {peak} MiB");
 }

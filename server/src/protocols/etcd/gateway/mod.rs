@@ -28,6 +28,7 @@ use super::error::status;
 use super::forward::{KEEP_ALIVE, WATCH};
 use super::frames::{Frames, PREFIX_BYTES};
 use super::guard::{AUTHENTICATE, login};
+use super::large::Delivery;
 use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
 
@@ -123,6 +124,7 @@ impl Call {
         *call.method_mut() = head.method;
         *call.uri_mut() = axum::http::Uri::from_static(self.path);
         call.extensions_mut().insert(from.clone());
+        call.extensions_mut().insert(Delivery::Whole);
         let headers = call.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         for name in [AUTHORIZATION, ORIGIN] {

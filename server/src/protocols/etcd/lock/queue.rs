@@ -86,7 +86,8 @@ impl Etcd {
         let prefix = first(&name).key;
         caller.authorize(Action::Write, [Keys::Prefix(&prefix)]).map_err(status)?;
         if lease == 0 {
-            lease = self.service().ensure_lease(0, DEFAULT_TTL).await.map_err(status)?.id.cast_signed();
+            let owner = caller.lease_owner().map_err(status)?;
+            lease = self.service().ensure_lease(0, DEFAULT_TTL, owner).await.map_err(status)?.id.cast_signed();
         }
         let id = format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let key = Bytes::from([&prefix[..], id.as_bytes()].concat());

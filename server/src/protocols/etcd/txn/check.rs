@@ -1,5 +1,7 @@
 //! Checks a transaction without looking at the data. As in etcd, both branches must be valid and permitted.
 
+use std::collections::BTreeSet;
+
 use mainstay_proto::etcd::compare::{CompareResult, CompareTarget};
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::{PutRequest, RequestOp, TxnRequest};
@@ -19,6 +21,8 @@ const TOTAL_MAX: usize = 2048;
 pub(super) struct Uses<'a> {
     pub(super) reads: Vec<Span<'a>>,
     pub(super) writes: Vec<Write<'a>>,
+    /// The leases that it may give keys to.
+    pub(super) leases: BTreeSet<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +88,10 @@ impl<'a> Check<'a> {
                     collect::check(range)?;
                     self.uses.reads.push(Span::new(&range.key, &range.range_end));
                 }
-                Request::RequestPut(request) => self.uses.writes.push(put(request)?),
+                Request::RequestPut(request) => {
+                    self.uses.writes.push(put(request)?);
+                    self.uses.leases.extend((request.lease != 0).then_some(request.lease.cast_unsigned()));
+                }
                 Request::RequestDeleteRange(d) => self.uses.writes.push(Write::Delete(span(&d.key, &d.range_end)?)),
                 Request::RequestTxn(txn) => self.txn(txn, nested_max)?,
             }

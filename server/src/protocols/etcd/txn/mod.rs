@@ -19,7 +19,7 @@ use super::Etcd;
 use super::error::Error;
 use super::keys::Span;
 use super::range::{MEDIUM_BYTES, SMALL_BYTES};
-use crate::access::{Action, Caller};
+use crate::access::{Action, Caller, Keys};
 use crate::net::ReplyBudget;
 use crate::service::{Abort, Demand, ReadAt, Source, deadline};
 use evaluate::{Budget, evaluate};
@@ -69,7 +69,10 @@ impl Etcd {
         caller.authorize_with(
             &permissions,
             Action::Write,
-            uses.writes.iter().filter_map(|write| write.span().keys()),
+            uses.writes
+                .iter()
+                .filter_map(|write| write.span().keys())
+                .chain(uses.leases.iter().copied().map(Keys::Lease)),
         )?;
         let answers = self.service().answers();
         let demand = Demand::new(Source::Client, txn.encoded_len(), deadline(None));

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Etcd;
 use super::error::Error;
-use super::guard::caller;
+use super::guard::{caller, needs_primary};
 use crate::net::{Counted, ReplyBudget};
 use crate::service::Service;
 use crate::service::watch::Page;
@@ -36,7 +36,7 @@ impl Watch for Etcd {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let needs_primary = request.metadata().get("hasleader").is_some_and(|value| value == "true");
+        let needs_primary = needs_primary(request.metadata().as_ref());
         let (queue, responses) = mpsc::channel(WAITING_MAX);
         let outbox = Outbox { queue: queue.clone(), budget: self.service().streams().clone() };
         let stream = WatchStream::new(self.clone(), caller(&request)?, outbox)?;

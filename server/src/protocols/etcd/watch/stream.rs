@@ -236,7 +236,7 @@ impl WatchStream {
             watch.check(&self.caller)?;
             watch.is_quiet = false;
             let response = WatchResponse {
-                header: self.etcd.header(part.last),
+                header: self.etcd.header(service.applied().max(part.last)),
                 watch_id: id,
                 fragment: part.is_fragment,
                 events: part.events,

@@ -143,8 +143,8 @@ impl<'a> Mirror<'a> {
         Ok(revision)
     }
 
-    /// Applies changes until the user asks to finish and the cluster has caught up. Every revision changes a key, so a watch
-    /// of all keys reaches each one.
+    /// Applies changes until the user asks to finish and the cluster has caught up. A watch of all keys reaches each revision,
+    /// with a change or with a progress message.
     async fn follow(&mut self) -> anyhow::Result<()> {
         // Start with a revision that is applied already. Some releases of etcd omit the deletes of the first revision if
         // they were compacted at exactly that one.
@@ -205,6 +205,8 @@ impl<'a> Mirror<'a> {
             if let Some((_, kv)) = changes.last() {
                 // The last revision of a fragment may continue in the next message.
                 complete = kv.mod_revision - i64::from(message.fragment);
+            } else if message.events.is_empty() && !message.created {
+                complete = complete.max(message.header.map_or(0, |header| header.revision));
             }
         }
         self.target.write().await?;

@@ -183,6 +183,8 @@ impl Source {
             range_end: ALL.into(),
             start_revision,
             fragment: true,
+            // In Mainstay, some revisions change no key.
+            progress_notify: true,
             ..WatchCreateRequest::default()
         };
         let requests = stream::iter([WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);

@@ -1,0 +1,187 @@
+//! Sends large ranges in parts, so that a node holds only a few of them in memory.
+//!
+//! `RangeStream` sends each part as a message. The answer of `Range` is one message that starts with its length. So the range is read
+//! twice from the same view: once for the length, and once to send it. Protobuf merges encoded parts that follow each other.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::http::{Extensions, HeaderMap, Request, Response};
+use bytes::Bytes;
+use futures::future::MapOk;
+use futures::{Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
+use mainstay_proto::etcd::{RangeRequest, RangeResponse, ResponseHeader};
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::server::NamedService;
+
+use super::Etcd;
+use super::collect::Collector;
+use super::error::Error;
+use super::frames::prefix;
+use super::range::Read;
+use crate::protocols::forward::Forwarded;
+
+/// Size from which a part is sent, in bytes.
+const PART_BYTES: usize = 512 << 10;
+/// Clients accept no larger message.
+const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
+/// Maximum time that a client has to take a part. The view keeps old memtables and tables meanwhile.
+const PART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// In a forwarded request: the replica can read a large range itself. In the answer: the LSN that it needs for that.
+pub(super) const READ_AT: &str = "mainstay-read-at";
+
+/// How the answer to a request gets to its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// In parts, as the client takes them.
+    Direct,
+    /// The same, at a replica that has reached the LSN which the primary has named.
+    CaughtUp,
+    /// The replica that has forwarded the request can read it.
+    ByReplica,
+    /// The answer is collected on its way.
+    Whole,
+}
+
+impl Delivery {
+    pub(super) fn of(extensions: &Extensions, headers: &HeaderMap) -> Self {
+        match extensions.get::<Forwarded>() {
+            Some(_) if headers.contains_key(READ_AT) => Self::ByReplica,
+            Some(_) => Self::Whole,
+            None => extensions.get().copied().unwrap_or(Self::Direct),
+        }
+    }
+}
+
+/// Whether the answer has the keys in ascending order, so that one part can continue after another.
+pub(super) fn has_parts(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
+}
+
+/// A range that is read in parts.
+#[derive(Clone)]
+pub(super) struct Parts {
+    pub(super) etcd: Etcd,
+    pub(super) rest: Read,
+    pub(super) header: Option<ResponseHeader>,
+    /// Number of keys in the earlier parts.
+    pub(super) counted: i64,
+}
+
+impl Parts {
+    /// Reads the next part. Only the last one has a header.
+    async fn next(&mut self) -> Result<RangeResponse, Error> {
+        let rest = self.rest.clone();
+        let read = move |etcd: &Etcd| {
+            let mut collector = Collector::new(&rest.request, usize::MAX);
+            (collector.part_bytes, collector.known_count) = (PART_BYTES, rest.known_count);
+            collector.read(etcd.service(), &rest.view)?;
+            let is_last = !collector.is_only_a_part() || rest.request.range_end.is_empty();
+            if !is_last {
+                collector.known_count = 0;
+            }
+            Ok((etcd.finish(collector), is_last))
+        };
+        let (part, is_last) = self.etcd.in_turn(&self.etcd.ranges.medium, read).await?;
+        self.counted += part.count;
+        let Read { request, view, known_count } = &mut self.rest;
+        let Some(last) = part.kvs.last().filter(|_| !is_last) else {
+            self.etcd.ranges.keep_count(view.lsn(), request, &part);
+            return Ok(RangeResponse { header: self.header, count: self.counted, ..part });
+        };
+        request.key = [&last.key[..], &[0]].concat().into();
+        if request.limit > 0 {
+            request.limit -= part.kvs.len() as i64;
+        }
+        *known_count = known_count.saturating_sub(part.count as usize);
+        Ok(RangeResponse { count: 0, ..part })
+    }
+
+    /// Returns the parts. The stream ends with an error if the last one is missing.
+    pub(super) fn into_stream(mut self) -> impl Stream<Item = Result<RangeResponse, Status>> {
+        let (parts, taken) = mpsc::channel(2);
+        let last = parts.clone().try_reserve_owned();
+        tokio::spawn(async move {
+            let failed = loop {
+                let Ok(Ok(place)) = tokio::time::timeout(PART_TIMEOUT, parts.reserve()).await else {
+                    break Status::unavailable("mainstay: the client has stopped reading the range");
+                };
+                match self.next().await {
+                    Ok(part) if part.header.is_some() => return place.send(Ok(part)),
+                    Ok(part) => place.send(Ok(part)),
+                    Err(error) => break error.into(),
+                }
+            };
+            let _ = last.map(|last| last.send(Err(failed)));
+        });
+        ReceiverStream::new(taken)
+    }
+
+    /// Returns the answer to a `Range` call, or `None` if no client would accept it.
+    pub(super) async fn measure(self) -> Result<Option<Large>, Error> {
+        let (mut first, mut bytes) = (self.clone(), 0);
+        while bytes <= MESSAGE_BYTES_MAX {
+            let part = first.next().await?;
+            bytes += part.encoded_len();
+            if part.header.is_some() && bytes <= MESSAGE_BYTES_MAX {
+                return Ok(Some(Large { parts: self, bytes }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// In the extensions of a response: the message that replaces its body.
+#[derive(Clone)]
+pub(super) struct Large {
+    parts: Parts,
+    bytes: usize,
+}
+
+impl Large {
+    fn into_body(self) -> Body {
+        let parts = self.parts.into_stream().map_ok(|part| Bytes::from(part.encode_to_vec()));
+        let data = stream::iter([Ok(Bytes::copy_from_slice(&prefix(self.bytes)))]).chain(parts).map_ok(Frame::data);
+        let mut trailers = HeaderMap::new();
+        let end = Status::ok("").add_header(&mut trailers).map(|()| Frame::trailers(trailers));
+        // An error in the middle of a message can only reset the stream.
+        Body::new(StreamBody::new(data.chain(stream::iter([end]))))
+    }
+}
+
+/// A gRPC service whose responses can be [`Large`].
+#[derive(Clone, Debug)]
+pub(super) struct InParts<S>(pub(super) S);
+
+impl<S: NamedService> NamedService for InParts<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>> Service<Request<Body>> for InParts<S> {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = MapOk<S::Future, fn(Response<Body>) -> Response<Body>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        self.0.call(request).map_ok(|mut response| {
+            if let Some(large) = response.extensions_mut().remove::<Large>() {
+                *response.body_mut() = large.into_body();
+            }
+            response
+        })
+    }
+}
