@@ -38,6 +38,7 @@ pub struct Builder {
     tls: Option<Tls>,
     token: Option<String>,
     fallback: FallbackSettings,
+    sends_plain_token: bool,
 }
 
 /// The settings of a [`Builder`] for its second cluster.
@@ -139,10 +140,18 @@ impl Builder {
         self
     }
 
-    /// Identifies this client by a token. It needs TLS, because a token is a secret.
+    /// Identifies this client by a token. It needs TLS, because a token is a secret, unless you call
+    /// [`Builder::token_without_tls`].
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
+        self
+    }
+
+    /// Allows a token without TLS, for a cluster with users on a network that you trust.
+    #[must_use]
+    pub const fn token_without_tls(mut self) -> Self {
+        self.sends_plain_token = true;
         self
     }
 
@@ -175,7 +184,7 @@ impl Builder {
             ));
         }
         let Self { endpoints, timeout, retry, breaker, limits, tls, token, .. } = self;
-        if token.is_some() && tls.is_none() {
+        if token.is_some() && tls.is_none() && !self.sends_plain_token {
             let text = "a token needs TLS, because others could read it on an unencrypted connection";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
         }
@@ -250,6 +259,7 @@ impl Client {
             tls: None,
             token: None,
             fallback: FallbackSettings::default(),
+            sends_plain_token: false,
         }
     }
 

@@ -66,6 +66,19 @@ impl Client {
         Ok(self.at_primary(Kind::Change, call).await?.into_inner())
     }
 
+    /// Gives a user a password for HTTP and the etcd API, instead of an earlier one. It is listed and revoked as the token
+    /// `USER:password`.
+    ///
+    /// # Errors
+    /// `BAD_REQUEST` if there is no such user, or if the password is empty or too long.
+    pub async fn set_password(&self, user: &str, password: &str) -> Result<()> {
+        let call = |a: Attempt| {
+            let request = v1::SetPasswordRequest { user: user.to_owned(), password: password.to_owned() };
+            async move { a.users().set_password(a.request(request)).await }
+        };
+        self.at_primary(Kind::Change, call).await.map(drop)
+    }
+
     /// Revokes the token with this ID, or all tokens of the user with this name. Returns the IDs of the revoked tokens.
     ///
     /// # Errors

@@ -20,6 +20,10 @@ enum Identity {
     Certificate(Certificate),
     /// The hash of a token.
     Token([u8; 32]),
+    /// The token of `access.admin_token_file`.
+    Admin,
+    /// Not at all, and such callers have this role.
+    Anonymous(Role),
     Unknown,
 }
 
@@ -46,7 +50,7 @@ struct Notes {
 }
 
 /// Returns the hash under which a token is stored. A token is random and has 256 bits, so that nobody can try all of them,
-/// and a fast hash is enough. Passwords would need a slow one.
+/// and a fast hash is enough. A password first goes through a slow one.
 pub(crate) fn hash(token: &[u8]) -> [u8; 32] {
     *blake3::hash(token.trim_ascii()).as_bytes()
 }
@@ -54,12 +58,15 @@ pub(crate) fn hash(token: &[u8]) -> [u8; 32] {
 impl Caller {
     pub(super) fn new(gate: &Gate, login: Login, connection: Option<&Connection>, route: &'static str) -> Self {
         let identity = match (login, connection.and_then(|c| c.certificate.clone())) {
-            _ if !gate.0.uses_tls => Identity::Trusted,
+            _ if !gate.0.checks_users => Identity::Trusted,
             // The token wins, so that several programs can share a certificate.
-            (Login::Token(token), _) => Identity::Token(hash(&token)),
+            (Login::Token(token), _) => match hash(&token) {
+                hash if Some(hash) == gate.0.admin_token => Identity::Admin,
+                hash => Identity::Token(hash),
+            },
             (Login::Malformed, _) => Identity::Unknown,
             (Login::None, Some(certificate)) => Identity::Certificate(certificate),
-            (Login::None, None) => Identity::Unknown,
+            (Login::None, None) => gate.0.anonymous_role.map_or(Identity::Unknown, Identity::Anonymous),
         };
         Self { gate: gate.clone(), identity, remote: connection.map(|c| c.remote), route, notes: Arc::default() }
     }
@@ -126,7 +133,8 @@ impl Caller {
         }
         let accounts = &self.gate.0.accounts;
         let name = match &self.identity {
-            Identity::Trusted => return Ok(Permissions::ALL),
+            Identity::Trusted | Identity::Admin => return Ok(Permissions::ALL),
+            Identity::Anonymous(role) => return Ok(Permissions { role: *role, ..Permissions::ALL }),
             // A node has all data, so limiting it here would protect nothing.
             Identity::Certificate(c) if c.kind != Kind::Client => return Ok(Permissions::ALL),
             // A witness does not know the users, so this one may be deleted. Show only the state of this node. The JSON of
@@ -141,11 +149,14 @@ impl Caller {
             Identity::Certificate(c) => c.name.clone(),
             Identity::Token(hash) => match accounts.token(hash)? {
                 Some(token) => token.user,
-                None => return Err(unauthenticated("the token does not exist or was revoked")),
+                None => {
+                    return Err(unauthenticated("the token does not exist or was revoked, or the password is wrong"));
+                }
             },
             Identity::Unknown => return Err(unauthenticated("the request needs a client certificate or a token")),
         };
-        let permissions = accounts.permissions(&name)?;
+        let default = self.gate.0.certificate_role.filter(|_| matches!(self.identity, Identity::Certificate(_)));
+        let permissions = accounts.permissions(&name, default)?;
         self.notes.user.get_or_init(|| (Who::User(name), permissions.quota));
         Ok(permissions)
     }
@@ -173,13 +184,14 @@ impl Caller {
         })
     }
 
-    /// Checks that the caller has a valid token of this user. Records a refusal in the audit log.
+    /// Checks that the caller has a valid token of this user, or that of the administrator. Records a refusal in the audit log.
     ///
     /// # Errors
     /// The same as [`Self::permissions`].
     pub fn check_token_of(&self, user: &str) -> Result<(), Failure> {
         self.permissions()?;
         match &self.identity {
+            Identity::Admin => Ok(()),
             Identity::Token(hash) if self.gate.0.accounts.token(hash)?.is_some_and(|t| t.user == user) => Ok(()),
             _ => Err(self.refused(unauthenticated("the token belongs to another user"))),
         }
@@ -196,7 +208,9 @@ impl Caller {
         match &self.identity {
             Identity::Certificate(c) => Some(c.name.clone()),
             Identity::Token(hash) => self.gate.0.accounts.token(hash).ok()?.map(|t| t.id),
-            Identity::Trusted | Identity::Unknown => None,
+            // No user has a name with a colon.
+            Identity::Admin => Some(":admin".to_owned()),
+            Identity::Trusted | Identity::Anonymous(_) | Identity::Unknown => None,
         }
     }
 

@@ -7,21 +7,22 @@
 //!
 //! A connection or stream with many requests gets a [`PipelinePass`] instead, which does steps 2 and 3 for each of them.
 //!
-//! A node without TLS trusts every caller, because it listens only on its own machine or was started with `--insecure`.
+//! A node without `access.users` trusts every caller.
 
 mod audit;
 mod caller;
 mod lease;
 mod meter;
 mod pass;
+mod password;
 mod quota;
 mod rules;
 mod users;
 
-use std::path::Path;
 use std::sync::Arc;
 
-use crate::net::Connection;
+use crate::config::Config;
+use crate::net::{AdminToken, Connection};
 use crate::service::Failure;
 use audit::Audit;
 pub use caller::Caller;
@@ -39,7 +40,13 @@ pub struct Gate(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     accounts: Accounts,
-    uses_tls: bool,
+    checks_users: bool,
+    /// The hash of the token that allows everything.
+    admin_token: Option<[u8; 32]>,
+    /// The role of a certificate without a user, and that of a caller who sends nothing.
+    certificate_role: Option<Role>,
+    anonymous_role: Option<Role>,
+    logins: password::Logins,
     audit: Audit,
     meters: Meters,
 }
@@ -56,11 +63,30 @@ pub enum Login {
 }
 
 impl Gate {
-    /// Creates the gate of a node. The audit log is in the directory `data`.
+    /// Creates the gate of a node.
     #[must_use]
-    pub fn new(accounts: Accounts, uses_tls: bool, data: &Path, env: mainstay_engine::Env) -> Self {
-        let meters = Meters::new(accounts.callers());
-        Self(Arc::new(Inner { accounts, uses_tls, audit: Audit::new(env, data), meters }))
+    pub fn new(
+        accounts: Accounts,
+        config: &Config,
+        admin_token: Option<&AdminToken>,
+        env: mainstay_engine::Env,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            checks_users: config.checks_users(),
+            admin_token: admin_token.map(|token| hash(token.as_bytes())),
+            certificate_role: config.certificate_role.as_deref().and_then(Role::parse),
+            anonymous_role: config.anonymous_role.as_deref().and_then(Role::parse),
+            logins: password::Logins::default(),
+            audit: Audit::new(env, &config.data),
+            meters: Meters::new(accounts.callers()),
+            accounts,
+        }))
+    }
+
+    /// Whether callers must identify themselves.
+    #[must_use]
+    pub fn checks_users(&self) -> bool {
+        self.0.checks_users
     }
 
     /// Returns the sender of a request, who may be unknown. `route` names the request for the audit log, and must not contain

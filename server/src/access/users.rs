@@ -19,6 +19,7 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::password::{self, Salt};
 use super::{Permissions, Role, hash};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, ReadAt, Service, Write};
@@ -27,8 +28,10 @@ use crate::service::{Class, Code, Failure, ReadAt, Service, Write};
 const USER: u8 = SystemKey::User as u8;
 /// First byte of the key of a token. The hash of the token follows.
 const TOKEN: u8 = SystemKey::Token as u8;
+/// First byte of the key of the salt of a password. The name of the user follows.
+const SALT: u8 = SystemKey::Salt as u8;
 /// Every token starts with this text, so that scanners for leaked secrets can find it.
-const TOKEN_PREFIX: &str = "mainstay_";
+pub(super) const TOKEN_PREFIX: &str = "mainstay_";
 
 /// Maximum number of users, of tokens of a user, and of prefixes of a user. All users must fit into a message.
 const USERS_MAX: usize = 1000;
@@ -36,6 +39,7 @@ const TOKENS_MAX: usize = 10;
 const PREFIXES_MAX: usize = 16;
 const PREFIX_BYTES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
+const PASSWORD_BYTES_MAX: usize = 1024;
 /// The first format of the cluster in which all nodes know quotas.
 const QUOTA_FORMAT: u32 = 2;
 /// Maximum time to wait for that format.
@@ -141,12 +145,21 @@ impl Accounts {
         found.map(|envelope| decode(&envelope)).transpose()
     }
 
-    /// Returns what a user may do, as far as this node knows.
+    /// Returns the salt of a user's password, as far as this node knows.
+    pub(super) fn salt(&self, user: &str) -> Result<Option<Salt>, Failure> {
+        let found = self.service.system_value(&key(SALT, user.as_bytes()))?;
+        Ok(found.and_then(|envelope| Value::decode(&envelope).ok()?.data.try_into().ok()))
+    }
+
+    /// Returns what a user may do, as far as this node knows. A name without a user has the role `default`.
     ///
     /// # Errors
     /// `Unauthenticated` if there is no such user, or the user is suspended. This node has no data, or reading failed.
-    pub fn permissions(&self, name: &str) -> Result<Permissions, Failure> {
+    pub fn permissions(&self, name: &str, default: Option<Role>) -> Result<Permissions, Failure> {
         let found = self.service.system_value(&key(USER, name.as_bytes()))?;
+        if let Some(role) = default.filter(|_| found.is_none()) {
+            return Ok(Permissions { role, ..Permissions::ALL });
+        }
         let denied = |text: String| Failure::new(Code::Unauthenticated, Class::NeverRetry, text);
         let user: User = decode(&found.ok_or_else(|| denied(format!("there is no user {name:?}")))?)?;
         if user.timeline != self.service.timeline()?.0 {
@@ -272,6 +285,33 @@ impl Accounts {
         Ok((id, token))
     }
 
+    /// Gives a user a password, instead of an earlier one. It is stored as the token `USER:password`.
+    ///
+    /// # Errors
+    /// There is no such user, the password is empty or too long, or the errors of a write.
+    pub async fn set_password(&self, user: &str, password: &str) -> Result<(), Failure> {
+        if password.is_empty() || password.len() > PASSWORD_BYTES_MAX || password.trim().starts_with(TOKEN_PREFIX) {
+            let text =
+                format!("a password must have 1 to {PASSWORD_BYTES_MAX} bytes, and must not start with {TOKEN_PREFIX}");
+            return Err(Failure::bad(text));
+        }
+        let mut salt = Salt::default();
+        salt.copy_from_slice(&hash(secret()?.as_bytes())[..size_of::<Salt>()]);
+        let hash = hash(password::derive(password.into(), salt).await?.as_bytes());
+        let token = Token { id: format!("{user}:password"), user: user.to_owned(), created_us: self.service.now().0 };
+        self.change_users(|all, batch| {
+            if !all.users.contains_key(user) {
+                return Err(no_user(user));
+            }
+            for (old, _) in all.tokens_of(user).filter(|(_, old)| old.id == token.id) {
+                delete(batch, &key(TOKEN, old))?;
+            }
+            batch.put_with(Keyspace::SYSTEM, &key(SALT, user.as_bytes()), &Value::plain(&salt)).map_err(Error::from)?;
+            put(batch, &key(TOKEN, &hash), &token)
+        })
+        .await
+    }
+
     /// Revokes the token with this ID, or all tokens of the user with this name. Returns the IDs of the revoked tokens.
     ///
     /// # Errors
@@ -303,6 +343,7 @@ impl Accounts {
             for (hash, _) in all.tokens_of(name) {
                 delete(batch, &key(TOKEN, hash))?;
             }
+            delete(batch, &key(SALT, name.as_bytes()))?;
             delete(batch, &key(USER, name.as_bytes()))
         })
         .await

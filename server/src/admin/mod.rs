@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::events;
 use crate::links::Links;
 use crate::metrics::StorageFacts;
-use crate::net::{AddressBook, Addresses, Tls};
+use crate::net::{AddressBook, Addresses, AdminToken, Channels, Tls};
 use crate::service::{Class, Code, Failure, Service};
 pub use cluster::{Cluster, Forced};
 pub use losses::Losses;
@@ -67,6 +67,8 @@ pub struct Node {
     pub addresses: Arc<AddressBook>,
     /// The node's certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
+    /// The token of `access.admin_token_file`.
+    pub admin_token: Option<AdminToken>,
 }
 
 /// A condition for a node to be ready, and what is wrong with it, if anything.
@@ -82,6 +84,7 @@ impl Node {
         archive: Archive,
         addresses: Addresses,
         tls: Option<Arc<Tls>>,
+        admin_token: Option<AdminToken>,
     ) -> Self {
         Self {
             links: Arc::new(Links::new(service.clone(), Arc::clone(&driver))),
@@ -96,8 +99,15 @@ impl Node {
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
             tls,
+            admin_token,
             driver,
         }
+    }
+
+    /// Returns new connections to the other nodes' ports for clients.
+    #[must_use]
+    pub fn channels(&self) -> Channels {
+        Channels::to_client_ports(self.tls.clone(), self.admin_token.clone())
     }
 
     /// Returns the status of this node.

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
-use crate::net::{Channels, Tls};
+use crate::net::Channels;
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 use audit::Audits;
 pub use audit::Checked;
@@ -170,7 +170,7 @@ impl Archive {
     ///
     /// # Errors
     /// The repository's URL is invalid, or its key file cannot be read.
-    pub fn new(config: &Config, tls: Option<Arc<Tls>>) -> anyhow::Result<Self> {
+    pub fn new(config: &Config, others: Channels) -> anyhow::Result<Self> {
         let own = Own::new(config)?;
         // An upload in parts takes about as long for any size, so the size decides how much the archive carries.
         let object_bytes_max = (config.archive_object_bytes * 8).min(config.memory_limit / 8);
@@ -206,7 +206,7 @@ impl Archive {
             backup_fails: AtomicBool::new(false),
             speed: Mutex::default(),
             oldest: Mutex::default(),
-            others: Channels::new(tls),
+            others,
             may_archive: watch::Sender::default(),
             standing: watch::Sender::default(),
             takes_over: config.take_over,

@@ -77,11 +77,17 @@ fn client_with(global: &Global, timeout: Duration) -> anyhow::Result<Client> {
         return Err(usage("no endpoint given; use --endpoints HOST:PORT or set MAINSTAY_ENDPOINTS"));
     }
     let mut builder = Client::builder().endpoints(endpoints).timeout(timeout);
-    if let Some(tls) = global.tls.client()? {
-        builder = builder.tls(tls);
-    }
+    let tls = global.tls.client()?;
     if let Some(token) = token(global.token_file.as_deref())? {
-        builder = builder.token(token);
+        if tls.is_none() && !global.token_without_tls {
+            return Err(usage(
+                "a token needs TLS, because others could read it; pass --tls-ca, or --token-without-tls on a network that you trust",
+            ));
+        }
+        builder = builder.token(token).token_without_tls();
+    }
+    if let Some(tls) = tls {
+        builder = builder.tls(tls);
     }
     builder.connect().context("cannot create a client")
 }

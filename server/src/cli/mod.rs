@@ -105,6 +105,10 @@ pub struct Global {
     /// File with the token of a user, if there is no certificate; or set MAINSTAY_TOKEN to the token
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options", hide_short_help = true)]
     pub token_file: Option<PathBuf>,
+    /// Allow the token without TLS, on a network that you trust
+    #[arg(long, global = true, env = "MAINSTAY_TOKEN_WITHOUT_TLS", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(help_heading = "Global options", hide_short_help = true)]
+    pub token_without_tls: bool,
 }
 
 /// The subcommands.

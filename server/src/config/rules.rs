@@ -22,6 +22,7 @@ pub(super) fn check_dependencies(layers: &Layers) -> Result<(), ConfigError> {
 /// Rejects values that are valid alone, but not together.
 pub(super) fn check_values(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
     ports(config, layers)?;
+    access(config, layers)?;
     membership(config, layers)?;
     standby(config, layers)?;
     loss_bound(config, layers)?;
@@ -54,6 +55,23 @@ pub fn loopback_only(address: SocketAddr, allowed: bool) -> Result<(), String> {
     Err("other machines can reach this address, so it needs TLS: create certificates with `mainstay cert` and pass \
          --tls-cert, or pass --insecure on a network that you trust"
         .to_owned())
+}
+
+fn access(config: &Config, layers: &Layers) -> Result<(), ConfigError> {
+    if config.checks_users() && config.tls.is_none() && config.admin_token_file.is_none() {
+        let what = "without TLS, administrators and the other nodes need a token; set access.admin_token_file";
+        return Err(layers.invalid("access.users", what));
+    }
+    if config.certificate_role.is_some() && config.tls.is_none() {
+        return Err(layers.invalid("access.certificate_role", "certificates need TLS; set tls.cert"));
+    }
+    let role = ["access.certificate_role", "access.anonymous_role"].into_iter().find(|key| layers.is_set(key));
+    match role.filter(|_| !config.checks_users()) {
+        Some(key) => {
+            Err(layers.invalid(key, "without the check of users, everybody may do everything; set access.users=true"))
+        }
+        None => Ok(()),
+    }
 }
 
 fn membership(config: &Config, layers: &Layers) -> Result<(), ConfigError> {

@@ -139,6 +139,7 @@ mod tests {
                     "events",
                     "link",
                     "listen",
+                    "access",
                     "tls"
                 ]
                 .contains(&k.section()),

@@ -120,12 +120,21 @@ settings! {
     /// allow listening beyond loopback without TLS or authentication
     "listen.insecure" = "false", switch("insecure") => config.insecure: bool = plain();
 
-    /// certificate of this node (PEM); turns on TLS for all ports and the check of users
+    /// certificate of this node (PEM); turns on TLS for all ports
     "tls.cert" => tls.cert;
     /// private key of the certificate; default: the same path with the ending .key
     "tls.key" => tls.key;
     /// certificate of the CA; default: ca.crt in the directory of the certificate
     "tls.ca" => tls.ca;
+
+    /// check the users of all requests; default: true with TLS, and false without
+    "access.users" => config.users: Option<bool> = optional(plain());
+    /// file with a token that allows everything, the same on all nodes; needed for users without TLS
+    "access.admin_token_file" => config.admin_token_file: Option<PathBuf> = optional(path());
+    /// role of a certificate of the CA whose name is no user; by default, it is refused
+    "access.certificate_role" => config.certificate_role: Option<String> = optional(role());
+    /// role of a caller without a certificate, token or password; by default, it is refused
+    "access.anonymous_role" => config.anonymous_role: Option<String> = optional(role());
 
     /// commit mode of a new cluster: sync, quorum, semi-sync:K or async; default quorum, sync for two data nodes with a witness
     "replication.mode", flag("mode", "MODE") => config.mode: Option<Mode> = optional(plain());
@@ -208,6 +217,14 @@ settings! {
     "storage.scrub_interval_s" = "86400" => config.scrub_interval_s: u64 = number(1..=YEAR_S);
     /// how long old versions stay readable, in seconds
     "storage.history_window_s" = "600" => config.history_window_s: u64 = number(0..=YEAR_S);
+}
+
+impl Config {
+    /// Whether requests must come from a user or an administrator.
+    #[must_use]
+    pub fn checks_users(&self) -> bool {
+        self.users.unwrap_or(self.tls.is_some())
+    }
 }
 
 fn tls_files(layers: &Layers) -> Option<TlsFiles> {

@@ -69,6 +69,14 @@ pub(super) fn plain<T: FromStr<Err: Display> + Display + 'static>() -> Syntax<T>
     parsed_by(from_str)
 }
 
+/// A role that callers without a user can have.
+pub(super) fn role() -> Syntax<String> {
+    parsed_by(|text| match text {
+        "admin" | "read-write" | "read-only" | "backup" | "monitor" => Ok(text.to_owned()),
+        _ => Err("expected admin, read-write, read-only, backup or monitor".to_owned()),
+    })
+}
+
 /// A value that is never printed.
 pub(super) fn secret<T: FromStr<Err: Display> + 'static>() -> Syntax<T> {
     Syntax::new(from_str, |_| HIDDEN.to_owned())

@@ -9,7 +9,6 @@ use mainstay_proto::v1::{ArchiveStatus, DiagnoseRequest, DiagnoseResponse, Membe
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::backups::{Backups, Listing};
 use crate::admin::Node;
@@ -17,7 +16,7 @@ use crate::format::size::millis;
 use crate::format::time::now_us;
 use crate::metrics::callers::{Used, used};
 use crate::metrics::read::{Histogram, durations, sample};
-use crate::net::Channels;
+use crate::net::{Channels, Identified};
 use crate::overview::{self, Loss, Overview};
 use crate::service::{Class, Code, Failure};
 
@@ -120,7 +119,7 @@ struct Requests {
 
 impl Cluster {
     pub(super) fn new(node: Node) -> Self {
-        let others = Channels::new(node.tls.clone());
+        let others = node.channels();
         Self { node, others, view: Cached::default(), backups: Listing::default() }
     }
 
@@ -195,7 +194,7 @@ impl Cluster {
     ///
     /// # Errors
     /// No primary is known.
-    pub(super) fn primary(&self) -> Result<AdminClient<Channel>, Failure> {
+    pub(super) fn primary(&self) -> Result<AdminClient<Identified>, Failure> {
         let primary = self.node.service.role().borrow().primary_client_addr.clone();
         let addr = primary.ok_or_else(|| {
             Failure::new(Code::NotReady, Class::NotExecuted, "the cluster has no primary now; try again later")

@@ -109,7 +109,7 @@ pub(crate) struct Trend {
 
 impl Trend {
     pub(crate) fn new(node: Node) -> Arc<Self> {
-        let others = Channels::new(node.tls.clone());
+        let others = node.channels();
         Arc::new(Self { node, others, samples: Mutex::default(), identity: Mutex::default() })
     }
 

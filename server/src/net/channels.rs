@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use mainstay_proto::v1::admin_client::AdminClient;
@@ -10,7 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
-use super::Tls;
+use super::{AdminToken, Tls};
 
 /// Maximum number of open channels. A cluster has fewer members.
 const CHANNELS_MAX: usize = 64;
@@ -19,6 +20,7 @@ const CHANNELS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Channels {
     tls: Option<Arc<Tls>>,
+    token: Option<AdminToken>,
     open: Mutex<Open>,
     stream_window: u32,
     connection_window: u32,
@@ -29,6 +31,25 @@ struct Open {
     by_addr: BTreeMap<String, Channel>,
     /// Version of the certificate that they use.
     certificate: u64,
+}
+
+/// A connection that adds the node's token to each request, if it needs one.
+#[derive(Clone, Debug)]
+pub struct Identified(Channel, Option<AdminToken>);
+
+impl Service<hyper::Request<Body>> for Identified {
+    type Response = hyper::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = tonic::transport::channel::ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: hyper::Request<Body>) -> Self::Future {
+        request.headers_mut().extend(self.1.as_ref().map(|token| (hyper::header::AUTHORIZATION, token.header())));
+        self.0.call(request)
+    }
 }
 
 /// A malformed address.
@@ -43,7 +64,17 @@ impl Channels {
     /// Creates a set without connections.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
-        Self { tls, open: Mutex::default(), stream_window: 4 << 20, connection_window: 16 << 20 }
+        Self { tls, token: None, open: Mutex::default(), stream_window: 4 << 20, connection_window: 16 << 20 }
+    }
+
+    /// Creates a set for the ports for clients. There, a node without a certificate identifies itself with `token`.
+    #[must_use]
+    pub fn to_client_ports(tls: Option<Arc<Tls>>, token: Option<AdminToken>) -> Self {
+        Self { token: token.filter(|_| tls.is_none()), ..Self::new(tls) }
+    }
+
+    fn identified(&self, addr: &str) -> Result<Identified, AddressError> {
+        Ok(Identified(self.get(addr)?, self.token.clone()))
     }
 
     /// Sets how many bytes can arrive before they are read: for each response, and for each connection.
@@ -57,7 +88,7 @@ impl Channels {
     /// # Errors
     /// There is no response. The request may have arrived.
     pub async fn send(&self, addr: &str, request: hyper::Request<Body>) -> anyhow::Result<hyper::Response<Body>> {
-        let mut channel = self.get(addr)?;
+        let mut channel = self.identified(addr)?;
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
         Ok(channel.call(request).await?)
     }
@@ -66,8 +97,8 @@ impl Channels {
     ///
     /// # Errors
     /// The address is malformed.
-    pub fn admin(&self, addr: &str) -> Result<AdminClient<Channel>, AddressError> {
-        Ok(AdminClient::new(self.get(addr)?))
+    pub fn admin(&self, addr: &str) -> Result<AdminClient<Identified>, AddressError> {
+        Ok(AdminClient::new(self.identified(addr)?))
     }
 
     /// Returns a future that is ready when the node has a new certificate or other CAs.

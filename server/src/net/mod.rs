@@ -3,6 +3,7 @@
 //! Every port uses a [`Listener`]. It adds a [`Connection`] to the extensions of each request.
 
 mod addresses;
+mod admin_token;
 mod arrivals;
 pub(crate) mod authority;
 mod certificate;
@@ -22,9 +23,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use addresses::{AddressBook, Addresses};
+pub use admin_token::AdminToken;
 pub use arrivals::{Arrival, Arrivals};
 pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
-pub use channels::{AddressError, Channels};
+pub use channels::{AddressError, Channels, Identified};
 pub use limit::{Call, Places, calls_max, connections_max};
 pub use listener::Listener;
 pub use reply_budget::{Counted, ReplyBudget};

@@ -44,7 +44,7 @@ use crate::archive::{ANSWER_TIMEOUT, Archive, Standby};
 use crate::config::Config;
 use crate::directory;
 use crate::events;
-use crate::net::Tls;
+use crate::net::{AdminToken, Channels, Tls};
 use crate::peers::GrpcTransport;
 use crate::protocols::links::follow_links;
 use crate::service::Service;
@@ -159,7 +159,8 @@ impl Drop for PeersRuntime {
 async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> anyhow::Result<ExitReason> {
     let env = Env::real();
     let tls = config.tls.as_ref().map(Tls::load).transpose()?;
-    let archive = Archive::new(config, tls.clone())?;
+    let token = config.admin_token_file.as_deref().map(AdminToken::read).transpose()?;
+    let archive = Archive::new(config, Channels::to_client_ports(tls.clone(), token.clone()))?;
     let http = if Standby::needs_seed(config, &env)? { HttpPort::bind(config).await? } else { None };
     let step = watch::Sender::new("starting".to_owned());
     let opening = archive.open_standby(config, &env, &step);
@@ -197,8 +198,8 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     let end = CancellationToken::new();
     let ending = end.clone().drop_guard();
     let mut driving = peers_runtime.handle.spawn(Arc::clone(&driver).run(end.clone()));
-    let node =
-        Node::new(config, Arc::clone(&driver), service, archive.clone(), listeners.addresses(config), tls.clone());
+    let urls = listeners.addresses(config);
+    let node = Node::new(config, Arc::clone(&driver), service, archive.clone(), urls, tls.clone(), token);
     let ready_line = ReadyLine { config, ports: listeners.describe() };
     let servers = Servers::new(config, node.clone(), Arc::clone(&driver), end.clone());
     let ports = servers.serve(listeners, &peers_runtime.handle)?;

@@ -84,7 +84,7 @@ impl Servers {
     pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
         let service = &node.service;
         let accounts = Accounts::new(service.clone());
-        let gate = Gate::new(accounts.clone(), config.tls.is_some(), &config.data, Env::real());
+        let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), Env::real());
         let calls = calls_max(config.memory_limit);
         let limits = Limits::new(service.arrivals(), calls, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));

@@ -114,17 +114,24 @@ pub async fn check(State(gate): State<Gate>, mut request: Request, next: Next) -
         return Status::unimplemented("this release does not know the call").into_http();
     }
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
-    let (login, route) = (login(&request), route(request.uri().path()));
+    let route = route(request.uri().path());
+    let credentials = request.headers().get(AUTHORIZATION).map(credentials);
     let connection = request.extensions().get::<Connection>();
     let Some(action) = action(request.method(), request.uri().path()) else {
         // The port for clients has stricter limits for callers that it does not know.
+        let login = credentials.map_or(Login::None, |c| c.map_or(Login::Malformed, |(_, token)| Login::Token(token)));
         let caller = gate.authenticate(login, connection, route);
         if is_grpc && caller.find_permissions().is_ok() {
             request.extensions_mut().insert(caller);
         }
         return next.run(request).await;
     };
-    let caller = match gate.enter(login, connection, route, action) {
+    let login = match credentials {
+        Some(Some((user, password))) => Box::pin(gate.log_in(&user, &password, connection)).await.map(Login::Token),
+        Some(None) => Ok(Login::Malformed),
+        None => Ok(Login::None),
+    };
+    let caller = match login.and_then(|login| gate.enter(login, connection, route, action)) {
         Ok(caller) => caller,
         Err(failure) if is_grpc => return status(failure).into_http(),
         // The console has its own form for a token.
@@ -150,13 +157,9 @@ pub async fn refuse_grpc(request: Request, next: Next) -> Response {
 /// Returns the response to a refused HTTP request.
 fn refuse(failure: &Failure) -> Response {
     // A browser then asks for a name and a password.
-    let how = "Basic realm=\"Mainstay: leave the name empty and use a token as the password\"";
+    let how = "Basic realm=\"Mainstay: use a name and its password, or a token as the password\"";
     let challenge = (failure.code == Code::Unauthenticated).then_some([(WWW_AUTHENTICATE, how)]);
     (challenge, failure.clone()).into_response()
-}
-
-fn login(request: &Request) -> Login {
-    request.headers().get(AUTHORIZATION).map_or(Login::None, |v| token(v).map_or(Login::Malformed, Login::Token))
 }
 
 /// Returns the caller of a request.
@@ -167,15 +170,15 @@ pub fn caller(extensions: &Extensions) -> Result<Caller, Failure> {
     extensions.get::<Caller>().cloned().ok_or_else(|| unauthenticated("the node has not checked this request"))
 }
 
-/// Returns the token in the header `authorization`: as a bearer token or, from a browser, as a password.
-fn token(value: &HeaderValue) -> Option<Vec<u8>> {
+/// Returns the name and the password in the header `authorization`. A bearer token is a password without a name.
+fn credentials(value: &HeaderValue) -> Option<(String, Vec<u8>)> {
     let value = value.to_str().ok()?;
     if let Some(token) = value.strip_prefix("Bearer ") {
-        return Some(token.as_bytes().to_vec());
+        return Some((String::new(), token.as_bytes().to_vec()));
     }
     let login = unbase64(value.strip_prefix("Basic ")?.trim())?;
     let colon = login.iter().position(|byte| *byte == b':')?;
-    login.get(colon + 1..).map(<[u8]>::to_vec)
+    Some((String::from_utf8_lossy(&login[..colon]).into_owned(), login[colon + 1..].to_vec()))
 }
 
 /// Returns the result of an action for the audit log.
@@ -194,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_token_is_a_bearer_token_or_a_password() {
-        let found = |text: &'static str| token(&HeaderValue::from_static(text));
+        let found = |text: &'static str| credentials(&HeaderValue::from_static(text)).map(|(_, token)| token);
         assert_eq!(found("Bearer secret"), Some(b"secret".to_vec()));
         assert_eq!(found("Basic OnNlY3JldA=="), Some(b"secret".to_vec()));
         assert_eq!(found("Basic YW55OnNlY3JldA=="), Some(b"secret".to_vec()));

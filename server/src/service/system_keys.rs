@@ -43,4 +43,6 @@ pub enum SystemKey {
     User = b'u',
     /// The result of the last test restore.
     TestRestore = b'v',
+    /// The salt of a user's password.
+    Salt = b'w',
 }

@@ -1,13 +1,15 @@
 //! `mainstay user`: the users of a cluster and their tokens.
 
-use std::io::Write;
+use std::io::{IsTerminal, Read, Write};
 
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use mainstay_client::{ListUsersResponse, Quota};
 use serde::Serialize;
 
 use super::quota::{self, QuotaArgs};
 use crate::access::Role;
+use crate::cli::failure::usage;
 use crate::cli::output::{self, Format, confirm, eprint};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
@@ -23,7 +25,7 @@ Examples:
   mainstay user list
   mainstay user revoke billing:1f0c6b2a
 
-Only nodes with TLS authenticate users. Other nodes trust every caller.")]
+Nodes authenticate users if they have TLS, or the setting access.users. Other nodes trust every caller.")]
 pub enum UserCommand {
     /// Create a user, or change one
     Create(CreateArgs),
@@ -37,6 +39,8 @@ Examples:
     List,
     /// Create a token and print it; the older ones stay valid until you revoke them
     Token(TokenArgs),
+    /// Give a user a password, which is read from stdin
+    Password(PasswordArgs),
     /// Revoke a token, or all tokens of a user
     Revoke(RevokeArgs),
     /// Delete a user and all their tokens
@@ -79,6 +83,19 @@ pub struct TokenArgs {
     name: String,
 }
 
+/// Give a user a password, which is read from stdin
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay user password billing < billing.password
+  mainstay user revoke billing:password
+
+Clients of etcd and of HTTP can log in with it. It replaces an earlier password, and ends the logins with that.")]
+pub struct PasswordArgs {
+    /// Name of the user
+    name: String,
+}
+
 /// Revoke a token, or all tokens of a user
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -110,8 +127,8 @@ Examples:
   mainstay user confirm  # lists the suspended users and asks
 
 After a restore, and after `mainstay cluster promote --accept-loss`, users and tokens may exist again that you had
-deleted. So the cluster suspends all users until you have looked at the list. Administrators with a certificate are not
-affected.")]
+deleted. So the cluster suspends all users until you have looked at the list. Administrators with a certificate, or with
+the token of access.admin_token_file, are not affected.")]
 pub struct ConfirmArgs {
     /// Do not ask for confirmation
     #[arg(long)]
@@ -191,6 +208,10 @@ pub(in crate::cli) async fn run(global: &Global, command: UserCommand) -> anyhow
             return Ok(Exit::Ok);
         }
         UserCommand::Token(a) => return token(global, &client, &a.name).await,
+        UserCommand::Password(a) => {
+            client.set_password(&a.name, &read_password()?).await?;
+            format!("set the password of {}", a.name)
+        }
         UserCommand::Revoke(a) => {
             let revoked = client.revoke_tokens(&a.which).await?;
             if revoked.is_empty() {
@@ -206,6 +227,16 @@ pub(in crate::cli) async fn run(global: &Global, command: UserCommand) -> anyhow
         UserCommand::Confirm(a) => return confirm_users(global, &client, a.yes).await,
     };
     report(global, &done)
+}
+
+/// Reads the first line of stdin.
+fn read_password() -> anyhow::Result<String> {
+    if std::io::stdin().is_terminal() {
+        return Err(usage("a terminal would show the password; pass it in a file or a pipe"));
+    }
+    let mut text = String::new();
+    std::io::stdin().take(4096).read_to_string(&mut text).context("cannot read the password from stdin")?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 /// Prints what was done.

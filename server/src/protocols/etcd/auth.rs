@@ -1,4 +1,4 @@
-//! The service `Auth`. The password of a user is one of its tokens, and a login returns that token. So a login stores
+//! The service `Auth`. A login takes a password or a token, and returns a token that the cluster knows already. So it stores
 //! nothing, and is valid on every node.
 
 use mainstay_proto::etcd::auth_server::Auth;
@@ -16,7 +16,7 @@ impl Auth for Etcd {
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         Ok(Response::new(AuthStatusResponse {
             header: self.header_now(),
-            enabled: self.node.tls.is_some(),
+            enabled: self.gate.checks_users(),
             auth_revision: 1,
         }))
     }
@@ -25,13 +25,14 @@ impl Auth for Etcd {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        if self.node.tls.is_none() {
+        if !self.gate.checks_users() {
             return Err(Error::AuthNotEnabled.into());
         }
-        let token = request.get_ref().password.trim_ascii();
-        let caller = self.gate.authenticate(Login::Token(token.into()), request.extensions().get(), AUTHENTICATE);
-        match caller.check_token_of(&request.get_ref().name) {
-            Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: token.to_owned() })),
+        let (AuthenticateRequest { name, password }, from) = (request.get_ref(), request.extensions().get());
+        let token = self.gate.log_in(name, password.as_bytes(), from).await.map_err(status)?;
+        let text = String::from_utf8_lossy(&token).into_owned();
+        match self.gate.authenticate(Login::Token(token), from, AUTHENTICATE).check_token_of(name) {
+            Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: text })),
             Err(failure) if failure.code == Code::Unauthenticated => Err(Error::LoginFailed.into()),
             Err(failure) => Err(status(failure)),
         }

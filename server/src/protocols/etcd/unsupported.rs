@@ -17,7 +17,7 @@ pub(super) fn refusal(service: &str, method: &str) -> Option<Status> {
             "remove the node with `mainstay cluster remove`, and add it again with `mainstay server --join`"
         }
         ("Auth", "AuthEnable" | "AuthDisable") => {
-            "a node checks users if it is started with `mainstay server --tls-cert`"
+            "a node checks users if it is started with `mainstay server --tls-cert`, or with the setting access.users"
         }
         ("Auth", _) if method.starts_with("User") || method.starts_with("Role") => {
             "manage users with `mainstay user list` and `mainstay user create NAME --role ROLE --prefix PREFIX`"

@@ -77,7 +77,7 @@ pub(crate) struct Forwarder {
 impl Forwarder {
     pub(crate) fn new(node: Node) -> Self {
         // Answers that wait for memory must never fill the window of the connection, or the others could not finish.
-        let channels = Channels::new(node.tls.clone()).with_windows(WINDOW, 2 * PLACES * WINDOW);
+        let channels = node.channels().with_windows(WINDOW, 2 * PLACES * WINDOW);
         Self {
             node,
             channels,

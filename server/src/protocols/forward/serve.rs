@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::Envelope;
 use super::{CHECKSUM, COMMITTED, LENGTH, PATH, Protocol, whole};
+use crate::access::{Action, Caller};
 use crate::admin::Node;
 use crate::net::{Connection, Kind, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
@@ -40,9 +41,15 @@ pub(crate) fn router(node: Node, routers: Vec<(&'static Protocol, Router)>) -> R
 async fn execute(
     State(receiver): State<Arc<Receiver>>,
     Extension(connection): Extension<Connection>,
+    Extension(sender): Extension<Caller>,
     body: Body,
 ) -> Result<Response, (StatusCode, &'static str)> {
-    if receiver.node.tls.is_some() && connection.certificate.as_ref().is_none_or(|c| c.kind != Kind::Node) {
+    // Without TLS, the request has no certificate, so only its own token counts. But the sender names its address.
+    let is_node = match receiver.node.tls {
+        Some(_) => connection.certificate.as_ref().is_some_and(|c| c.kind == Kind::Node),
+        None => sender.authorize(Action::Administer, []).is_ok(),
+    };
+    if !is_node {
         return Err((StatusCode::FORBIDDEN, "only nodes may send a request in the name of another caller"));
     }
     let service = &receiver.node.service;

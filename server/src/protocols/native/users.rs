@@ -39,6 +39,12 @@ impl v1::users_server::Users for UsersApi {
         Ok(Response::new(v1::CreateTokenResponse { id, token }))
     }
 
+    async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> Answer<v1::SetPasswordResponse> {
+        let r = noted(request, |r| format!("user {:?}", r.user))?;
+        self.0.set_password(&r.user, &r.password).await.map_err(status)?;
+        Ok(Response::new(v1::SetPasswordResponse {}))
+    }
+
     async fn revoke_tokens(&self, request: Request<v1::RevokeTokensRequest>) -> Answer<v1::RevokeTokensResponse> {
         let r = noted(request, |r| format!("{:?}", r.tokens))?;
         let revoked = self.0.revoke_tokens(&r.tokens).await.map_err(status)?;

@@ -1,0 +1,125 @@
+//! Passwords. Argon2 turns a password into a token, and the cluster stores that like any other: as a hash. So a login writes
+//! nothing, its token is valid on every node, and the requests after it pay nothing for Argon2.
+//!
+//! A node computes one hash at a time, and the addresses of the callers take turns. So a flood of logins takes at most one core.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as Turn, Semaphore};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::users::TOKEN_PREFIX;
+use super::{Gate, hash};
+use crate::limits::Limit;
+use crate::net::Connection;
+use crate::service::{Failure, blocking};
+
+/// Number of queues. Each address uses one of them.
+const QUEUES: usize = 64;
+/// Maximum number of logins that wait in a queue.
+const WAITING_MAX: usize = 128;
+/// Time in which a queue rests after a wrong password.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) type Salt = [u8; 16];
+
+/// Returns the token for a password. The parameters are part of the stored format.
+pub(super) async fn derive(password: Vec<u8>, salt: Salt) -> Result<String, Failure> {
+    blocking(move || {
+        let mut key = [0; 32];
+        Params::new(19 << 10, 2, 1, Some(key.len()))
+            .and_then(|p| {
+                Argon2::new(Algorithm::Argon2id, Version::V0x13, p).hash_password_into(&password, &salt, &mut key)
+            })
+            .map_err(|e| Failure::bad(format!("cannot hash the password: {e}")))?;
+        Ok(format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(key).to_hex()))
+    })
+    .await
+}
+
+/// The logins of a node.
+pub(super) struct Logins {
+    queues: [(Semaphore, Arc<Turn<()>>); QUEUES],
+    computing: Turn<()>,
+    /// By user: a fast hash of the salt and the last right password, and its token. HTTP sends a password with each request.
+    known: Mutex<HashMap<String, (blake3::Hash, String)>>,
+}
+
+impl Default for Logins {
+    fn default() -> Self {
+        let queues = std::array::from_fn(|_| (Semaphore::new(WAITING_MAX), Arc::default()));
+        Self { queues, computing: Turn::default(), known: Mutex::default() }
+    }
+}
+
+impl std::fmt::Debug for Logins {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // Never print the tokens.
+        f.debug_struct("Logins").finish_non_exhaustive()
+    }
+}
+
+impl Logins {
+    fn known(&self, user: &str, fast: blake3::Hash) -> Option<Vec<u8>> {
+        self.known.lock().get(user).filter(|(known, _)| *known == fast).map(|(_, token)| token.clone().into())
+    }
+}
+
+impl Gate {
+    /// Returns the token that a name and a password stand for. It is valid only if the password is right. A token stands for itself.
+    ///
+    /// # Errors
+    /// Too many logins wait, or this node has no data.
+    pub async fn log_in(&self, user: &str, password: &[u8], from: Option<&Connection>) -> Result<Vec<u8>, Failure> {
+        let is_token =
+            password.trim_ascii().starts_with(TOKEN_PREFIX.as_bytes()) || Some(hash(password)) == self.0.admin_token;
+        if is_token || user.is_empty() || !self.0.checks_users {
+            return Ok(password.trim_ascii().to_vec());
+        }
+        // A user without a password takes as long as any other.
+        let salt = self.0.accounts.salt(user)?.unwrap_or_default();
+        let fast = blake3::Hasher::new().update(&salt).update(password).finalize();
+        let logins = &self.0.logins;
+        if let Some(token) = logins.known(user, fast) {
+            return Ok(token);
+        }
+        let address = from.map_or(IpAddr::from([0; 4]), |from| from.remote.ip());
+        let (places, turn) = &logins.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
+        let full = |_| Failure::at_limit(Limit::Logins, "too many logins are waiting; try again shortly");
+        let _place = places.try_acquire().map_err(full)?;
+        let turn = Arc::clone(turn).lock_owned().await;
+        // A program may log in on many connections at once.
+        if let Some(token) = logins.known(user, fast) {
+            return Ok(token);
+        }
+        let (gate, user, password) = (self.clone(), user.to_owned(), password.to_vec());
+        // In a task, so that a caller who hangs up still has to wait for its next turn.
+        let checked = tokio::spawn(async move {
+            let _turn = turn;
+            let computing = gate.0.logins.computing.lock().await;
+            let token = derive(password, salt).await?;
+            drop(computing);
+            if gate.0.accounts.token(&hash(token.as_bytes()))?.is_some() {
+                gate.0.logins.known.lock().insert(user, (fast, token.clone()));
+            } else {
+                tokio::time::sleep(PAUSE).await;
+            }
+            Ok(token.into())
+        });
+        checked.await.unwrap_or_else(|_| Err(super::unauthenticated("the node is stopping")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn the_token_of_a_password_never_changes() {
+        let token = super::derive(b"correct horse".to_vec(), *b"0123456789abcdef").await.unwrap();
+        assert_eq!(token, "mainstay_ae4d8c8b713876044c8347c76986a9b5655944aaacfffe9bea4dff9e7b6a1899");
+    }
+}

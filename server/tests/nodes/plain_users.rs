@@ -1,0 +1,130 @@
+//! Users without TLS, TLS without users, passwords, and the roles of callers without a user.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use mainstay_client::{Client, Tls};
+use mainstay_proto::etcd::AuthenticateRequest;
+use mainstay_proto::etcd::auth_client::AuthClient;
+use mainstay_proto::etcd::kv_client::KvClient;
+
+use crate::etcd::{channel, enable, prefix};
+use crate::support::web::request;
+use crate::support::{Cluster, Node, Scratch, check_refusal, mainstay, succeed, tls, until};
+
+const ADMIN: &str = "0123456789abcdef0123456789abcdef";
+
+fn with_users(scratch: &Scratch, n: u64) -> Cluster {
+    let file = scratch.join("admin.token");
+    std::fs::write(&file, format!("{ADMIN}\n")).unwrap();
+    let file = format!("access.admin_token_file={}", file.display());
+    let args = ["--set", "access.users=true", "--set", &file, "--repository", &scratch.bucket()];
+    let mut cluster = Cluster::new(scratch, n, "quorum", &args);
+    cluster.nodes.iter_mut().for_each(enable);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster
+}
+
+fn client(cluster: &Cluster, token: &str) -> Client {
+    Client::builder().endpoints(cluster.endpoints()).token(token).token_without_tls().connect().unwrap()
+}
+
+fn put(node: &Node, login: &str, key: &str) -> u16 {
+    let header = format!("authorization: Basic {}", BASE64_STANDARD.encode(login));
+    request(&node.http, "PUT", &format!("/v1/kv/{key}"), &[&header], "v").0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_checks_tokens_and_passwords_without_tls() {
+    let scratch = Scratch::new();
+    let cluster = with_users(&scratch, 3);
+    let admin = client(&cluster, ADMIN);
+    admin.create_user("app", "read-write", &[b"app/".to_vec()], false).await.unwrap();
+    admin.set_password("app", "open sesame").await.unwrap();
+    assert_eq!(cluster.client().put("app/1", "v").await.unwrap_err().code(), "UNAUTHENTICATED");
+    let log_in = async |node, password: &str| {
+        let login = AuthenticateRequest { name: "app".into(), password: password.into() };
+        AuthClient::new(channel(node)).authenticate(login).await.map(|answer| answer.into_inner().token)
+    };
+    for node in &cluster.nodes {
+        let token = until("the password", || log_in(node, "open sesame"), Result::is_ok).await.unwrap();
+        assert!(log_in(node, "guess").await.unwrap_err().message().contains("invalid user ID or password"));
+        // A replica forwards these with its own token, which must not count for them.
+        assert_eq!([put(node, "app:open sesame", "app/1"), put(node, "app:open sesame", "other")], [204, 403]);
+        assert_eq!([put(node, "app:guess", "app/1"), request(&node.http, "PUT", "/v1/kv/app/1", &[], "").0], [401; 2]);
+        let mut range = tonic::Request::new(prefix("app/"));
+        range.metadata_mut().insert("token", token.parse().unwrap());
+        assert_eq!(KvClient::new(channel(&cluster.nodes[0])).range(range).await.unwrap().get_ref().count, 1);
+        // The console asks the other nodes.
+        let view =
+            async || request(&node.http, "GET", "/v1/events", &[&format!("authorization: Bearer {ADMIN}")], "").1;
+        until("answers of all nodes", view, |text| text.contains(r#""missing":[]"#)).await;
+    }
+    let old = log_in(&cluster.nodes[0], "open sesame").await.unwrap();
+    admin.set_password("app", "another one").await.unwrap();
+    assert_eq!(client(&cluster, &old).get("app/1").await.unwrap_err().code(), "UNAUTHENTICATED");
+    for node in &cluster.nodes {
+        until("the new password", async || put(node, "app:another one", "app/1"), |code| *code == 204).await;
+        assert_eq!(put(node, "app:open sesame", "app/1"), 401);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_administrator_s_token_confirms_users_after_a_restore() {
+    let scratch = Scratch::new();
+    let mut cluster = with_users(&scratch, 1);
+    let (endpoints, file) = (cluster.endpoint_list(), scratch.join("admin.token").display().to_string());
+    let login = ["--endpoints", &endpoints, "--token-file", &file];
+    check_refusal(&mainstay(&[&["status"], &login[..]].concat()), "a plain token", 2, &["--token-without-tls"]);
+    let run = |args: &[&str]| succeed(&[args, &login[..], &["--token-without-tls"]].concat());
+    run(&["user", "create", "app", "--role", "read-write"]);
+    let mut set = std::process::Command::new(crate::support::BINARY);
+    std::fs::write(scratch.join("password"), "open sesame\n").unwrap();
+    set.args(["user", "password", "app", "--token-without-tls"]).args(login);
+    assert!(set.stdin(std::fs::File::open(scratch.join("password")).unwrap()).output().unwrap().status.success());
+    run(&["backup", "create"]);
+    cluster.node(1).kill();
+    cluster.node(1).data = scratch.join("restored");
+    succeed(&["restore", "--repository", &scratch.bucket(), "--data", scratch.join("restored").to_str().unwrap()]);
+    cluster.node(1).start();
+    run(&["put", "first", "v"]);
+    assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 401);
+    run(&["user", "confirm", "--yes"]);
+    assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 204);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn callers_without_a_user_get_the_role_of_the_settings() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 1);
+    succeed(&["cert", "create-client", "nobody", "--dir", scratch.join("certs").to_str().unwrap()]);
+    let (plain, endpoints) = (cluster.node(1).args.clone(), cluster.endpoints());
+    let connect = |tls| Client::builder().endpoints(endpoints.clone()).tls(tls);
+    let only_ca = || connect(Tls::from_ca_file(scratch.join("certs/ca.crt")).unwrap());
+    for (settings, of_certificate, of_anonymous) in [
+        (&["access.users=false"][..], None, None),
+        (&["access.certificate_role=read-write"], None, Some("UNAUTHENTICATED")),
+        (&["access.anonymous_role=read-only"], Some("UNAUTHENTICATED"), Some("PERMISSION_DENIED")),
+    ] {
+        cluster.node(1).kill();
+        cluster.node(1).args = plain.iter().cloned().chain(settings.iter().map(|s| format!("--set={s}"))).collect();
+        cluster.start();
+        let certificate = connect(tls(&scratch.join("certs/nobody.crt")));
+        for (builder, refusal) in [(certificate, of_certificate), (only_ca(), of_anonymous)] {
+            let written = builder.connect().unwrap().put("k", "v").await;
+            assert_eq!(written.as_ref().err().map(|e| e.code()), refusal, "{settings:?}");
+        }
+    }
+    assert!(only_ca().connect().unwrap().get("k").await.unwrap().is_some());
+    assert_eq!(only_ca().token("wrong").connect().unwrap().get("k").await.unwrap_err().code(), "UNAUTHENTICATED");
+}
+
+#[test]
+fn settings_that_would_protect_nothing_or_lock_everybody_out_are_refused() {
+    for (setting, advice) in [
+        ("access.users=true", "access.admin_token_file"),
+        ("access.anonymous_role=read-only", "access.users=true"),
+        ("access.certificate_role=monitor", "tls.cert"),
+        ("access.anonymous_role=root", "read-write"),
+    ] {
+        check_refusal(&mainstay(&["config", "print", "--set", setting]), setting, 2, &[advice]);
+    }
+}
