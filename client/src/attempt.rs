@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
-use crate::route::Primary;
+use crate::route::{Primary, ask_to_forward};
 use crate::token::Connection;
 
 /// Maximum size of a request in bytes. Larger ones would hold up the others, so they get a call of their own.
@@ -48,13 +48,16 @@ impl Attempt {
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request.set_timeout(self.left);
+        if self.primary.is_relay {
+            ask_to_forward(&mut request);
+        }
         request
     }
 
     /// Sends a write to the node.
     pub(crate) async fn write(&self, request: v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
         let bytes = request.encoded_len();
-        if bytes > REQUEST_BYTES_MAX {
+        if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
             return self.kv().write(self.request(request)).await.map(tonic::Response::into_inner);
         }
         match self.pipeline.call(Request::Write(request), bytes, self.left).await? {
@@ -66,7 +69,7 @@ impl Attempt {
     /// Sends a read to the node.
     pub(crate) async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Status> {
         let bytes = request.encoded_len();
-        if bytes > REQUEST_BYTES_MAX {
+        if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
             return self.kv().get(self.request(request)).await.map(tonic::Response::into_inner);
         }
         match self.pipeline.call(Request::Get(request), bytes, self.left).await? {

@@ -55,6 +55,9 @@ impl Attempts<'_> {
                 };
                 found.ok_or_else(|| self.last(route.no_primary()))?
             };
+            if primary.is_relay {
+                route.try_direct();
+            }
             if primary.term > self.term {
                 (self.term, self.here, self.longest) = (primary.term, 0, Duration::ZERO);
             }

@@ -35,7 +35,7 @@
 //!
 //! The client limits the calls in progress ([`Limits`]), stops calling a node that does not answer ([`Breaker`]), and keeps
 //! retries from overloading the cluster ([`Retry`]). [`Client::get_or_stale`] returns older data instead of an error.
-//! [`Client::stats`] shows what the client is doing. All of this works without any settings.
+//! [`Client::cache`] keeps a local copy that knows its age. [`Client::stats`] shows what the client is doing. All of this works without any settings.
 //!
 //! # Errors
 //!
@@ -58,6 +58,7 @@ struct Examples;
 mod admin;
 mod attempt;
 mod breaker;
+mod cache;
 mod call;
 mod client;
 mod clock;
@@ -95,6 +96,7 @@ mod write;
 
 pub use admin::{BackupProgress, LossPolicy, Scrubbing};
 pub use breaker::{Breaker, CircuitState};
+pub use cache::Cache;
 pub use client::{Builder, Client};
 pub use doubt::InDoubt;
 pub use error::{Current, Error, ErrorClass, Result};

@@ -226,14 +226,7 @@ impl Client {
     pub async fn get_or_stale(&self, key: impl Into<Vec<u8>>) -> Result<Read> {
         let key = key.into();
         let end = self.end();
-        let in_use = self.in_use();
-        let is_failing = |p: Primary| !in_use.nodes().would_admit(&p.addr, Kind::Read, p.term);
-        let patience = if in_use.route().known().is_some_and(is_failing) {
-            Duration::ZERO
-        } else {
-            // The other nodes need time, too.
-            FALLBACK_AFTER.min(self.timeout() / 2)
-        };
+        let patience = self.patience();
         let mut fresh = pin!(self.read_one(key.clone(), Consistency::Primary, end));
         let stale = self.read_one(key.clone(), Consistency::Stale, end);
         match tokio::time::timeout(patience, &mut fresh).await {
@@ -245,6 +238,18 @@ impl Client {
             Either::Left((Ok(read), _)) | Either::Right((Ok(read), _)) => Ok(read),
             Either::Left((Err(e), stale)) => stale.await.map_err(|_| e),
             Either::Right((Err(_), fresh)) => fresh.await,
+        }
+    }
+
+    /// Returns how long a read waits for the primary if older data will do.
+    pub(crate) fn patience(&self) -> Duration {
+        let in_use = self.in_use();
+        let is_failing = |p: Primary| !in_use.nodes().would_admit(&p.addr, Kind::Read, p.term);
+        // The other nodes need time, too.
+        if in_use.route().known().is_some_and(is_failing) {
+            Duration::ZERO
+        } else {
+            FALLBACK_AFTER.min(self.timeout() / 2)
         }
     }
 
@@ -275,7 +280,12 @@ impl Client {
         self.outcomes().unsettled().filter(|_| consistency == Consistency::Primary && at_lsn == 0)
     }
 
-    async fn read(&self, request: v1::GetRequest, consistency: Consistency, end: Instant) -> Result<v1::GetResponse> {
+    pub(crate) async fn read(
+        &self,
+        request: v1::GetRequest,
+        consistency: Consistency,
+        end: Instant,
+    ) -> Result<v1::GetResponse> {
         let Some(fallback) = self.fallback() else { return self.read_here(request, consistency, end).await };
         let request = &request;
         Box::pin(fallback.repeat(end, |client, period| async move {
@@ -307,7 +317,7 @@ impl Client {
         Ok(found)
     }
 
-    async fn read_one(&self, key: Vec<u8>, consistency: Consistency, end: Instant) -> Result<Read> {
+    pub(crate) async fn read_one(&self, key: Vec<u8>, consistency: Consistency, end: Instant) -> Result<Read> {
         let request = v1::GetRequest { keys: vec![key.into()], ..v1::GetRequest::default() };
         let mut found = self.read(request, consistency, end).await?;
         let age = match consistency {
@@ -342,7 +352,15 @@ impl Client {
         let request = &request;
         // The timeout covers only the start of the scan. Reading the entries may take longer.
         let call = |a: Attempt| async move {
-            let pages = a.kv().scan(a.request(request.clone())).await?;
+            let mut request = request.clone();
+            if a.primary.is_relay {
+                // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
+                let position =
+                    v1::GetRequest { at_lsn: request.at_lsn, settled: request.settled, ..Default::default() };
+                request.at_lsn = a.get(position).await?.lsn;
+                (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
+            }
+            let pages = a.kv().scan(a.request(request)).await?;
             a.pipeline.check(pages.metadata())?;
             Ok((pages.into_inner(), a.primary.addr))
         };

@@ -2,6 +2,9 @@
 //!
 //! While a call waits for a primary, the client asks all nodes at the same time. Each node answers as soon as it knows
 //! a primary. The answer with the highest term wins.
+//!
+//! If that primary stays out of reach, the client asks the other nodes to forward the question. One that gets an answer becomes
+//! the *relay*: it forwards the calls until the primary answers itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,6 +34,10 @@ const STREAM_BYTES_MAX: u32 = 1 << 20;
 const CONNECTION_BYTES_MAX: u32 = 1 << 30;
 /// Maximum time to wait for the answer of a node. A node that knows no primary answers after half a second.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without a primary after which the client looks for a relay. A failover usually takes less.
+const RELAY_AFTER: Duration = Duration::from_millis(1500);
+/// Time between two attempts to do without the relay.
+const DIRECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum and maximum pause before the client asks the same node again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(500));
 
@@ -41,6 +48,8 @@ pub(crate) struct Primary {
     pub(crate) term: Term,
     /// The address of this term's primary, or empty if unknown.
     pub(crate) addr: String,
+    /// Whether `addr` is that of a relay instead.
+    pub(crate) is_relay: bool,
 }
 
 #[derive(Debug)]
@@ -76,6 +85,8 @@ pub(crate) struct Route {
     waiting: Arc<()>,
     /// Lowest number of `failures` of all nodes.
     failures: watch::Sender<u32>,
+    /// When calls through a relay last let the client ask all nodes.
+    tried_direct: Mutex<Instant>,
 }
 
 impl Route {
@@ -84,7 +95,15 @@ impl Route {
         let primary = watch::Sender::default();
         let nodes = Mutex::default();
         let caller = Caller { token, cluster: Cluster::default() };
-        let route = Self { primary, nodes, tls, caller, waiting: Arc::default(), failures: watch::Sender::default() };
+        let route = Self {
+            primary,
+            nodes,
+            tls,
+            caller,
+            waiting: Arc::default(),
+            failures: watch::Sender::default(),
+            tried_direct: Mutex::new(Instant::now()),
+        };
         for endpoint in endpoints {
             route.pipeline(endpoint)?;
         }
@@ -185,12 +204,41 @@ impl Route {
             self.reconnect(&addr);
         }
         self.primary.send_if_modified(|known| {
-            let newer = term > known.term || (itself && term == known.term && known.addr.is_empty());
+            let newer =
+                term > known.term || (itself && term == known.term && (known.addr.is_empty() || known.is_relay));
             if newer {
-                *known = Primary { term, addr };
+                *known = Primary { term, addr, is_relay: false };
             }
             newer
         });
+    }
+
+    /// Makes a node the relay if it reaches the primary, and the client still knows none.
+    async fn try_relay(&self, addr: &str, kv: &mut KvClient<Connection>) {
+        let mut question = tonic::Request::new(FindPrimaryRequest::default());
+        ask_to_forward(&mut question);
+        let Ok(Ok(answer)) = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await else { return };
+        let Some(timeline) = self.cluster().term_of(answer.metadata()).filter(|_| answer.get_ref().is_primary) else {
+            return;
+        };
+        let term = with_epoch(timeline, answer.get_ref().epoch);
+        self.primary.send_if_modified(|known| {
+            let is_needed = term >= known.term && known.addr.is_empty();
+            if is_needed {
+                *known = Primary { term, addr: addr.to_owned(), is_relay: true };
+            }
+            is_needed
+        });
+    }
+
+    /// Asks all nodes for the primary from time to time, so that calls leave the relay as soon as they can.
+    pub(crate) fn try_direct(self: &Arc<Self>) {
+        let mut tried = self.tried_direct.lock().unwrap_or_else(PoisonError::into_inner);
+        if tried.elapsed() >= DIRECT_INTERVAL {
+            *tried = Instant::now();
+            drop(tried);
+            self.ask_all();
+        }
     }
 
     /// Creates a channel. It connects when it is first used, and again if a call finds the connection broken.
@@ -290,6 +338,7 @@ impl Route {
         let mut news = self.primary.subscribe();
         let mut answered = Instant::now();
         let mut is_first = true;
+        let mut relay_at = answered + RELAY_AFTER;
         // Ask at least once, even if another node has already named a primary: it may belong to an older timeline.
         while is_first || self.is_awaited(&addr) {
             is_first = false;
@@ -331,6 +380,14 @@ impl Route {
                 } else if !answer.primary_addr.is_empty() {
                     self.learn(&answer.primary_addr, term, false);
                 }
+                if is_ours && !answer.is_primary && Instant::now() >= relay_at && self.known().is_none() {
+                    relay_at = Instant::now() + RELAY_AFTER;
+                    // A new primary must not wait for this answer.
+                    tokio::select! {
+                        () = self.try_relay(&addr, &mut kv) => {}
+                        _ = news.wait_for(|known| !known.addr.is_empty()) => {}
+                    }
+                }
             } else {
                 self.reconnect(&addr);
             }
@@ -368,6 +425,11 @@ impl Route {
         }
         self.failures.send_replace(nodes.values().map(|n| n.failures).min().unwrap_or_default());
     }
+}
+
+/// Asks the node to forward a request to the primary. Releases up to 0.3.0 ignore this.
+pub(crate) fn ask_to_forward<T>(request: &mut tonic::Request<T>) {
+    request.metadata_mut().insert("mainstay-forward", tonic::metadata::MetadataValue::from_static("1"));
 }
 
 /// Returns the address without `http://`, `https://` and a final slash.

@@ -80,6 +80,16 @@ impl Changes {
     /// [fallback](crate::Builder::fallback), or back. The watch cannot continue then. After other errors, such as a
     /// timeout, call this again to continue.
     pub async fn next(&mut self) -> Result<Option<Change>> {
+        loop {
+            match self.next_or_progress().await? {
+                Some(progress) if progress.operations.is_empty() => {}
+                next => return Ok(next),
+            }
+        }
+    }
+
+    /// The same as [`Changes::next`]. A change without operations says that there are no others up to its LSN.
+    pub(crate) async fn next_or_progress(&mut self) -> Result<Option<Change>> {
         let Some((owner, period)) = self.owner.clone() else { return self.next_here().await };
         tokio::select! {
             biased;
@@ -112,9 +122,7 @@ impl Changes {
             match event {
                 Ok(Some(event)) => {
                     self.request.from_lsn = event.lsn + 1;
-                    if !event.operations.is_empty() {
-                        return Ok(Some(change(event)));
-                    }
+                    return Ok(Some(change(event)));
                 }
                 Ok(None) if self.request.to_lsn != 0 => return Ok(None),
                 Ok(None) => self.stream = None,

@@ -67,6 +67,7 @@ pub(super) struct Servers {
     pub(super) end: CancellationToken,
     driver: Arc<Driver>,
     accounts: Accounts,
+    forwarder: Arc<Forwarder>,
     /// The connections of all ports for clients.
     places: Arc<Places>,
     grpc: Http2,
@@ -91,7 +92,7 @@ impl Servers {
         let trend = Trend::new(node.clone());
         let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
-        let etcd = Etcd::new(node.clone(), gate.clone(), forwarder, config.memory_limit, end.clone());
+        let etcd = Etcd::new(node.clone(), gate.clone(), Arc::clone(&forwarder), config.memory_limit, end.clone());
         let (health, reporting) = health::service(node.clone(), end.clone());
         tokio::spawn(reporting);
         Self {
@@ -104,6 +105,7 @@ impl Servers {
             end,
             driver,
             accounts,
+            forwarder,
             places: Places::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
             grpc: Http2 { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
             limits,
@@ -139,21 +141,26 @@ impl Servers {
             KvServer::new(kv).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
         let links = LinksApi { node: node.clone(), accounts: self.accounts.clone(), end: end.clone() };
         let links = LinksServer::new(links).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = Routes::new(Metered(limits.data(kv), native::status))
+        // Only permitted callers may use these services, and only if they mean this cluster.
+        let header = ClusterHeader::new(node.service.clone());
+        let guarded = |routes: Router| {
+            let routes = routes.layer(from_fn_with_state(self.gate.clone(), guard::check));
+            routes.layer(from_fn_with_state(header.clone(), cluster_header::check))
+        };
+        let services = Routes::new(Metered(limits.data(kv), native::status))
             .add_service(limits.administration(AdminServer::new(AdminApi(node.clone()))))
             .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone()))))
             .add_service(limits.administration(links))
             .add_service(limits.administration(self.health.clone()))
-            .add_service(limits.administration(native::reflection()?));
-        let routers =
-            vec![(&protocols::http::PROTOCOL, self.web.clone()), (&etcd::PROTOCOL, self.etcd_services.clone())];
-        // Only permitted callers may use these services, and only if they mean this cluster.
-        let routes = routes
+            .add_service(limits.administration(native::reflection()?))
             .into_axum_router()
-            .merge(forward::router(node.clone(), routers))
-            .merge(self.trend.router())
-            .layer(from_fn_with_state(self.gate.clone(), guard::check))
-            .layer(from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check));
+            .layer(from_fn_with_state(Arc::clone(&self.forwarder), native::forward::to_primary));
+        let routers = vec![
+            (&native::forward::PROTOCOL, guarded(services.clone())),
+            (&protocols::http::PROTOCOL, self.web.clone()),
+            (&etcd::PROTOCOL, self.etcd_services.clone()),
+        ];
+        let routes = guarded(services.merge(forward::router(node.clone(), routers)).merge(self.trend.router()));
         Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
     }
 
@@ -173,8 +180,8 @@ impl Servers {
     }
 
     pub(super) fn etcd(&self, listener: Listener) -> Serving {
-        let router =
-            etcd::with_http(&self.etcd, self.etcd_services.clone())?.route_service("/metrics", self.web.clone());
+        let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?
+            .route("/metrics", axum::routing::get_service(self.web.clone()));
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.
         let http2 = Http2 { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
         let serving = serve(router, listener, http2, self.end.clone());

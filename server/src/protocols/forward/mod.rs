@@ -1,4 +1,4 @@
-//! Lets every node answer requests that need the primary, for protocols whose clients do not look for it.
+//! Lets every node answer requests that need the primary, for clients that do not look for it or cannot reach it.
 //!
 //! A node checks the caller, receives the whole request, and sends it to the primary's port for clients (`send.rs`). The
 //! primary passes it through the same router as if the caller had connected to it (`serve.rs`). It never forwards it again.

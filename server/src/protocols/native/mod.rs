@@ -3,6 +3,7 @@
 //! They convert requests into calls of [`crate::service`], and results into responses. Decisions belong in `service`.
 
 pub mod admin;
+pub(crate) mod forward;
 pub mod health;
 pub mod kv;
 mod limit;
