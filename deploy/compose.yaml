@@ -6,10 +6,9 @@
 # The network between the containers is not encrypted. In production, run one node per machine, with TLS.
 
 x-node: &node
+  # node1 builds it.
   image: mainstay
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  pull_policy: never
   environment: &environment
     MAINSTAY__NODE__PEERS: 1=node1:7401,2=node2:7401,3=node3:7401
     MAINSTAY__LISTEN__CLIENT: 0.0.0.0:7400
@@ -24,6 +23,8 @@ x-node: &node
 services:
   node1:
     <<: *node
+    build: { context: .., dockerfile: deploy/Dockerfile }
+    pull_policy: build
     command: server --node-id 1 --advertise node1
     volumes: ["node1:/var/lib/mainstay/data", "bucket:/var/lib/mainstay/bucket"]
   node2:

@@ -88,6 +88,16 @@ for wrong in replicas=17 replicas=many voters=4; do
 done
 ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
 
+kubectl create namespace strict >/dev/null
+kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted >/dev/null
+echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull], serviceAccountAnnotations: { role: backup },
+  tolerations: [{ key: database, operator: Exists }], replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
+eventually kubectl get pod strict-1 -n strict
+same "$(kubectl get pod strict-1 -n strict -o json | jq -r '.spec | [.containers[].image, .imagePullSecrets[0].name, .tolerations[0].key] | unique | join(" ")')" \
+  "database pull registry:5000/mainstay:$("$MAINSTAY" --version | cut -d' ' -f2)"
+same "$(kubectl get serviceaccount strict -n strict -o 'jsonpath={.metadata.annotations.role}')" backup
+ok "a restricted namespace accepts the pods, and their image has a tag"
+
 kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
 echo "settings: { archive.repository: 'file://$dir/orders' }" |
   helm install orders "$dir/3da5262" --values - --set tlsSecret=orders-tls >/dev/null
@@ -161,3 +171,25 @@ eventually runs 2
 eventually has_members "1:voter 2:voter"
 for key in first second; do eventually at 2 get $key; done
 ok "the data and the members survive a time without pods"
+
+touch "$dir/orders-1.dead"
+eventually sh -c "! curl -fsk -m 5 https://$(ip_of 2):7402/readyz"
+curl -fsSk -m 5 "https://$(ip_of 2):7402$(kubectl get pod orders-2 -o 'jsonpath={.spec.containers[0].readinessProbe.httpGet.path}')"
+rm "$dir/orders-1.dead"
+eventually has_members "1:voter 2:voter"
+ok "a pod stays ready for stale reads when the majority is lost"
+
+echo '{ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "machine-1", "labels": { "topology.kubernetes.io/zone": "west" } } }' |
+  kubectl create -f - >/dev/null
+scale 1
+eventually runs 1
+upgrade --set replicas=1,zones=true
+eventually runs 1
+has_zone() { at 1 cluster members | grep west; }
+eventually has_zone
+touch "$dir/orders-1.dead"
+eventually sh -c "! curl -sk -m 5 https://$(ip_of 1):7402/livez"
+rm -r "$dir/orders-1/data/mainstay" "$dir/orders-1.dead"
+eventually grep "this pod has lost the data of its cluster" "$dir/orders-1.log"
+[ ! -e "$dir/orders-1/data/mainstay" ]
+ok "a node has the zone of its machine, and a single pod without its volume creates no new cluster"

@@ -89,7 +89,8 @@ class Pod:
         variables = {}
         for variable in container["env"]:
             field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-            value = self.name if field == "metadata.name" else self.number if field else variable["value"]
+            fields = {"metadata.name": self.name, "spec.nodeName": f"machine-{self.number}"}
+            value = fields.get(field, self.number) if field else variable["value"]
             variables[variable["name"]] = expand(value, variables)
         path = f"{DIR}/image:{os.environ['PATH']}"
         return {"PATH": path, **{name: self.localize(value) for name, value in variables.items()}}

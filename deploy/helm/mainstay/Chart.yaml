@@ -3,4 +3,5 @@ name: mainstay
 description: A cluster of Mainstay, a replicated key-value store
 type: application
 version: 0.4.0
+appVersion: 0.4.0
 kubeVersion: ">=1.28.0-0"

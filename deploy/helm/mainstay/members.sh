@@ -1,11 +1,16 @@
 # What start.sh and stop.sh ask Kubernetes and the cluster.
 me=$MAINSTAY__NODE__ID
 
+# Sends a request to the API. Prints the answer without spaces, followed by its status code.
+ask_api() {
+  curl --silent --show-error --max-time 5 --cacert "$ACCOUNT/ca.crt" --write-out '%{http_code}' \
+    --header @<(printf 'authorization: Bearer '; cat "$ACCOUNT/token") "$@" | tr -d ' \n'
+}
+
 # Prints the number of pods that the StatefulSet wants, or 0 if the release is uninstalled. Fails if the API does not answer.
 count_wanted() {
   local answer
-  answer=$(curl --silent --show-error --max-time 5 --cacert "$ACCOUNT/ca.crt" --write-out '%{http_code}' \
-    --header @<(printf 'authorization: Bearer '; cat "$ACCOUNT/token") "$SCALE_URL" | tr -d ' \n')
+  answer=$(ask_api "$SCALE_URL")
   if [[ $answer =~ \"spec\":\{(\"replicas\":([0-9]+))?\}.*200$ ]]; then
     echo "${BASH_REMATCH[2]:-0}"
   else

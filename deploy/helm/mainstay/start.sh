@@ -4,6 +4,9 @@
 adjust_members() {
   local wanted node part caught_up
   curl --silent --fail --insecure --max-time 2 --output /dev/null "$CHECK_URL" || return
+  if [[ ${noted:-} != *200 ]]; then
+    noted=$(ask_api --request PATCH --header 'content-type: application/merge-patch+json' --data '{"data":{"exists":"true"}}' "$CLUSTER_URL")
+  fi
   wanted=$(count_wanted) && ((wanted > 0)) || return
   list_members | while read -r node part caught_up; do
     if ((node > wanted)); then
@@ -23,13 +26,47 @@ list_others() {
     done
 }
 
+# Returns when the only founder may start. With an empty volume, it would create a second cluster.
+find_cluster() {
+  local others answer
+  while true; do
+    if ((VOTERS > 1)) && others=$(list_others) && [ -n "$others" ]; then
+      # The release has grown from one pod.
+      export MAINSTAY__NODE__JOIN=$others
+      unset MAINSTAY__NODE__PEERS
+      return
+    fi
+    [ ! -e "$MAINSTAY__NODE__DATA/IDENTITY" ] || return 0
+    answer=$(ask_api "$CLUSTER_URL")
+    if [[ $answer != *200 ]]; then
+      echo "this pod has no data, and the API does not say whether its cluster exists" >&2
+    elif [[ $answer = *'"exists":"true"'* ]]; then
+      echo "this pod has lost the data of its cluster; run 'mainstay restore --data $MAINSTAY__NODE__DATA' in it," \
+        "or start an empty cluster with: kubectl patch configmap ${CLUSTER_URL##*/} -p '{\"data\":null}'" >&2
+    else
+      return
+    fi
+    sleep 3
+  done
+}
+
+# Prints the zone of this machine. The volume remembers it, so that the node can start while the API is down.
+find_zone() {
+  local file=$MAINSTAY__NODE__DATA.zone
+  if [[ $(ask_api "$MACHINE_URL") =~ \"topology.kubernetes.io/zone\":\"([^\"]+)\" ]]; then echo "${BASH_REMATCH[1]}" >"$file"; fi
+  cat "$file" 2>/dev/null || { echo "cannot read the label topology.kubernetes.io/zone of the Node $MACHINE" >&2; return 1; }
+}
+
+trap 'exit 0' TERM
+if [ -n "${MACHINE:-}" ]; then
+  MAINSTAY__NODE__ZONE=$(find_zone) || exit
+  export MAINSTAY__NODE__ZONE
+fi
 if [[ ,$MAINSTAY__NODE__PEERS != *,$me=* ]]; then
   export MAINSTAY__NODE__JOIN=$(sed -E 's/[0-9]+=//g' <<<"$MAINSTAY__NODE__PEERS")
   unset MAINSTAY__NODE__PEERS
-elif [[ $MAINSTAY__NODE__PEERS != *,* ]] && ((VOTERS > 1)) && others=$(list_others) && [ -n "$others" ]; then
-  # The release has grown from one pod. With an empty volume, that pod would create a second cluster beside the others.
-  export MAINSTAY__NODE__JOIN=$others
-  unset MAINSTAY__NODE__PEERS
+elif [[ $MAINSTAY__NODE__PEERS != *,* ]]; then
+  find_cluster
 fi
 if ((me > VOTERS)); then export MAINSTAY__NODE__PART=learner; fi
 # A pod keeps its volume when it is scaled away. The chart may be newer than the image, which would reject the setting.

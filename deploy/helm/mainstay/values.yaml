@@ -1,5 +1,8 @@
-# Build the image from deploy/Dockerfile, and push it to your registry.
+# Build the image from deploy/Dockerfile, and push it to your registry. Without a tag or a digest, it gets the chart's appVersion
+# as its tag, so that a restart never upgrades a node.
 image: mainstay
+# The names of Secrets for the registry.
+imagePullSecrets: []
 
 # The number of pods, at most 16. Each needs a machine of its own. If it is null, a new release has 3, and an upgrade keeps the
 # current number. Leave it null if an autoscaler or `kubectl scale` chooses the number.
@@ -22,6 +25,14 @@ settings: {}
 
 # A Secret with environment variables for the repository, such as AWS_ACCESS_KEY_ID.
 credentialsSecret: ""
+
+# Annotations of the pods' service account, for example to give it a role at your cloud.
+serviceAccountAnnotations: {}
+
+# If true, the pods spread over the zones, and each node gets the zone of its machine as `node.zone`. This adds a ClusterRole that
+# lets the pods read Nodes.
+zones: false
+tolerations: []
 
 # The disk of each node.
 storage: 10Gi

@@ -19,16 +19,17 @@ pub(super) async fn live() -> &'static str {
 }
 
 /// Whether this node can do its part in the cluster. If not, says what it is doing. With `?verbose`, lists the checks.
+/// `?exclude=NAME` leaves one out.
 pub(super) async fn ready(State(node): State<Node>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    let checks = node.checks().await;
+    let words: Vec<_> = query.iter().flat_map(|query| query.split('&')).collect();
+    let mut checks = Vec::from(node.checks().await);
+    checks.retain(|(name, _)| !words.iter().any(|word| word.strip_prefix("exclude=") == Some(name)));
     let is_ready = checks.iter().all(|(_, problem)| problem.is_none());
     let mut text = String::new();
     for (name, problem) in checks {
         match problem {
             Some(problem) => text.push_str(&format!("[-]{name}: {problem}\n")),
-            None if query.as_deref().is_some_and(|q| q.starts_with("verbose")) => {
-                text.push_str(&format!("[+]{name} ok\n"))
-            }
+            None if words.iter().any(|word| word.starts_with("verbose")) => text.push_str(&format!("[+]{name} ok\n")),
             None => {}
         }
     }

@@ -5,6 +5,8 @@
 use std::path::Path;
 use std::process::{Child, Command};
 
+use mainstay_client::{Client, Tls};
+
 use crate::support::{Cluster, Scratch, free_port, skip, succeed, until};
 
 struct Balancer {
@@ -45,11 +47,17 @@ impl Balancer {
         for (old, new) in [(7400, client), (7402, http), (8400, grpc), (8402, writes), (8403, reads)] {
             text = text.replace(&format!(":{old}"), &format!(":{new}")).replace(&format!(" {old}"), &format!(" {new}"));
         }
-        let path = scratch.join(file);
+        let path = scratch.join("certs").join(file);
         std::fs::write(&path, text.replace("/etc/mainstay", &certs)).unwrap();
         let log = std::fs::File::create(scratch.join("balancer.log")).unwrap();
-        let process =
-            Command::new(program).args(args).arg(path).current_dir(scratch.path()).stderr(log).spawn().unwrap();
+        let process = Command::new(program)
+            .args(args)
+            .arg(path)
+            .current_dir(scratch.path())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log)
+            .spawn()
+            .unwrap();
         Some(Self { process, cluster, token, grpc, writes, reads, scratch })
     }
 
@@ -70,7 +78,9 @@ impl Balancer {
 
     /// Writes and reads through the balancer: at first, after a switchover, and after the death of the primary.
     async fn check(&mut self, has_health_checks: bool) {
-        let client = self.cluster.client();
+        let tls = Tls::from_ca_file(self.scratch.join("certs/ca.crt")).unwrap();
+        let grpc = format!("127.0.0.1:{}", self.grpc);
+        let client = Client::builder().endpoints([&grpc]).tls(tls).token(&self.token).connect().unwrap();
         for step in ["first", "restarted", "killed"] {
             let primary = self.cluster.whole().await.node_id;
             let node = self.cluster.node(primary);
@@ -85,11 +95,22 @@ impl Balancer {
             self.until_always(self.reads, "/replica?max_lag=5s", &[], "replica\n 200").await;
             if has_health_checks {
                 self.until_always(self.writes, "/primary", &[], "primary\n 200").await;
-                let grpc = format!("127.0.0.1:{}", self.grpc);
                 until("the primary", || client.status(&grpc), |s| s.as_ref().is_ok_and(|s| s.role == "primary"))
                     .await
                     .unwrap();
             }
+        }
+    }
+
+    /// Kills a second node. The last one must serve stale reads, also between reads that it has to refuse.
+    async fn check_without_majority(&mut self) {
+        let primary = self.cluster.settled().await.node_id;
+        self.cluster.node(primary).kill();
+        self.until_always(self.reads, "/v1/kv/step?max_lag=6s", &[], " 50").await;
+        self.until_always(self.reads, "/v1/kv/step?stale=true", &[], "killed 200").await;
+        for _ in 0..3 {
+            self.curl(self.reads, "/v1/kv/step?max_lag=1s", &[]);
+            assert_eq!(self.curl(self.reads, "/v1/kv/step?stale=true", &[]), "killed 200");
         }
     }
 }
@@ -105,6 +126,7 @@ impl Drop for Balancer {
 async fn haproxy_follows_the_primary() {
     if let Some(mut haproxy) = Balancer::start("haproxy", &["-n", "100", "-f"], "haproxy.cfg").await {
         haproxy.check(true).await;
+        haproxy.check_without_majority().await;
     }
 }
 
@@ -124,5 +146,18 @@ async fn nginx_finds_a_node_that_answers() {
     let args = ["-g", &settings, "-c"];
     if let Some(mut nginx) = Balancer::start("nginx", &args, "nginx.conf").await {
         nginx.check(false).await;
+        nginx.check_without_majority().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traefik_follows_the_primary_and_leaves_keys_alone() {
+    if let Some(mut traefik) = Balancer::start("traefik", &["--configFile"], "traefik.yaml").await {
+        traefik
+            .until_always(traefik.writes, "/v1/kv/a//../b%2Fc", &["--path-as-is", "-X", "PUT", "-d", "v"], " 204")
+            .await;
+        assert!(traefik.cluster.client().get("a//../b/c").await.unwrap().is_some());
+        traefik.check(true).await;
+        traefik.check_without_majority().await;
     }
 }

@@ -19,7 +19,7 @@ spec:
     - { name: peer, port: 7401 }
     - { name: http, port: 7402 }
 ---
-# All nodes that have caught up.
+# All nodes that have caught up, also while the cluster has no primary.
 apiVersion: v1
 kind: Service
 metadata:
@@ -55,13 +55,24 @@ spec:
       labels: { app.kubernetes.io/instance: {{ $name }} }
       annotations: { kubectl.kubernetes.io/default-container: mainstay }
     spec:
-      {{- if .Values.primaryService }}
-      serviceAccountName: {{ $name }}
+      serviceAccountName: {{ include "mainstay.account" . }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: [{{ range . }}{ name: {{ quote . }} }, {{ end }}]
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      {{- if .Values.zones }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
       {{- end }}
       automountServiceAccountToken: false
       # A pod stops within seconds, unless it waits for another voter that is behind.
       terminationGracePeriodSeconds: 600
-      securityContext: { runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000 }
+      securityContext: { runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000, seccompProfile: { type: RuntimeDefault } }
       # Each node needs a machine of its own, so that the cluster survives the loss of one.
       affinity:
         podAntiAffinity:
@@ -70,7 +81,8 @@ spec:
               labelSelector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
       containers:
         - name: mainstay
-          image: {{ .Values.image }}
+          image: {{ include "mainstay.image" . | quote }}
+          securityContext: {{ include "mainstay.restricted" . }}
           command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "start.sh") | toJson }}]
           lifecycle:
             preStop: { exec: { command: [bash, -c, {{ print (.Files.Get "members.sh") (.Files.Get "stop.sh") | toJson }}] } }
@@ -98,6 +110,12 @@ spec:
             - { name: CHECK_URL, value: {{ quote $checkUrl }} }
             - name: SCALE_URL
               value: https://kubernetes.default.svc/apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ $name }}/scale
+            - name: CLUSTER_URL
+              value: https://kubernetes.default.svc/api/v1/namespaces/{{ .Release.Namespace }}/configmaps/{{ $name }}-cluster
+            {{- if .Values.zones }}
+            - { name: MACHINE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: MACHINE_URL, value: "https://kubernetes.default.svc/api/v1/nodes/$(MACHINE)" }
+            {{- end }}
             {{- if .Values.tlsSecret }}
             - { name: MAINSTAY__TLS__CERT, value: {{ $certificate }} }
             # For commands that run in the pod.
@@ -108,7 +126,7 @@ spec:
           envFrom: [{ secretRef: { name: {{ . }} } }]
           {{- end }}
           readinessProbe:
-            httpGet: { path: /readyz, port: http, scheme: {{ if .Values.tlsSecret }}HTTPS{{ else }}HTTP{{ end }} }
+            httpGet: { path: "/readyz?exclude=primary", port: http, scheme: {{ if .Values.tlsSecret }}HTTPS{{ else }}HTTP{{ end }} }
             periodSeconds: 5
           resources: {{ toJson .Values.resources }}
           volumeMounts:
@@ -119,7 +137,8 @@ spec:
             {{- end }}
         {{- if .Values.primaryService }}
         - name: label-primary
-          image: {{ .Values.image }}
+          image: {{ include "mainstay.image" . | quote }}
+          securityContext: {{ include "mainstay.restricted" . }}
           command: [bash, -c, {{ .Files.Get "label-primary.sh" | toJson }}]
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }

@@ -13,11 +13,6 @@ spec:
     - { name: client, port: 7400 }
     - { name: http, port: 7402 }
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
