@@ -101,14 +101,17 @@ pub(super) fn attention(s: &StatusResponse) -> Vec<String> {
         }
     }
     let Some(copy) = copy_of(s) else { return out };
-    if !copy.last_error.is_empty() {
-        out.push(format!("copy: {}", copy.last_error));
+    let problem = if !copy.last_error.is_empty() {
+        Some(copy.last_error.clone())
     } else if copy.copied_lsn == 0 {
-        out.push("copy: nothing is known to be restorable from it yet".to_owned());
-    } else if copy.lag_ms > COPY_LAG_MAX_MS {
-        out.push(format!("copy: {} behind", size::millis(copy.lag_ms)));
-    }
+        Some("nothing is known to be restorable from it yet".to_owned())
+    } else {
+        (copy.lag_ms > COPY_LAG_MAX_MS).then(|| format!("{} behind", size::millis(copy.lag_ms)))
+    };
     let failed = copy.test_restore.as_ref().filter(|test| !test.error.is_empty());
-    out.extend(failed.map(|test| format!("copy: the last test restore failed: {}", test.error)));
+    let failed = failed.map(|test| format!("the last test restore failed: {}", test.error));
+    out.extend(
+        problem.into_iter().chain(failed).map(|text| format!("copy: {text}; see `mainstay runbook copy-behind`")),
+    );
     out
 }

@@ -66,6 +66,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("runbook link-down", Step::Relink),
     ("mainstay link invite", Step::Relink),
     ("on its way", Step::Wait(DEAD_PRUNE)),
+    ("runbook copy-behind", Step::Wait(DEAD_PRUNE)),
 ];
 
 /// Brings all clusters back to health.
