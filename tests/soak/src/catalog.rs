@@ -35,6 +35,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("no-read-leases", "no-read-leases", &["replicas"]),
     feature("old-node", "old-node", &["replicas"]),
     feature("tls", "tls", &[]),
+    feature("plain-users", "plain-users", &[]),
     feature("small-disks", "small-disks", &[]),
     feature("short-history", "short-history", &[]),
     feature("throttled", "throttled", &[]),

@@ -22,6 +22,9 @@ use crate::shell::{Shell, Status};
 use crate::story::Line;
 use crate::{Machine, until};
 
+/// The token of administrators and nodes, in a cluster with users but without TLS.
+const ADMIN_TOKEN: &str = "a-token-that-is-only-good-for-a-test";
+
 /// Highest ID of a node. IDs are not used again.
 pub(crate) const NODES_MAX: u32 = 20;
 /// Maximum time until a new cluster works.
@@ -129,6 +132,7 @@ impl Cluster {
                 shell.must(&format!("{words} --dir {dir}")).await?;
             }
         }
+        fs::write(self.dir.join("admin.token"), ADMIN_TOKEN)?;
         if self.setup.has("encrypted") {
             shell.must(&format!("backup create-key {}", self.key_file().display())).await?;
         }
@@ -170,7 +174,7 @@ impl Cluster {
         if self.setup.has("spare") {
             self.shell().must("cluster spare-after 4s").await?;
         }
-        if self.setup.has("tls") {
+        if self.has_users() {
             self.shell().must("user create app --role read-write").await?;
             self.token = Some(self.shell().must("user token app").await?.trim().to_owned());
         }
@@ -223,6 +227,13 @@ impl Cluster {
         node.add_flags(&format!("--listen {client} --peer-listen {peer} --http-listen {http} --etcd-listen {etcd}"));
         for (feature, flags) in [
             ("tls", format!("--set tls.cert={}", self.dir.join("node.crt").display())),
+            (
+                "plain-users",
+                format!(
+                    "--set access.users=true --set access.admin_token_file={}",
+                    self.dir.join("admin.token").display()
+                ),
+            ),
             ("zones", format!("--zone z{}", id % 3)),
             ("throttled", "--set replication.copy_rate=1MB --set storage.compaction_rate=1MB".to_owned()),
             ("no-read-leases", "--set replication.read_leases=false".to_owned()),
@@ -317,6 +328,9 @@ impl Cluster {
         env.push(("MAINSTAY_ENDPOINTS", self.addresses(side, CLIENT_PORT).join(",")));
         let path = |path: PathBuf| path.display().to_string();
         env.extend(self.setup.has("tls").then(|| ("MAINSTAY_TLS_CERT", path(self.dir.join("admin.crt")))));
+        if self.setup.has("plain-users") {
+            env.extend([("MAINSTAY_TOKEN", ADMIN_TOKEN.to_owned()), ("MAINSTAY_TOKEN_WITHOUT_TLS", "true".to_owned())]);
+        }
         env.extend(self.setup.has("encrypted").then(|| ("MAINSTAY_KEY_FILE", path(self.key_file()))));
         Shell { binary: self.machine.binary.clone(), env }
     }
@@ -328,15 +342,21 @@ impl Cluster {
         if self.setup.has("tls") {
             let [ca, certificate, key] = ["ca.crt", "admin.crt", "admin.key"].map(|name| self.dir.join(name));
             builder = builder.tls(Tls::from_files(ca, certificate, key)?);
+        } else if self.setup.has("plain-users") {
+            builder = builder.token(ADMIN_TOKEN).token_without_tls();
         }
         Ok(builder.connect()?)
+    }
+
+    pub(crate) fn has_users(&self) -> bool {
+        self.setup.has("tls") || self.setup.has("plain-users")
     }
 
     /// Points the load to the present members.
     pub(crate) fn reconnect(&self) -> anyhow::Result<()> {
         let ips = self.nodes.iter().filter(|node| node.side == Side::Member).map(|node| node.ip.clone()).collect();
-        let login = self.token.clone().map(|token| fs::read(self.dir.join("ca.crt")).map(|ca| (ca, token)));
-        self.load.use_doors(Doors::new(ips, login.transpose()?)?);
+        let ca = self.setup.has("tls").then(|| fs::read(self.dir.join("ca.crt"))).transpose()?;
+        self.load.use_doors(Doors::new(ips, ca, self.token.clone())?);
         Ok(())
     }
 

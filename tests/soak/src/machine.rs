@@ -53,6 +53,7 @@ impl Machine {
             ("small-disks", can_mount()),
             ("faketime", crate::node::faketime().is_some()),
             ("old-node", self.old.is_some()),
+            ("plain-users", self.knows("--token-without-tls")),
             ("copy", self.knows("--copy-to")),
         ];
         all.into_iter().filter(|(_, is_there)| !is_there).map(|(name, _)| name).collect()

@@ -116,7 +116,8 @@ impl Search {
             let is_wanted = match feature.name {
                 name if MODES.contains(&name) => mode == Some(&name),
                 // All nodes must agree on them.
-                "short-timers" if features.contains(&"old-node") => false,
+                "plain-users" if features.contains(&"tls") => false,
+                "short-timers" | "plain-users" if features.contains(&"old-node") => false,
                 // Only with a lag do these modes differ from the others.
                 "lines" if is_async(&features) => true,
                 // Many other features and events need these.

@@ -19,23 +19,27 @@ pub(crate) struct Doors {
     /// A client for each node, because all certificates have the same name.
     web: Vec<reqwest::Client>,
     token: Option<String>,
+    uses_tls: bool,
 }
 
 impl Doors {
-    /// `login` is the certificate of the CA and a token, if the cluster uses TLS.
-    pub(crate) fn new(ips: Vec<String>, login: Option<(Vec<u8>, String)>) -> anyhow::Result<Self> {
+    /// `ca` is the certificate of the CA if the cluster uses TLS, and `token` that of a user if it has users.
+    pub(crate) fn new(ips: Vec<String>, ca: Option<Vec<u8>>, token: Option<String>) -> anyhow::Result<Self> {
         let mut native =
             Client::builder().endpoints(ips.iter().map(|ip| format!("{ip}:{CLIENT_PORT}"))).timeout(TIMEOUT);
-        if let Some((ca, token)) = &login {
-            native = native.tls(Tls::new(ca)).token(token);
+        if let Some(ca) = &ca {
+            native = native.tls(Tls::new(ca));
+        }
+        if let Some(token) = &token {
+            native = native.token(token).token_without_tls();
         }
         let web = |ip: &String| {
-            let ca = login.iter().map(|(ca, _)| reqwest::Certificate::from_pem(ca)).collect::<Result<Vec<_>, _>>()?;
+            let ca = ca.iter().map(|ca| reqwest::Certificate::from_pem(ca)).collect::<Result<Vec<_>, _>>()?;
             let builder = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).tls_certs_only(ca);
             anyhow::Ok(builder.resolve(Tls::NODE_NAME, format!("{ip}:0").parse()?).build()?)
         };
         let web = ips.iter().map(web).collect::<anyhow::Result<_>>()?;
-        Ok(Self { native: native.connect()?, ips, web, token: login.map(|(_, token)| token) })
+        Ok(Self { native: native.connect()?, ips, web, token, uses_tls: ca.is_some() })
     }
 
     pub(super) async fn write(&self, write: Write) -> Outcome {
@@ -49,12 +53,9 @@ impl Doors {
     /// Prepares a request to any member.
     fn request(&self, method: reqwest::Method, port: u16, path: &str) -> reqwest::RequestBuilder {
         let node = fastrand::usize(..self.ips.len());
-        match &self.token {
-            Some(token) => {
-                self.web[node].request(method, format!("https://{}:{port}{path}", Tls::NODE_NAME)).bearer_auth(token)
-            }
-            None => self.web[node].request(method, format!("http://{}:{port}{path}", self.ips[node])),
-        }
+        let (scheme, host) = if self.uses_tls { ("https", Tls::NODE_NAME) } else { ("http", &self.ips[node][..]) };
+        let request = self.web[node].request(method, format!("{scheme}://{host}:{port}{path}"));
+        self.token.iter().fold(request, reqwest::RequestBuilder::bearer_auth)
     }
 
     pub(super) async fn http_put(&self, key: &str, value: &str) -> Outcome {

@@ -208,7 +208,7 @@ impl World {
 
 impl Cluster {
     pub(crate) async fn confirm_users(&self) -> anyhow::Result<()> {
-        if self.setup.has("tls") {
+        if self.has_users() {
             self.shell().run("user confirm --yes").await?;
         }
         Ok(())
