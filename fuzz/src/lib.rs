@@ -1,14 +1,21 @@
 //! Runs the decoders of all crates under the fuzzer. Each fuzz target only names a decoder.
 //!
-//! Normal tests run the same decoders on the corpus: `engine/tests/corpus.rs`, `backup/src/tests/corpus.rs` and
-//! `replication/src/decoders.rs`.
+//! Normal tests run the same decoders on the corpus: `engine/tests/corpus.rs`, `backup/src/tests/corpus.rs`,
+//! `replication/src/decoders.rs` and `server/src/protocols/decoders.rs`.
 
 use mainstay_engine::decoders::{Decoder, run};
 
 /// Returns all decoders.
 #[must_use]
 pub fn decoders() -> Vec<Decoder> {
-    [mainstay_engine::decoders::all(), mainstay_backup::decoders::all(), mainstay_replication::decoders::all()].concat()
+    [
+        mainstay_engine::decoders::all(),
+        mainstay_backup::decoders::all(),
+        mainstay_replication::decoders::all(),
+        #[cfg(feature = "server")]
+        mainstay::protocols::decoders::all(),
+    ]
+    .concat()
 }
 
 /// Runs the decoder `name` on `bytes`.

@@ -48,6 +48,14 @@ pub struct Connection {
     activity: Arc<limit::Activity>,
 }
 
+#[cfg(any(test, feature = "sim"))]
+impl Connection {
+    /// Returns a connection without a socket and without a certificate.
+    pub(crate) fn fake() -> Self {
+        Self { remote: ([127, 0, 0, 1], 1).into(), certificate: None, activity: Arc::default() }
+    }
+}
+
 /// How a port treats new connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Port {

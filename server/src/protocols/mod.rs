@@ -3,6 +3,8 @@
 
 mod body;
 pub mod cluster_header;
+#[cfg(any(test, feature = "sim"))]
+pub mod decoders;
 pub mod etcd;
 pub(crate) mod forward;
 pub mod guard;

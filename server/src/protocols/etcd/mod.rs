@@ -9,7 +9,7 @@ mod compact;
 pub mod error;
 mod forward;
 mod frames;
-mod gateway;
+pub(super) mod gateway;
 mod guard;
 mod health;
 pub mod keys;

@@ -20,7 +20,7 @@ const LOCAL_HEADERS: [&str; 7] =
     ["connection", "expect", "host", "keep-alive", "origin", "transfer-encoding", "upgrade"];
 
 #[derive(Message)]
-pub(super) struct Envelope {
+pub(crate) struct Envelope {
     /// See [`Protocol::name`].
     #[prost(string, tag = "1")]
     pub(super) protocol: String,
@@ -55,19 +55,25 @@ struct Header {
     value: Vec<u8>,
 }
 
-fn cluster(service: &Service) -> Option<Vec<u8>> {
+pub(super) fn cluster(service: &Service) -> Option<Vec<u8>> {
     service.identity().map(|identity| identity.cluster.0.to_be_bytes().to_vec())
 }
 
 impl Envelope {
-    pub(super) fn new(service: &Service, protocol: &Protocol, from: &Connection, head: &Parts, body: Bytes) -> Self {
+    pub(crate) fn new(
+        cluster: Option<Vec<u8>>,
+        protocol: &Protocol,
+        from: &Connection,
+        head: &Parts,
+        body: Bytes,
+    ) -> Self {
         let headers = head.headers.iter().filter(|(name, _)| !LOCAL_HEADERS.contains(&name.as_str()));
         let headers = headers.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec() });
         // The first node removes the body from the answer to a HEAD.
         let method = if head.method == Method::HEAD { &Method::GET } else { &head.method };
         Self {
             protocol: protocol.name.to_owned(),
-            cluster: cluster(service),
+            cluster,
             method: method.to_string(),
             path_and_query: head.uri.path_and_query().map(ToString::to_string).unwrap_or_default(),
             headers: headers.collect(),
@@ -87,7 +93,7 @@ impl Envelope {
     }
 
     /// Returns `None` if the bytes are incomplete or damaged.
-    pub(super) fn open(bytes: &Bytes) -> Option<Self> {
+    pub(crate) fn open(bytes: &Bytes) -> Option<Self> {
         let (message, checksum) = bytes.split_last_chunk()?;
         if xxh3_64(message) != u64::from_le_bytes(*checksum) {
             return None;
@@ -101,7 +107,7 @@ impl Envelope {
     }
 
     /// Returns the request as its caller has sent it. It gets none of the rights of the sender's `connection`.
-    pub(super) fn into_request(self, mut connection: Connection) -> Option<Request> {
+    pub(crate) fn into_request(self, mut connection: Connection) -> Option<Request> {
         connection.remote = self.remote.parse().ok()?;
         connection.certificate = connection.certificate.zip(self.certificate).map(|(mut certificate, name)| {
             certificate.name = name;

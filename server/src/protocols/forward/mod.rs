@@ -4,7 +4,7 @@
 //! primary passes it through the same router as if the caller had connected to it (`serve.rs`). It never forwards it again.
 //! A write is repeated, or reported as not executed, only with proof that no earlier attempt can execute it \[I1\].
 
-mod envelope;
+pub(super) mod envelope;
 mod send;
 mod serve;
 

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::envelope::Envelope;
+use super::envelope::{Envelope, cluster};
 use super::{CHECKSUM, COMMITTED, Forwarded, LENGTH, PATH, Protocol, whole};
 use crate::admin::Node;
 use crate::limits::Limit;
@@ -124,7 +124,7 @@ impl Forwarder {
     ) -> Result<Response, Failure> {
         let service = &self.node.service;
         let from = head.extensions.get::<Connection>().ok_or_else(|| Failure::bad("the request has no connection"))?;
-        let envelope = Envelope::new(service, protocol, from, head, body.clone()).seal();
+        let envelope = Envelope::new(cluster(service), protocol, from, head, body.clone()).seal();
         let places = u32::try_from(1 + envelope.len() / PLACE_BYTES).unwrap_or(u32::MAX);
         let waiting = if effect == Effect::WriteAndWait { places } else { 0 };
         let _waiting = self.waiting.try_acquire_many(waiting).map_err(|_| overloaded())?;

@@ -68,7 +68,7 @@ enum Op {
 }
 
 /// What an operation does with its key.
-enum Change {
+pub(crate) enum Change {
     Put(Vec<u8>, Option<Duration>),
     Increment(i64),
     Delete,
@@ -86,15 +86,21 @@ pub(super) async fn batch(
     if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
         return Err(Failure::bad("a batch has its conditions in the body, not in If-Match or If-None-Match").into());
     }
-    let batch = serde_json::from_slice::<Batch>(&receive(&node, body).await?);
-    // The message can quote the input, so limit its length.
-    let batch = batch.map_err(|e| Failure::bad(format!("the body is not a valid batch: {:.300}", e.to_string())))?;
-    let conditions = convert("conditions", batch.conditions, condition)?;
-    let changes = convert("operations", batch.operations, change)?;
+    let (conditions, changes) = parse(&receive(&node, body).await?)?;
     let operations: Vec<_> = changes.iter().map(|(key, change)| (Keys::Prefix(key), operation(key, change))).collect();
     let written = execute(&node, &caller, &headers, conditions, &operations).await?;
     let answer = serde_json::json!({ "lsn": written.position.lsn.0, "incremented": written.incremented });
     Ok((position(&written), [(CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response())
+}
+
+/// The conditions of a batch, and its keys with their changes.
+type Parsed = (Vec<Condition>, Vec<(Vec<u8>, Change)>);
+
+pub(crate) fn parse(json: &[u8]) -> Result<Parsed, Failure> {
+    // The message can quote the input, so limit its length.
+    let invalid = |e: serde_json::Error| Failure::bad(format!("the body is not a valid batch: {:.300}", e.to_string()));
+    let batch: Batch = serde_json::from_slice(json).map_err(invalid)?;
+    Ok((convert("conditions", batch.conditions, condition)?, convert("operations", batch.operations, change)?))
 }
 
 fn convert<T, U>(list: &str, items: Vec<T>, one: fn(T) -> Result<U, String>) -> Result<Vec<U>, Failure> {

@@ -1,6 +1,6 @@
 //! Keys over HTTP, for `curl`, scripts and small services, and what all requests of the HTTP port have in common.
 
-mod batch;
+pub(super) mod batch;
 pub(crate) mod failure;
 mod forward;
 mod history;

@@ -16,7 +16,7 @@ use crate::protocols::etcd::frames::{PREFIX_BYTES, prefix};
 const PARTS_MAX: usize = 20_000;
 
 /// Returns the body of a gRPC request. For a stream, the JSON can consist of several messages.
-pub(super) fn to_grpc(method: &MethodDescriptor, json: &[u8]) -> Result<Vec<u8>, Status> {
+pub(crate) fn to_grpc(method: &MethodDescriptor, json: &[u8]) -> Result<Vec<u8>, Status> {
     // Keys and values are in base64, which has neither of these characters.
     if json.iter().filter(|byte| matches!(byte, b'{' | b',')).count() > PARTS_MAX {
         return Err(Error::RequestTooLarge.into());
@@ -44,7 +44,7 @@ pub(super) fn to_grpc(method: &MethodDescriptor, json: &[u8]) -> Result<Vec<u8>,
 ///
 /// This works on the encoded bytes, because a decoded list of small keys would need many times their memory. It relies on
 /// how nodes encode: without zero values, and with the items of a list next to each other.
-pub(super) fn write(out: &mut String, kind: &MessageDescriptor, mut message: &[u8]) -> Option<()> {
+pub(crate) fn write(out: &mut String, kind: &MessageDescriptor, mut message: &[u8]) -> Option<()> {
     out.push('{');
     let mut last: Option<FieldDescriptor> = None;
     while !message.is_empty() {

@@ -2,7 +2,7 @@
 //!
 //! Each request becomes a gRPC call of this node's own services. So it has the same checks, limits and forwarding.
 
-mod json;
+pub(crate) mod json;
 
 use std::convert::Infallible;
 use std::sync::Arc;

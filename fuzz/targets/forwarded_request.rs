@@ -1,0 +1,5 @@
+//! Fuzz target of the decoder `forwarded_request`.
+
+#![no_main]
+
+mainstay_fuzz::target!("forwarded_request");
