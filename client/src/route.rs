@@ -87,6 +87,8 @@ pub(crate) struct Route {
     failures: watch::Sender<u32>,
     /// When calls through a relay last let the client ask all nodes.
     tried_direct: Mutex<Instant>,
+    /// The address of the primary, if the last attempt to find a relay has reached it.
+    hidden: Mutex<Option<String>>,
 }
 
 impl Route {
@@ -103,6 +105,7 @@ impl Route {
             waiting: Arc::default(),
             failures: watch::Sender::default(),
             tried_direct: Mutex::new(Instant::now()),
+            hidden: Mutex::default(),
         };
         for endpoint in endpoints {
             route.pipeline(endpoint)?;
@@ -112,6 +115,10 @@ impl Route {
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Node>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn hidden(&self) -> MutexGuard<'_, Option<String>> {
+        self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the connection to a node. Creates it if there is none, if its runtime has ended, or if the certificates
@@ -200,6 +207,9 @@ impl Route {
         if is_foreign || self.pipeline(&addr).is_err() {
             return;
         }
+        if itself {
+            *self.hidden() = None;
+        }
         if !itself && term > self.primary.borrow().term {
             self.reconnect(&addr);
         }
@@ -217,10 +227,11 @@ impl Route {
     async fn try_relay(&self, addr: &str, kv: &mut KvClient<Connection>) {
         let mut question = tonic::Request::new(FindPrimaryRequest::default());
         ask_to_forward(&mut question);
-        let Ok(Ok(answer)) = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await else { return };
-        let Some(timeline) = self.cluster().term_of(answer.metadata()).filter(|_| answer.get_ref().is_primary) else {
-            return;
-        };
+        let answer = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await;
+        let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
+        *self.hidden() = answer.as_ref().map(|answer| answer.get_ref().primary_addr.clone());
+        let Some(answer) = answer else { return };
+        let Some(timeline) = self.cluster().term_of(answer.metadata()) else { return };
         let term = with_epoch(timeline, answer.get_ref().epoch);
         self.primary.send_if_modified(|known| {
             let is_needed = term >= known.term && known.addr.is_empty();
@@ -308,6 +319,11 @@ impl Route {
 
     /// Returns the error of a call that found no primary.
     pub(crate) fn no_primary(&self) -> Error {
+        if let Some(addr) = &*self.hidden() {
+            let text =
+                format!("this client cannot reach the primary at {addr}, and no other node has forwarded the call");
+            return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
+        }
         let nodes = self.nodes();
         let all = nodes.len();
         let up = nodes.values().filter(|n| n.answers && n.rejected.is_none()).count();

@@ -167,7 +167,7 @@ impl Overview {
             predicted_restore_ms: archive.map(|a| a.predicted_rto_ms).filter(|ms| *ms > 0),
             rpo_objective_ms: archive.map(|a| a.rpo_ms).filter(|ms| *ms > 0),
             rto_objective_ms: archive.map(|a| a.rto_ms).filter(|ms| *ms > 0),
-            sentences: [survival(lead), loss(lead)],
+            sentences: [out_of_reach(answers, lead).unwrap_or_else(|| survival(lead)), loss(lead)],
             objectives: lead.map(objectives::sentences).unwrap_or_default(),
             repository_damage: archive.and_then(|a| Some(a.check.as_ref()?.damage.clone())).filter(|d| !d.is_empty()),
             copy: lead.and_then(repository::Copy::new),
@@ -222,6 +222,16 @@ fn standby_sentences(s: &StandbyStatus) -> [String; 2] {
         None => "It does not have everything that is archived yet.".to_owned(),
     };
     [format!("This is a standby of {}: it serves stale reads, and no writes until it is promoted.", s.repository), lag]
+}
+
+/// Says that there is a primary although it has not answered, so that nobody promotes another node.
+fn out_of_reach(answers: &[Answer], lead: Option<&StatusResponse>) -> Option<String> {
+    let s =
+        answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).find(|s| s.has_live_primary && lead.is_none())?;
+    Some(format!(
+        "Node {} reaches the primary, node {}, but that does not answer here at {}.",
+        s.node_id, s.primary_id, s.primary_addr
+    ))
 }
 
 fn survival(lead: Option<&StatusResponse>) -> String {

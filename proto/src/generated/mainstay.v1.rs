@@ -1474,6 +1474,9 @@ pub struct LinkContact {
     /// An operator has chosen the addresses. Otherwise they follow the members of the cluster.
     #[prost(bool, tag = "4")]
     pub fixed_addresses: bool,
+    /// Whether it checks users. Releases that do not say so check them if they use TLS.
+    #[prost(bool, optional, tag = "5")]
+    pub checks_users: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InviteRequest {
@@ -1537,6 +1540,9 @@ pub struct ListLinksResponse {
     /// Whether this cluster uses TLS. Only `ListLinks` sets it.
     #[prost(bool, tag = "6")]
     pub uses_tls: bool,
+    /// Whether it checks users. Only `ListLinks` sets it.
+    #[prost(bool, optional, tag = "7")]
+    pub checks_users: ::core::option::Option<bool>,
 }
 /// Counters start at 0 when a node starts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1583,6 +1589,9 @@ pub struct LinkStatus {
     /// A comparison has applied a part of its differences, so reads that could see a part of an atomic write are refused.
     #[prost(bool, tag = "15")]
     pub is_partly_applied: bool,
+    /// Whether the other cluster checked users when the link was created, if it has said so.
+    #[prost(bool, optional, tag = "16")]
+    pub checks_users: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkComparison {
@@ -3007,6 +3016,9 @@ pub struct StatusResponse {
     /// Why backups would change or stop if this node became the primary. Empty if they would not, and on the primary.
     #[prost(string, tag = "38")]
     pub backup_problem: ::prost::alloc::string::String,
+    /// Whether the node in `primary_id` is alive, as far as this one can tell.
+    #[prost(bool, tag = "39")]
+    pub has_live_primary: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTime {

@@ -92,7 +92,9 @@ impl Caller {
         let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, Class::NeverRetry, text));
         if !permissions.allow(action) {
             let role = permissions.role.as_str();
-            return Err(refused(format!("the role {role} of this user does not allow this request")));
+            let who =
+                if matches!(self.identity, Identity::Anonymous(_)) { "callers without a token" } else { "this user" };
+            return Err(refused(format!("the role {role} of {who} does not allow this request")));
         }
         for keys in keys.into_iter().take_while(|_| !permissions.prefixes.is_empty()) {
             let (is_allowed, what) = match keys {
@@ -147,6 +149,11 @@ impl Caller {
                 return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
             }
             Identity::Certificate(c) => c.name.clone(),
+            Identity::Token(_) if !accounts.are_known() => {
+                let text =
+                    "this node does not know the users, because it is a witness or has no data yet; ask another node";
+                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            }
             Identity::Token(hash) => match accounts.token(hash)? {
                 Some(token) => token.user,
                 None => {

@@ -254,6 +254,7 @@ impl Links {
             addresses,
             ca: ca.into(),
             fixed_addresses,
+            checks_users: None,
         })
     }
 

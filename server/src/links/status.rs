@@ -75,6 +75,7 @@ fn status(store: &Store, link: &Link, live: Progress, confirmed: Lsn) -> LinkSta
         conflicts: live.conflicts,
         comparison: live.comparison,
         uses_tls: !link.contact.ca.is_empty(),
+        checks_users: link.contact.checks_users,
         is_partly_applied: !link.position.applied_until.is_empty(),
     }
 }
@@ -121,6 +122,7 @@ impl Links {
             markers,
             missing,
             uses_tls: false,
+            checks_users: None,
         })
     }
 

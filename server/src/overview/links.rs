@@ -49,22 +49,28 @@ pub fn compared_keys(link: &LinkStatus) -> Option<u64> {
     link.comparison.filter(|c| !c.finished).map(|c| c.keys)
 }
 
-/// Returns a warning if only one cluster of a link uses TLS.
+/// How a cluster protects its keys: whether it uses TLS, and whether it checks users, if it says so.
+pub type Protection = (bool, Option<bool>);
+
+/// Returns a warning if only one cluster of a link uses TLS, or checks users.
 #[must_use]
-pub fn tls_differs(link: &str, here: bool, there: bool) -> Option<String> {
-    let (plain, other) = if here { ("that", "this") } else { ("this", "that") };
-    (here != there).then(|| {
-        format!(
-            "link {link}: {plain} cluster does not use TLS, so anyone who can reach it can read and change all keys of \
-             {other} one, too"
-        )
-    })
+pub fn protection_differs(link: &str, here: Protection, there: Protection) -> Option<String> {
+    let both = [("use TLS", here.0, there.0), ("check users", here.1.unwrap_or(here.0), there.1.unwrap_or(there.0))];
+    let (what, is_here, _) = both.into_iter().find(|(_, here, there)| here != there)?;
+    let (open, other) = if is_here { ("that", "this") } else { ("this", "that") };
+    Some(format!(
+        "link {link}: {open} cluster does not {what}, so anyone who can reach it can read and change all keys of {other} one, too"
+    ))
 }
 
 /// Returns what an operator should know about the links, although it may be intended.
 #[must_use]
 pub fn warnings(all: &ListLinksResponse) -> Vec<String> {
-    all.links.iter().filter_map(|link| tls_differs(name(link.cluster.as_ref()), all.uses_tls, link.uses_tls)).collect()
+    let here = (all.uses_tls, all.checks_users);
+    all.links
+        .iter()
+        .filter_map(|link| protection_differs(name(link.cluster.as_ref()), here, (link.uses_tls, link.checks_users)))
+        .collect()
 }
 
 /// Formats an upper bound for a time, so it rounds up.

@@ -83,7 +83,14 @@ async fn the_administrator_s_token_confirms_users_after_a_restore() {
     run(&["backup", "create"]);
     cluster.node(1).kill();
     cluster.node(1).data = scratch.join("restored");
-    succeed(&["restore", "--repository", &scratch.bucket(), "--data", scratch.join("restored").to_str().unwrap()]);
+    succeed(&[
+        "restore",
+        "--to-latest",
+        "--repository",
+        &scratch.bucket(),
+        "--data",
+        scratch.join("restored").to_str().unwrap(),
+    ]);
     cluster.node(1).start();
     run(&["put", "first", "v"]);
     assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 401);
@@ -126,5 +133,22 @@ fn settings_that_would_protect_nothing_or_lock_everybody_out_are_refused() {
         ("access.anonymous_role=root", "read-write"),
     ] {
         check_refusal(&mainstay(&["config", "print", "--set", setting]), setting, 2, &[advice]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_to_a_cluster_without_users_is_reported_on_both_sides() {
+    let (scratch, other) = (Scratch::new(), Scratch::new());
+    let (guarded, mut open) = (with_users(&scratch, 1), Cluster::new(&other, 1, "quorum", &[]));
+    open.start();
+    let token = scratch.join("admin.token").display().to_string();
+    let as_admin =
+        |args: &[&str]| guarded.nodes[0].run(&[args, &["--token-file", &token, "--token-without-tls"]].concat());
+    let invitation = other.join("invitation");
+    std::fs::write(&invitation, as_admin(&["link", "invite", "--name", "eu"]).stdout).unwrap();
+    let joined = open.nodes[0].run(&["link", "join", invitation.to_str().unwrap(), "--name", "us"]);
+    for (out, who) in [(joined, "this"), (as_admin(&["link", "list"]), "that")] {
+        let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+        assert!(said.contains(&format!("{who} cluster does not check users")), "{said}");
     }
 }

@@ -66,6 +66,7 @@ async fn a_replica_forwards_for_a_client_until_the_primary_answers() {
     assert!(changes.next().await.unwrap().is_some());
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     client.revoke(lease).await.unwrap();
+    assert!(client.links().await.unwrap().links.is_empty());
 
     // Each increment counts once, also those that meet the death of the primary.
     let primary = cluster.primary().await.node_id;

@@ -68,6 +68,7 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
     let rule = cluster.configuration.as_ref().map(|c| &c.rule);
     let leads = role.role == RoleName::Primary;
     let mut out = v1::StatusResponse {
+        has_live_primary: cluster.has_live_primary,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         node_id: driver.me().0,
         role: role.role.as_str().to_owned(),

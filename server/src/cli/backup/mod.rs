@@ -252,7 +252,7 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
             let lead = primary(&answers).map(|(e, _)| e.to_owned());
             lead.ok_or_else(|| Hint {
                 what: "none of the nodes that answered is primary".to_owned(),
-                next: "choose a node with --node HOST:PORT, or promote one with `mainstay cluster promote`".to_owned(),
+                next: "choose a node with --node HOST:PORT, or see `mainstay status` for the primary".to_owned(),
                 exit: Exit::Failed,
             })?
         }

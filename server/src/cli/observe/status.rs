@@ -38,13 +38,13 @@ pub(in crate::cli) async fn ask(global: &Global) -> anyhow::Result<Vec<Answer>> 
     }
     let each: Vec<_> =
         answers.iter().map(|(e, r)| format!("{e}: {}", r.as_ref().err().map_or("", String::as_str))).collect();
-    Err(Hint {
-        what: format!("no node answers ({})", each.join("; ")),
-        next: "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
-            .into(),
-        exit: Exit::Unavailable,
-    }
-    .into())
+    let next = if each.iter().any(|why| why.contains(" token")) {
+        "pass a certificate with --tls-cert, or a token in MAINSTAY_TOKEN"
+    } else {
+        "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
+    };
+    Err(Hint { what: format!("no node answers ({})", each.join("; ")), next: next.into(), exit: Exit::Unavailable }
+        .into())
 }
 
 fn text(r: &Overview) -> String {

@@ -4,11 +4,12 @@
 //! the connection has asked for it. An error of the connection proves nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -42,6 +43,8 @@ const PLACE_BYTES: usize = 64 << 10;
 const WINDOW: u32 = 128 << 10;
 const REFUSAL_BYTES_MAX: usize = 4 << 10;
 const TOO_OLD: &str = "it runs a release without forwarding";
+const REFUSED: &str =
+    "it does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +75,8 @@ pub(crate) struct Forwarder {
     answered: AtomicU64,
     /// The last epoch whose primary does not know forwarding. It writes each attempt to its audit log.
     old_epoch: AtomicU64,
+    /// Whether the log says that a primary has not accepted this node.
+    is_refused: AtomicBool,
 }
 
 impl Forwarder {
@@ -85,6 +90,7 @@ impl Forwarder {
             waiting: Semaphore::new(PLACES as usize / 2),
             answered: AtomicU64::new(0),
             old_epoch: AtomicU64::new(0),
+            is_refused: AtomicBool::new(false),
         }
     }
 
@@ -221,6 +227,12 @@ impl Forwarder {
             if tonic::Status::from_header_map(&head.headers).is_some_and(|s| s.code() == tonic::Code::Unimplemented) {
                 self.old_epoch.store(epoch.0, Relaxed);
                 return Err(Miss::NotExecuted(TOO_OLD.to_owned()));
+            }
+            if head.status == StatusCode::UNAUTHORIZED {
+                if !self.is_refused.swap(true, Relaxed) {
+                    tracing::warn!(addr, "cannot forward requests to the primary: {REFUSED}");
+                }
+                return Err(Miss::NotExecuted(REFUSED.to_owned()));
             }
             if !head.status.is_client_error() {
                 return Err(Miss::Unknown(format!("it answered with status {}", head.status)));

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::dial::{add_primary, dial, failure, more_telling, no_answer};
 use super::{ACCEPT_BYTES_MAX, LinksApi};
 use crate::access::{Role, secret};
-use crate::overview::links::tls_differs;
+use crate::overview::links::protection_differs;
 use crate::service::{Class, Code, Failure};
 
 /// Maximum time to look for the primary of the inviting cluster, and to wait for one of its answers.
@@ -60,7 +60,10 @@ impl LinksApi {
             let text = format!("for a link, the file with the CA can have at most {} bytes", ACCEPT_BYTES_MAX / 2);
             return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
         }
-        self.node.links.link_contact(name, addresses, ca).await
+        Ok(LinkContact {
+            checks_users: Some(self.checks_users),
+            ..self.node.links.link_contact(name, addresses, ca).await?
+        })
     }
 
     /// Returns whether the user of a link exists. Fails if a user with another role has its name.
@@ -96,8 +99,10 @@ impl LinksApi {
         Ok(Invitation { contact: Some(contact), secret, expires_us: expiry.0 })
     }
 
-    fn warn_of_plain_text(&self, link: &str, other: Option<&LinkContact>) {
-        if let Some(text) = tls_differs(link, self.node.tls.is_some(), other.is_some_and(|other| !other.ca.is_empty()))
+    fn warn_of_open_cluster(&self, link: &str, other: Option<&LinkContact>) {
+        let here = (self.node.tls.is_some(), Some(self.checks_users));
+        if let Some(text) =
+            other.and_then(|other| protection_differs(link, here, (!other.ca.is_empty(), other.checks_users)))
         {
             tracing::warn!("{text}");
         }
@@ -114,7 +119,7 @@ impl LinksApi {
             answer = links.accept_link(&request).await?;
             answer.token = self.create_user(name).await?;
             tracing::info!(link = name, "a cluster has joined with an invitation");
-            self.warn_of_plain_text(name, request.contact.as_ref());
+            self.warn_of_open_cluster(name, request.contact.as_ref());
         }
         Ok(answer)
     }
@@ -142,7 +147,7 @@ impl LinksApi {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");
             Failure::new(Code::Indeterminate, Class::Indeterminate, text)
         })?;
-        self.warn_of_plain_text(&inviter.name, Some(&contact));
+        self.warn_of_open_cluster(&inviter.name, Some(&contact));
         Ok(JoinLinkResponse { link: inviter.name, kept_data: plan.keeps_data })
     }
 }

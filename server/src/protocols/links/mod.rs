@@ -32,6 +32,8 @@ pub struct LinksApi {
     pub node: Node,
     /// The users. Each link has one.
     pub accounts: Accounts,
+    /// Whether this node checks users.
+    pub checks_users: bool,
     /// Canceled when the node stops.
     pub end: CancellationToken,
 }
@@ -61,8 +63,8 @@ impl v1::links_server::Links for LinksApi {
     }
 
     async fn list_links(&self, _: Request<v1::ListLinksRequest>) -> Answer<v1::ListLinksResponse> {
-        let uses_tls = self.node.tls.is_some();
-        answer(self.node.links.list_links().await.map(|all| v1::ListLinksResponse { uses_tls, ..all }))
+        let (uses_tls, checks_users) = (self.node.tls.is_some(), Some(self.checks_users));
+        answer(self.node.links.list_links().await.map(|all| v1::ListLinksResponse { uses_tls, checks_users, ..all }))
     }
 
     async fn remove_link(&self, request: Request<v1::RemoveLinkRequest>) -> Answer<v1::RemoveLinkResponse> {
