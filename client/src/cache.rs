@@ -8,12 +8,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_proto::v1;
-
 use crate::client::Client;
 use crate::clock;
 use crate::error::{Error, ErrorClass, Result};
-use crate::read::{Consistency, Entry, Read, Scan};
+use crate::read::{Consistency, Entry, Read, Scan, newest_lsn};
 use crate::task::Task;
 use crate::watch::{Change, Operation};
 
@@ -163,7 +161,7 @@ impl Shared {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let (asked, seen) = (clock::now(), self.with(|copy| copy.lsn)?);
-            match self.client.read(v1::GetRequest::default(), Consistency::Primary, self.client.end()).await {
+            match self.client.read(newest_lsn(), Consistency::Primary, self.client.end()).await {
                 Ok(read) if read.lsn < seen => return Ok(()),
                 Ok(read) => self.with(|copy| {
                     copy.awaited.truncate(AWAITED_MAX - 1);

@@ -85,6 +85,11 @@ impl From<v1::KeyValue> for Entry {
     }
 }
 
+/// Returns a read whose LSN covers all acknowledged writes. In mode `async`, an ordinary read waits only for those of its keys.
+pub(crate) fn newest_lsn() -> v1::GetRequest {
+    v1::GetRequest { settled: true, ..v1::GetRequest::default() }
+}
+
 /// The range and the options of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
@@ -306,7 +311,7 @@ impl Client {
     ) -> Result<v1::GetResponse> {
         (request.consistency, request.max_lag_ms) = consistency.wire();
         let unsettled = self.unsettled(consistency, request.at_lsn);
-        request.settled = unsettled.is_some();
+        request.settled |= unsettled.is_some();
         let request = &request;
         let call = |a: Attempt| async move { a.get(request.clone()).await };
         let (found, _) = match consistency {
@@ -355,8 +360,7 @@ impl Client {
             let mut request = request.clone();
             if a.primary.is_relay {
                 // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
-                let position =
-                    v1::GetRequest { at_lsn: request.at_lsn, settled: request.settled, ..Default::default() };
+                let position = v1::GetRequest { at_lsn: request.at_lsn, ..newest_lsn() };
                 request.at_lsn = a.get(position).await?.lsn;
                 (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
             }
