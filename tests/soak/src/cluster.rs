@@ -15,7 +15,7 @@ use mainstay_client::{Client, Tls};
 use tokio::time::Instant;
 
 use crate::ledger::Ledger;
-use crate::load::{Doors, Load};
+use crate::load::{Doors, Load, User};
 use crate::machine::SHORT_TIMERS;
 use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, Node, PEER_PORT, Side};
 use crate::shell::{Shell, Status};
@@ -24,6 +24,7 @@ use crate::{Machine, until};
 
 /// The token of administrators and nodes, in a cluster with users but without TLS.
 const ADMIN_TOKEN: &str = "a-token-that-is-only-good-for-a-test";
+const PASSWORD: &str = "a password for a test";
 
 /// Highest ID of a node. IDs are not used again.
 pub(crate) const NODES_MAX: u32 = 20;
@@ -64,7 +65,9 @@ pub(crate) struct Cluster {
     pub(crate) copy: Option<Store>,
     pub(crate) network: Network,
     pub(crate) cuts: Vec<Cut>,
-    /// Whether a line is slow or a disk is full.
+    /// The lines to the client ports. This program reaches a node from the site with that node's ID. All else is at site 0.
+    pub(crate) front: Network,
+    /// Whether a line is slow, a node is hidden or a disk is full.
     pub(crate) is_hampered: bool,
     /// Whether a disk was destroyed, or another cluster has continued the data. Only then may an operator have to accept a loss.
     pub(crate) is_harmed: bool,
@@ -79,8 +82,8 @@ pub(crate) struct Cluster {
     /// The first three numbers of its addresses.
     net: String,
     pids: Vec<(u32, Arc<AtomicU32>)>,
-    /// The token of the user that the load runs as.
-    token: Option<String>,
+    /// The user that the load runs as.
+    user: Option<User>,
 }
 
 impl Cluster {
@@ -104,6 +107,7 @@ impl Cluster {
             copy: (setup.has("repository") && setup.has("copy")).then(store),
             network: Network::new(Duration::ZERO),
             cuts: Vec::new(),
+            front: Network::new(Duration::ZERO),
             is_hampered: false,
             is_harmed: false,
             may_be_off: false,
@@ -113,7 +117,7 @@ impl Cluster {
             load: Load::new(setup.cluster(), index, ledger),
             net: format!("127.{}.{}", 1 + std::process::id() % 250, NETS.fetch_add(1, Relaxed) % 256),
             pids: (1..=NODES_MAX).map(|id| (id, Arc::default())).collect(),
-            token: None,
+            user: None,
         }
     }
 
@@ -176,7 +180,16 @@ impl Cluster {
         }
         if self.has_users() {
             self.shell().must("user create app --role read-write").await?;
-            self.token = Some(self.shell().must("user token app").await?.trim().to_owned());
+            let token = self.shell().must("user token app").await?.trim().to_owned();
+            let file = self.dir.join("app.password");
+            fs::write(&file, PASSWORD)?;
+            // The last release has no passwords.
+            let has_password =
+                self.setup.has("password") && !self.setup.has("old-node") && self.machine.knows("--token-without-tls");
+            if has_password {
+                self.shell().must(&format!("user password app < {}", file.display())).await?;
+            }
+            self.user = Some(User { name: "app", token, password: has_password.then_some(PASSWORD) });
         }
         if self.setup.has("standby") && self.repository.is_some() {
             let standby = self.add_node("voter")?;
@@ -214,14 +227,25 @@ impl Cluster {
         let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
         let mut node = Node::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
         (node.part, node.pid, node.env) = (part.to_owned(), pid, self.env());
-        let [client, mut peer, http, etcd] = [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
+        let [mut client, mut peer, http, etcd] =
+            [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
         if self.setup.has("lines") {
             let (pids, behind) = (self.pids.clone(), format!("{}:{PEER_PORT}", self.ip(id + 100)));
             // Nodes try a dead one many times a second, so do not look who it is.
             let pid = Arc::clone(&node.pid);
-            let source = move |port| (pid.load(Relaxed) > 0).then(|| connecting_node(port, &pids))?;
+            let source = move |port| {
+                (pid.load(Relaxed) > 0).then(|| {
+                    pids.iter().find(|(_, pid)| connects(pid.load(Relaxed), port, PEER_PORT)).map(|(id, _)| *id)
+                })?
+            };
             self.network.add_proxy(&peer, source, id, behind.clone())?;
             peer = behind;
+        }
+        if self.setup.has("front") {
+            let behind = format!("{}:{CLIENT_PORT}", self.ip(id + 100));
+            let source = move |port| Some(if connects(std::process::id(), port, CLIENT_PORT) { id } else { 0 });
+            self.front.add_proxy(&client, source, 0, behind.clone())?;
+            client = behind;
         }
         node.add_flags(&format!("--node-id {id} --part {part} --advertise {} {SMALL}", node.ip));
         node.add_flags(&format!("--listen {client} --peer-listen {peer} --http-listen {http} --etcd-listen {etcd}"));
@@ -356,7 +380,7 @@ impl Cluster {
     pub(crate) fn reconnect(&self) -> anyhow::Result<()> {
         let ips = self.nodes.iter().filter(|node| node.side == Side::Member).map(|node| node.ip.clone()).collect();
         let ca = self.setup.has("tls").then(|| fs::read(self.dir.join("ca.crt"))).transpose()?;
-        self.load.use_doors(Doors::new(ips, ca, self.token.clone())?);
+        self.load.use_doors(Doors::new(ips, ca, self.user.clone())?);
         Ok(())
     }
 
@@ -392,27 +416,27 @@ impl Cluster {
     }
 }
 
-/// Returns the node that has a connection from this port to a peer. The kernel's table of all connections would take too long to read.
+/// Whether a process has a connection between these ports. The kernel's table of all connections would take too long to read.
 #[cfg(target_os = "linux")]
-fn connecting_node(port: u16, pids: &[(u32, Arc<AtomicU32>)]) -> Option<u32> {
+fn connects(pid: u32, from: u16, to: u16) -> bool {
     use std::net::{SocketAddr, TcpStream};
 
     use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
-    let owns = |pid: u32| {
+    let find = || {
         let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
         let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
         let copies = files.filter_map(|file| {
             pidfd_getfd(&process, file.file_name().to_str()?.parse().ok()?, PidfdGetfdFlags::empty()).ok()
         });
         let has_port = |address: std::io::Result<SocketAddr>, port| address.is_ok_and(|a| a.port() == port);
-        copies.map(TcpStream::from).find(|s| has_port(s.local_addr(), port) && has_port(s.peer_addr(), PEER_PORT))
+        copies.map(TcpStream::from).find(|s| has_port(s.local_addr(), from) && has_port(s.peer_addr(), to))
     };
-    pids.iter().find(|(_, pid)| owns(pid.load(Relaxed)).is_some()).map(|(id, _)| *id)
+    find().is_some()
 }
 
 #[cfg(not(target_os = "linux"))]
-fn connecting_node(_: u16, _: &[(u32, Arc<AtomicU32>)]) -> Option<u32> {
-    None
+fn connects(_: u32, _: u16, _: u16) -> bool {
+    false
 }
 
 /// The last error with which a node has exited.

@@ -1,5 +1,7 @@
 //! What was sent, what was answered, and what Mainstay has announced that it may lose.
 
+use std::collections::BTreeSet;
+
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -99,6 +101,8 @@ pub(crate) struct Entries {
     pub(crate) time_may_jump: bool,
     /// Reads that have seen half of a batch, with their cluster.
     pub(crate) torn: Vec<(usize, String)>,
+    /// The attempts that the cache of their cluster has lacked, although it claimed to be newer.
+    pub(crate) uncached: BTreeSet<usize>,
     /// The story says that nothing may be lost.
     pub(crate) is_strict: bool,
 }

@@ -43,10 +43,12 @@ pub(crate) fn command(binary: &std::path::Path) -> Command {
 }
 
 impl Shell {
-    /// Runs a command, whose words are separated by spaces. Fails only if it crashes or hangs.
+    /// Runs a command, whose words are separated by spaces and may end with `< FILE`. Fails only if it crashes or hangs.
     pub(crate) async fn run(&self, words: &str) -> anyhow::Result<Ran> {
-        let output = command(&self.binary).args(words.split_whitespace()).envs(self.env.clone()).output();
-        let output = tokio::time::timeout(TIMEOUT, output).await;
+        let (words, input) = words.split_once(" < ").unwrap_or((words, "/dev/null"));
+        let mut command = command(&self.binary);
+        command.args(words.split_whitespace()).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
+        let output = tokio::time::timeout(TIMEOUT, command.output()).await;
         let output = output.map_err(|_| broken("hang", format!("`mainstay {words}` does not end")))?;
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());

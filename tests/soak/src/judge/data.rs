@@ -101,6 +101,11 @@ pub(super) fn check(entries: &Entries, cluster: usize, group: &[usize], data: &D
     if let Some((_, what)) = entries.torn.iter().find(|(by, _)| *by == cluster) {
         return Err(broken("batch", format!("a read has seen half of a batch: {what}")));
     }
+    let uncached = entries.uncached.iter().map(|number| &entries.attempts[*number]);
+    let stale = uncached.filter(|a| a.cluster == cluster && entries.is_binding(a, cluster, now));
+    if let Some(what) = describe(&stale.map(|attempt| (&*attempt.keys[0], attempt)).collect::<Vec<_>>()) {
+        return Err(broken("cache", format!("a cache was older than it said, and lacked {what}")));
+    }
     let increments = || entries.attempts.iter().filter(|attempt| attempt.change == Change::Increment);
     let least = increments().filter(|a| group.contains(&a.cluster) && entries.is_binding(a, a.cluster, now)).count();
     let most = increments().filter(|attempt| attempt.outcome != Outcome::Refused).count();
@@ -162,5 +167,7 @@ mod tests {
         assert_eq!(verdict(&ledger, &[("refused", "1")]), "invented");
         assert_eq!(verdict(&ledger, &[("a", "1")]), "batch");
         assert_eq!(verdict(&ledger, &[(COUNTER, "2")]), "counter");
+        ledger.entries().uncached.insert(0);
+        assert_eq!(verdict(&ledger, &[]), "cache");
     }
 }

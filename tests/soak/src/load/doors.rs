@@ -3,35 +3,45 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use mainstay_client::{Client, ErrorClass, Tls, Write};
+use mainstay_client::{Cache, Client, ErrorClass, Tls, Write};
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
 use crate::ledger::Outcome;
 use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The credentials of the load. Only HTTP and etcd's API take the password.
+#[derive(Clone, Debug)]
+pub(crate) struct User {
+    pub(crate) name: &'static str,
+    pub(crate) token: String,
+    pub(crate) password: Option<&'static str>,
+}
+
 /// Connections to the members of a cluster.
 #[derive(Debug)]
 pub(crate) struct Doors {
     pub(crate) native: Client,
+    cache: OnceCell<Cache>,
     ips: Vec<String>,
     /// A client for each node, because all certificates have the same name.
     web: Vec<reqwest::Client>,
-    token: Option<String>,
+    user: Option<User>,
     uses_tls: bool,
 }
 
 impl Doors {
-    /// `ca` is the certificate of the CA if the cluster uses TLS, and `token` that of a user if it has users.
-    pub(crate) fn new(ips: Vec<String>, ca: Option<Vec<u8>>, token: Option<String>) -> anyhow::Result<Self> {
+    /// `ca` is the certificate of the CA if the cluster uses TLS.
+    pub(crate) fn new(ips: Vec<String>, ca: Option<Vec<u8>>, user: Option<User>) -> anyhow::Result<Self> {
         let mut native =
             Client::builder().endpoints(ips.iter().map(|ip| format!("{ip}:{CLIENT_PORT}"))).timeout(TIMEOUT);
         if let Some(ca) = &ca {
             native = native.tls(Tls::new(ca));
         }
-        if let Some(token) = &token {
-            native = native.token(token).token_without_tls();
+        if let Some(user) = &user {
+            native = native.token(&user.token).token_without_tls();
         }
         let web = |ip: &String| {
             let ca = ca.iter().map(|ca| reqwest::Certificate::from_pem(ca)).collect::<Result<Vec<_>, _>>()?;
@@ -39,7 +49,7 @@ impl Doors {
             anyhow::Ok(builder.resolve(Tls::NODE_NAME, format!("{ip}:0").parse()?).build()?)
         };
         let web = ips.iter().map(web).collect::<anyhow::Result<_>>()?;
-        Ok(Self { native: native.connect()?, ips, web, token, uses_tls: ca.is_some() })
+        Ok(Self { native: native.connect()?, cache: OnceCell::new(), ips, web, user, uses_tls: ca.is_some() })
     }
 
     pub(super) async fn write(&self, write: Write) -> Outcome {
@@ -50,12 +60,21 @@ impl Doors {
         }
     }
 
+    /// Returns the cache of all keys, once it could be loaded.
+    pub(super) async fn cache(&self) -> Option<&Cache> {
+        self.cache.get_or_try_init(|| self.native.cache(super::PREFIX)).await.ok()
+    }
+
     /// Prepares a request to any member.
     fn request(&self, method: reqwest::Method, port: u16, path: &str) -> reqwest::RequestBuilder {
         let node = fastrand::usize(..self.ips.len());
         let (scheme, host) = if self.uses_tls { ("https", Tls::NODE_NAME) } else { ("http", &self.ips[node][..]) };
         let request = self.web[node].request(method, format!("{scheme}://{host}:{port}{path}"));
-        self.token.iter().fold(request, reqwest::RequestBuilder::bearer_auth)
+        match &self.user {
+            Some(User { name, password: Some(password), .. }) => request.basic_auth(name, Some(password)),
+            Some(user) => request.bearer_auth(&user.token),
+            None => request,
+        }
     }
 
     pub(super) async fn http_put(&self, key: &str, value: &str) -> Outcome {

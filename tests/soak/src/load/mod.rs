@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::NAMES;
-use crate::ledger::{Access, Change, Hold, Ledger, Outcome, Visit};
-pub(crate) use doors::Doors;
+use crate::ledger::{Access, Attempt, Change, Hold, Ledger, Outcome, Visit};
+pub(crate) use doors::{Doors, User};
 pub(crate) use watcher::Watcher;
 
 pub(crate) const PREFIX: &str = "k/";
@@ -107,7 +107,7 @@ impl Clients {
         let put = |key: &String| Write::new().put(&**key, &*value);
         let record = |keys: Vec<String>| self.ledger.send(self.cluster, keys, Change::Put(value.clone()));
         let one = |kind: &str| (key(kind), record(vec![key(kind)]));
-        let (number, outcome) = match fastrand::u8(..22) {
+        let (number, outcome) = match fastrand::u8(..23) {
             0..3 => {
                 let (key, number) = one("put");
                 (number, doors.write(put(&key)).await)
@@ -145,6 +145,7 @@ impl Clients {
                 let key = format!("{SHARED}{}", jiff::Timestamp::now().as_second());
                 (record(vec![key.clone()]), doors.write(put(&key).condition(Condition::absent(&*key))).await)
             }
+            18 => return self.use_cache(&doors).await,
             _ => return self.use_register(&doors, n).await,
         };
         self.ledger.answer(number, outcome);
@@ -152,7 +153,7 @@ impl Clients {
 
     /// Deletes a key that was put.
     async fn delete(&self, doors: &Doors) {
-        let (key, kind) = (|a: &crate::ledger::Attempt| a.keys[0].clone(), format!("{}put/", self.own));
+        let (key, kind) = (|a: &Attempt| a.keys[0].clone(), format!("{}put/", self.own));
         let chosen = {
             let entries = self.ledger.entries();
             let of_kind = || entries.attempts.iter().filter(|a| a.keys[0].starts_with(&kind));
@@ -178,6 +179,21 @@ impl Clients {
             let torn = format!("{first} is {:?}, and {last} is {:?}", value(first), value(last));
             self.ledger.entries().torn.push((self.cluster, torn));
         }
+    }
+
+    /// Looks for the writes that are older than the cache says it is. Nobody changes these keys again.
+    async fn use_cache(&self, doors: &Doors) {
+        let Some(cache) = doors.cache().await else { return };
+        let mut entries = self.ledger.entries();
+        let kinds = ["http", "batch", "replicated"].map(|kind| format!("{}{kind}/", self.own));
+        let is_missing = |attempt: &Attempt| {
+            let (Outcome::Acked { at, .. }, key) = (&attempt.outcome, &attempt.keys[0]) else { return false };
+            let since = at.elapsed();
+            kinds.iter().any(|kind| key.starts_with(kind))
+                && cache.get(key).is_ok_and(|read| read.entry.is_none() && read.age.is_none_or(|age| age < since))
+        };
+        let missing: Vec<_> = (0..entries.attempts.len()).filter(|n| is_missing(&entries.attempts[*n])).collect();
+        entries.uncached.extend(missing);
     }
 
     async fn hold_lock(&self, client: &Client) {

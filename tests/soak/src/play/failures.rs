@@ -25,12 +25,17 @@ impl Cluster {
     /// Plays a step that concerns some nodes, and destroys no data.
     pub(super) async fn fail(&mut self, line: &Line) -> anyhow::Result<bool> {
         let ids = self.select(line.part()).await?;
-        if ids.is_empty() || matches!(line.verb(), "cut" | "slow" | "narrow") && !self.setup.has("lines") {
+        let lacks_proxies = match line.verb() {
+            "cut" | "slow" | "narrow" => !self.setup.has("lines"),
+            verb => verb == "hide" && !self.setup.has("front"),
+        };
+        if ids.is_empty() || lacks_proxies {
             return Ok(false);
         }
         match line.verb() {
             "snapshot" => self.save_disk(&ids).await?,
             "stop" => self.stop(&ids).await?,
+            "hide" => self.front.cut(ids.iter().map(|id| cut(*id, line))),
             "start" | "restart" | "upgrade" => return self.restart(&ids, line).await,
             verb => {
                 for &id in &ids {
@@ -50,7 +55,7 @@ impl Cluster {
             ids.iter().for_each(|id| self.network.drop_connections(*id));
         }
         self.network.cut(self.cuts.clone());
-        self.is_hampered |= matches!(line.verb(), "slow" | "narrow" | "fill");
+        self.is_hampered |= matches!(line.verb(), "slow" | "narrow" | "hide" | "fill");
         self.failed_at = Instant::now();
         Ok(true)
     }
@@ -168,6 +173,7 @@ impl World {
         let cluster = &mut self.clusters[at];
         cluster.cuts.clear();
         cluster.network.cut(None);
+        cluster.front.cut(None);
         cluster.is_hampered = false;
         cluster.repository.iter_mut().chain(&mut cluster.copy).for_each(|store| store.set_failing(false));
         for id in 1..=cluster.nodes.len() as u32 {

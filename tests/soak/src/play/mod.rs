@@ -135,7 +135,7 @@ impl World {
             "heal" => self.heal(at).await?,
             "cut" | "slow" if line.part() == "links" => return self.hamper_links(at, line),
             "kill" | "stop" | "pause" | "cut" | "slow" | "narrow" | "fill" | "start" | "restart" | "snapshot"
-            | "upgrade" => {
+            | "upgrade" | "hide" => {
                 return cluster.fail(line).await;
             }
             "wipe" | "damage" | "set-back" => return self.spoil(at, line).await,
