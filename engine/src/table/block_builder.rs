@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::codec::{put_slice, put_varint};
+use crate::codec::{put_slice, put_varint, varint_len};
 use crate::lsn::Lsn;
 
 use super::EntryRef;
@@ -10,6 +10,14 @@ use super::block::{HEAD, KIND_DELETE, KIND_PUT, WIDE, head_of};
 
 /// Maximum size of an entry in bytes without key and value, approximately.
 const ENTRY_OVERHEAD: usize = 24;
+/// Maximum size of a buffer that is kept for the next block, in bytes.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+
+/// Empties a buffer. It does not keep the memory of a very large value.
+pub(super) fn reuse(buffer: &mut Vec<u8>) {
+    buffer.clear();
+    buffer.shrink_to(KEPT_BYTES_MAX);
+}
 
 #[derive(Debug)]
 struct Pushed {
@@ -23,7 +31,6 @@ struct Pushed {
 pub(super) struct BlockBuilder {
     bytes: Vec<u8>,
     entries: Vec<Pushed>,
-    laid: Vec<u8>,
 }
 
 impl BlockBuilder {
@@ -57,55 +64,55 @@ impl BlockBuilder {
     }
 
     /// Returns the last added key, or an empty one.
-    pub(super) fn last_key(&self) -> &[u8] {
+    fn last_key(&self) -> &[u8] {
         self.entries.last().map(|e| self.key(e)).unwrap_or_default()
     }
 
     /// Appends the encoded block to `out`. Call [`BlockBuilder::clear`] before the next block.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>) {
-        let mut laid = std::mem::take(&mut self.laid);
-        laid.clear();
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
         let first = self.entries.first().map(|e| self.key(e)).unwrap_or_default();
         // Keys are sorted, so a prefix of the first and the last key is a prefix of all keys.
         let prefix = first.iter().zip(self.last_key()).take_while(|(a, b)| a == b).count();
         let base = self.entries.iter().map(|e| e.lsn.0).min().unwrap_or_default();
-        let mut starts = Vec::with_capacity(self.entries.len());
-        for entry in &self.entries {
-            starts.push(laid.len());
-            let tail = self.key(entry).get(prefix..).unwrap_or_default();
-            put_varint(&mut laid, tail.len() as u64);
-            laid.extend_from_slice(tail.get(HEAD..).unwrap_or_default());
-            put_varint(&mut laid, entry.lsn.0 - base);
-            match &entry.value {
-                Some(at) => {
-                    laid.push(KIND_PUT);
-                    laid.extend_from_slice(self.bytes.get(at.clone()).unwrap_or_default());
-                }
-                None => laid.push(KIND_DELETE),
-            }
-        }
-        let wide = laid.len() > usize::from(u16::MAX);
+        let tail = |entry| self.key(entry).get(prefix..).unwrap_or_default();
+        let len = |entry| {
+            let (tail, Pushed { value, lsn, .. }) = (tail(entry).len(), entry);
+            let key = varint_len(tail as u64) + tail.saturating_sub(HEAD);
+            key + varint_len(lsn.0 - base) + 1 + value.as_ref().map_or(0, Range::len)
+        };
+        let wide = self.entries.iter().map(len).sum::<usize>() > usize::from(u16::MAX);
         out.push(if wide { WIDE } else { 0 });
         put_slice(out, first.get(..prefix).unwrap_or_default());
         put_varint(out, base);
         put_varint(out, self.entries.len() as u64);
         for entry in &self.entries {
-            let head = head_of(self.key(entry).get(prefix..).unwrap_or_default());
-            out.extend_from_slice(&head.to_le_bytes());
+            out.extend_from_slice(&head_of(tail(entry)).to_le_bytes());
         }
-        for start in starts {
+        let mut start = 0;
+        for entry in &self.entries {
             if wide {
                 out.extend_from_slice(&(start as u32).to_le_bytes());
             } else {
                 out.extend_from_slice(&(start as u16).to_le_bytes());
             }
+            start += len(entry);
         }
-        out.extend_from_slice(&laid);
-        self.laid = laid;
+        for entry in &self.entries {
+            put_varint(out, tail(entry).len() as u64);
+            out.extend_from_slice(tail(entry).get(HEAD..).unwrap_or_default());
+            put_varint(out, entry.lsn.0 - base);
+            match &entry.value {
+                Some(at) => {
+                    out.push(KIND_PUT);
+                    out.extend_from_slice(self.bytes.get(at.clone()).unwrap_or_default());
+                }
+                None => out.push(KIND_DELETE),
+            }
+        }
     }
 
     pub(super) fn clear(&mut self) {
-        self.bytes.clear();
+        reuse(&mut self.bytes);
         self.entries.clear();
     }
 }

@@ -13,7 +13,7 @@ use crate::fs::{File, Fs, OpenMode};
 use crate::lsn::{CommitTs, Lsn};
 use crate::value::Value;
 
-use super::block_builder::BlockBuilder;
+use super::block_builder::{BlockBuilder, reuse};
 use super::filter::{Filter, key_hash};
 use super::format::{BlockKind, Footer, Origin, Place, Properties, encode_ranges, put_block, section_parts};
 use super::index::IndexBuilder;
@@ -51,7 +51,6 @@ pub(crate) struct TableBuilder {
     block_bytes: usize,
     block: BlockBuilder,
     raw: Vec<u8>,
-    packed: Vec<u8>,
     scratch: Vec<u8>,
     index: IndexBuilder,
     hashes: Vec<u64>,
@@ -77,7 +76,6 @@ impl TableBuilder {
             block_bytes: block_bytes.clamp(64, BLOCK_BYTES_CAP),
             block: BlockBuilder::default(),
             raw: Vec::new(),
-            packed: Vec::new(),
             scratch: Vec::new(),
             index: IndexBuilder::default(),
             hashes: Vec::new(),
@@ -169,21 +167,21 @@ impl TableBuilder {
             return Ok(());
         }
         let mut raw = std::mem::take(&mut self.raw);
-        raw.clear();
         self.block.write(&mut raw);
+        self.block.clear();
         self.properties.raw_bytes += raw.len() as u64;
         self.properties.data_blocks += 1;
         let place = self.put(BlockKind::Data, &raw)?;
+        reuse(&mut raw);
         self.raw = raw;
-        self.index.finished(self.block.last_key(), place.len);
-        self.block.clear();
+        self.index.finished(&self.last_key, place.len);
         Ok(())
     }
 
     fn put(&mut self, kind: BlockKind, raw: &[u8]) -> Result<Place> {
         let offset = self.written + self.buffer.len() as u64;
         let before = self.buffer.len();
-        put_block(&mut self.buffer, &mut self.packed, (self.id, offset, kind), raw);
+        put_block(&mut self.buffer, (self.id, offset, kind), raw);
         let len = (self.buffer.len() - before) as u64;
         if self.buffer.len() >= WRITE_BYTES {
             self.write_out()?;
@@ -204,7 +202,7 @@ impl TableBuilder {
         self.file.write_all_at(&self.buffer, self.written).map_err(|e| Error::io("write", &self.path, e))?;
         self.hasher.update(&self.buffer);
         self.written += self.buffer.len() as u64;
-        self.buffer.clear();
+        reuse(&mut self.buffer);
         Ok(())
     }
 

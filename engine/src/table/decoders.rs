@@ -137,7 +137,7 @@ fn block_frame_seeds() -> Vec<Vec<u8>> {
     raws.into_iter()
         .map(|(kind, raw)| {
             let mut out = Vec::new();
-            put_block(&mut out, &mut Vec::new(), (ID, 40, kind), raw);
+            put_block(&mut out, (ID, 40, kind), raw);
             out
         })
         .collect()

@@ -54,28 +54,26 @@ fn seed(id: u128, offset: u64, frame: &[u8]) -> u64 {
     xxh3_64(&input)
 }
 
-/// Appends `raw` as a block of table `id` at file offset `offset`. `packed` is a reusable buffer.
-pub(super) fn put_block(
-    out: &mut Vec<u8>,
-    packed: &mut Vec<u8>,
-    (id, offset, kind): (u128, u64, BlockKind),
-    raw: &[u8],
-) {
-    // The buffer has the size that LZ4 requires, so compression cannot fail. If it did, the block would be stored
-    // uncompressed.
-    packed.resize(lz4::block::compress_bound(raw.len()).unwrap_or_default(), 0);
-    let packed_len = lz4::block::compress_to_buffer(raw, None, false, packed).unwrap_or(raw.len());
-    let packed = packed.get(..packed_len).filter(|p| p.len() < raw.len());
-    let (codec, stored) = packed.map_or((CODEC_RAW, raw), |p| (CODEC_LZ4, p));
+/// Appends `raw` as a block of table `id` at file offset `offset`.
+pub(super) fn put_block(out: &mut Vec<u8>, (id, offset, kind): (u128, u64, BlockKind), raw: &[u8]) {
+    let start = out.len();
+    let body = start + FRAME_BYTES;
+    // This is the size that LZ4 requires, so compression cannot fail. If it did, the block would be stored uncompressed.
+    out.resize(body + lz4::block::compress_bound(raw.len()).unwrap_or_default(), 0);
+    let packed = lz4::block::compress_to_buffer(raw, None, false, &mut out[body..]).ok().filter(|n| *n < raw.len());
+    out.truncate(body + packed.unwrap_or(0));
+    if packed.is_none() {
+        out.extend_from_slice(raw);
+    }
+    let (codec, stored) = (if packed.is_some() { CODEC_LZ4 } else { CODEC_RAW }, &out[body..]);
     let mut frame = [0u8; 12];
     frame[0] = kind as u8;
     frame[1] = codec;
     frame[4..8].copy_from_slice(&(stored.len() as u32).to_le_bytes());
     frame[8..12].copy_from_slice(&(raw.len() as u32).to_le_bytes());
     let sum = xxh3_64_with_seed(stored, seed(id, offset, &frame));
-    out.extend_from_slice(&frame);
-    out.extend_from_slice(&sum.to_le_bytes());
-    out.extend_from_slice(stored);
+    out[start..start + 12].copy_from_slice(&frame);
+    out[start + 12..body].copy_from_slice(&sum.to_le_bytes());
 }
 
 /// Decodes the block of table `id` at file offset `offset`, and returns its content.
@@ -343,7 +341,7 @@ mod tests {
     fn a_block_is_bound_to_its_table_and_offset() {
         let raw = b"payload payload payload payload".repeat(10);
         let mut out = Vec::new();
-        put_block(&mut out, &mut Vec::new(), (7, 40, BlockKind::Data), &raw);
+        put_block(&mut out, (7, 40, BlockKind::Data), &raw);
         assert!(out.len() < raw.len());
         assert_eq!(take_block(&mut Cursor::new(&out), 7, 40, BlockKind::Data).as_deref(), Ok(&raw[..]));
         assert!(take_block(&mut Cursor::new(&out), 8, 40, BlockKind::Data).is_err());

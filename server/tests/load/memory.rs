@@ -1,7 +1,8 @@
 //! Checks the memory that the operating system reports for a node with a small memory limit and
 //! many clients.
 
-use crate::support::{Node, Scratch, skips_load};
+use crate::support::web::{http, request};
+use crate::support::{Cluster, Node, Scratch, skips_load, until};
 use mainstay_client::{Client, ReadOptions, Scan, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -67,4 +68,29 @@ async fn a_node_respects_its_memory_limit() {
     let peak = node.peak_mib();
     assert!(peak < 4 * LIMIT_MIB, "{peak} MiB after a read of 1000 MiB");
     node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_holds_the_largest_value_at_most_six_times() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    cluster.start();
+    let replica = cluster.newcomer(&scratch, 2, "learner");
+    replica.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));
+    replica.start();
+    cluster.settled().await;
+    let (replica, rng) = (&cluster.nodes[1], SeededRng::new(5));
+    let put = |value: &str| request(&http(replica), "PUT", "/v1/kv/k", &[], value).0;
+    until("a forwarded write", async || put("small"), |code| *code == 204).await;
+    let before = replica.peak_mib();
+    // Compression does not shrink it.
+    let value: String = (0..1 << 20).map(|_| format!("{:016x}", rng.next_u64())).collect();
+    assert_eq!(put(&value), 204);
+    let tables = async || {
+        let files = std::fs::read_dir(replica.data.join("tables")).unwrap().flatten();
+        files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum::<u64>()
+    };
+    until("a table with the value", tables, |bytes| *bytes > 15 << 20).await;
+    let added = replica.peak_mib() - before;
+    assert!(added < 6 * 16 + 8, "{added} MiB more than {before}");
 }
