@@ -59,6 +59,18 @@ async fn write_alone(cluster: &mut Cluster) -> (u64, String, u64) {
     unreachable!()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_is_older_than_an_acknowledged_write_that_it_lacks() {
+    let scratch = Scratch::new();
+    let mut cluster = five_nodes(&scratch);
+    let cache = cluster.client().cache("lost/").await.unwrap();
+    let (_, key, _) = write_alone(&mut cluster).await;
+    let written = Instant::now();
+    let look = async || (written.elapsed(), cache.get(&key).unwrap());
+    let (since, read) = until("some confirmations", look, |(since, _)| *since > Duration::from_secs(3)).await;
+    assert!(read.entry.is_none() && read.age.unwrap() >= since, "{read:?}");
+}
+
 /// Checks that the primary shows nothing that it may lose, and stops at the bound.
 async fn check_isolated(cluster: &mut Cluster, id: u64, lost: &str, lease: &Lease) {
     let addr = cluster.node(id).client.clone();

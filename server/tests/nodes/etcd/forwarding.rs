@@ -1,5 +1,7 @@
 //! Every node answers clients of etcd, also across a failover.
 
+use std::time::Duration;
+
 use mainstay_proto::etcd::cluster_client::ClusterClient;
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::lease_client::LeaseClient;
@@ -47,6 +49,29 @@ async fn a_replica_asks_clients_to_repeat_only_writes_that_were_not_executed() {
     assert_eq!(lost.unwrap_err().message(), "etcdserver: request timed out");
     proxy.set(Fault::None);
     assert_eq!(until("a read", || version(false), Option::is_some).await, Some(20));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_timeouts_of_one_client_leave_the_forwarded_writes_of_others_alone() {
+    let scratch = Scratch::new();
+    let mut cluster = cluster(&scratch, 1);
+    enable(cluster.newcomer(&scratch, 2, "learner"));
+    cluster.node(2).start();
+    cluster.settled().await;
+    let [patient, hasty] = [(); 2].map(|()| KvClient::new(channel(&cluster.nodes[1])));
+    let put = async |kv: &KvClient<_>| kv.clone().put(PutRequest { key: bytes("k"), ..PutRequest::default() }).await;
+    until("both connections", async || put(&patient).await.and(put(&hasty).await), Result::is_ok).await.unwrap();
+
+    // The primary then finds all requests together with their resets.
+    cluster.nodes[0].signal("STOP");
+    let (written, ()) = tokio::join!(put(&patient), async {
+        let calls = (0..100).map(|_| tokio::time::timeout(Duration::from_millis(200), put(&hasty)));
+        assert!(futures::future::join_all(calls).await.iter().all(Result::is_err));
+        // The replica has seen the resets when it answers the next call of that connection.
+        hasty.clone().range(RangeRequest { serializable: true, ..prefix("k") }).await.unwrap();
+        cluster.nodes[0].signal("CONT");
+    });
+    written.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
