@@ -63,13 +63,13 @@ async fn the_timeouts_of_one_client_leave_the_forwarded_writes_of_others_alone()
     until("both connections", async || put(&patient).await.and(put(&hasty).await), Result::is_ok).await.unwrap();
 
     // The primary then finds all requests together with their resets.
-    cluster.nodes[0].signal("STOP");
+    cluster.nodes[0].signal("-STOP");
     let (written, ()) = tokio::join!(put(&patient), async {
         let calls = (0..100).map(|_| tokio::time::timeout(Duration::from_millis(200), put(&hasty)));
         assert!(futures::future::join_all(calls).await.iter().all(Result::is_err));
         // The replica has seen the resets when it answers the next call of that connection.
         hasty.clone().range(RangeRequest { serializable: true, ..prefix("k") }).await.unwrap();
-        cluster.nodes[0].signal("CONT");
+        cluster.nodes[0].signal("-CONT");
     });
     written.unwrap();
 }
