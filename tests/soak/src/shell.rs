@@ -38,6 +38,8 @@ impl Ran {
 pub(crate) fn command(binary: &std::path::Path) -> Command {
     let mut command = Command::new(binary);
     command.env_clear().envs([("AWS_ACCESS_KEY_ID", "soak"), ("AWS_SECRET_ACCESS_KEY", "soak")]);
+    // A URL that has lost its endpoint must not lead to AWS. Nothing can listen on this port.
+    command.env("AWS_ENDPOINT", "http://127.0.0.1:0");
     command.envs(std::env::var_os("PATH").map(|path| ("PATH", path))).stdin(Stdio::null()).kill_on_drop(true);
     command
 }

@@ -63,6 +63,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("restore this node", Step::Restore),
     ("or remove the link", Step::Unlink),
     ("was revoked; see `mainstay runbook link-down", Step::Unlink),
+    ("was revoked, or the password is wrong; see `mainstay runbook link-down", Step::Unlink),
     ("runbook link-down", Step::Relink),
     ("mainstay link invite", Step::Relink),
     ("on its way", Step::Wait(DEAD_PRUNE)),
