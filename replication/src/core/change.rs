@@ -201,7 +201,7 @@ impl Core {
         }
     }
 
-    /// A node without a configuration asks to be taken in: a new node, or a known one with a new disk (R14).
+    /// A node asks to be taken in: a new node, or a known one with a new disk (R14).
     pub(super) fn on_join(&mut self, from: Peer, addr: String, client_addr: String, kind: MemberKind) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return };
         let known = rule.by_node(from.node).map(|m| m.disk);

@@ -251,7 +251,7 @@ impl Core {
         }
         self.pre_vote.reads.insert(from, reads);
         if let (Some(old), Some(new)) = (&self.promise.configuration, &report.configuration) {
-            let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none();
+            let is_removed = new.confirmed && new.rule.member(self.me.disk).is_none() && !self.is_being_added();
             if is_removed && new.held() > old.held() && old.everybody().any(|m| m.disk == from.disk) {
                 // No primary sends heartbeats to a removed node, so it has to learn here that it was removed.
                 self.promise.configuration = Some(new.clone());

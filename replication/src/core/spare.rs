@@ -9,6 +9,7 @@ use std::time::Duration;
 use mainstay_engine::Lsn;
 
 use super::{Core, Refused, Role, omits};
+use crate::configuration::Configuration;
 use crate::rule::{DiskId, Member, MemberKind, NodeId, Rule};
 
 /// How long a voter must be gone before a spare takes its vote, unless the cluster has another time.
@@ -150,11 +151,18 @@ impl Core {
         Ok(member.disk)
     }
 
-    /// Asks the primary to take this node in again, if it was removed before it started and is set to rejoin. Its votes and its
-    /// log are intact, so it keeps them. Returns whether it asked.
+    /// Whether this node knows itself only from a change that is not confirmed. A failover can undo that change (R14).
+    pub(super) fn is_being_added(&self) -> bool {
+        let lacks_it = |c: &Configuration| c.active().any(|rule| rule.member(self.me.disk).is_none());
+        self.myself().is_some() && self.configuration().is_some_and(lacks_it)
+    }
+
+    /// Asks the primary to take this node in again, if a failover has undone its join, or if it was removed before it started and is
+    /// set to rejoin. Its votes and its log are intact, so it keeps them. Returns whether it asked.
     pub(super) fn ask_to_rejoin(&mut self, members: Vec<(String, DiskId)>) -> bool {
         // If another disk has the number of this node now, this one must stay out.
-        let asks = self.start.rejoin && self.rule().is_some_and(|rule| rule.by_node(self.me.node).is_none());
+        let rejoins = self.start.rejoin && self.rule().is_some_and(|rule| rule.by_node(self.me.node).is_none());
+        let asks = rejoins || self.is_being_added();
         if asks {
             self.ask_to_join(members, true);
         }

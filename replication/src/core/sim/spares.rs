@@ -311,3 +311,18 @@ fn a_removed_node_rejoins_only_at_its_next_start() {
     restart(&mut w);
     assert_eq!(part(&w, other), Some(MemberKind::Voter));
 }
+
+/// Only the new node hears of its join before the primary is cut off.
+#[test]
+fn a_node_joins_again_if_a_failover_has_undone_its_join() {
+    let mut w = cluster_without(None, 1, (3, 0), Mode::Quorum);
+    let (first, new) = (primary(&w), 3);
+    let others = (0..3).filter(|i| *i != first);
+    w.start(new);
+    w.network.cuts.extend(others.clone().flat_map(|i| [(first, i), (i, first)]));
+    assert_eq!(w.run(ms(900), |w| w.core(new).is_some_and(Core::is_being_added)), Ok(true));
+    w.crash(first);
+    w.network.cuts.clear();
+    wait(&mut w, ms(10_000));
+    assert_eq!(part(&w, new), Some(MemberKind::Voter));
+}
