@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use crate::format::size;
 pub use bounded_loss::failover_loss_text;
-pub use repository::copy_loss;
+pub use repository::{address as repository_address, copy_loss};
 pub use time::{clocks_differ, time_differs};
 pub use zones::survives_zone_loss;
 

@@ -29,6 +29,8 @@ type Listed = Result<Arc<Backups>, Failure>;
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Backups {
     repository: Option<String>,
+    /// The URL with its options, for commands.
+    address: Option<String>,
     #[serde(flatten)]
     coverage: Coverage,
     /// Gaps before this time are not listed.
@@ -93,6 +95,7 @@ async fn list(node: &Node) -> Listed {
     let mut backups = Backups { gaps_since_us: now_us().saturating_sub(DAY_US), ..Backups::default() };
     let Some(r) = node.archive.repository() else { return Ok(Arc::new(backups)) };
     backups.repository = Some(r.url().to_owned());
+    backups.address = Some(r.address().to_owned());
     // The timeline of this node, and not that of a trial in the same repository.
     let timeline = node.service.timeline().ok();
     match mainstay_backup::coverage_of(&r, timeline, CommitTs(backups.gaps_since_us)).await {

@@ -527,7 +527,7 @@ function showCommand() {
   if (gap) return tell(`The archive has a gap there. Choose a moment before ${time(gap.from)} or after ${time(gap.to)}.`);
   const fraction = us % 1e6 ? `.${`${us % 1e6}`.padStart(6, "0")}` : "";
   const moment = `${new Date(us / 1000).toISOString().slice(0, 19)}${fraction}Z`;
-  setText("command-text", `mainstay restore --repository ${quote(state.backups.repository)} --data ./restored --to-time ${moment} --new-cluster`);
+  setText("command-text", `mainstay restore --repository ${quote(state.backups.address)} --data ./restored --to-time ${moment} --new-cluster`);
   $("command").hidden = false;
 }
 

@@ -12,6 +12,7 @@ use mainstay_replication::core::{Claim, Times};
 use mainstay_replication::driver::{Driver, ExitReason};
 
 use crate::config::Config;
+use crate::format::text::shell_word;
 
 /// How long an empty node waits for messages for its old disk. The members of a cluster send at least one in half that time.
 const LISTEN_TIME: Duration = Times::SITE.read_lease.saturating_mul(2);
@@ -122,10 +123,11 @@ impl<'a> NewCluster<'a> {
                  another port with --peer-listen"
             ));
         }
-        let url = self.repository.filter(|_| is_owned)?.url();
+        let repository = self.repository.filter(|_| is_owned)?;
+        let (url, address) = (repository.url(), shell_word(repository.address()));
         Some(format!(
             "{data} {state}, but {url} belongs to a cluster. If nodes of that cluster are running, start this one with --join \
-             HOST:PORT. If not, run `mainstay restore --repository {url} --data {target} --to-latest` first. For a new cluster, \
+             HOST:PORT. If not, run `mainstay restore --repository {address} --data {target} --to-latest` first. For a new cluster, \
              choose another repository"
         ))
     }

@@ -2,7 +2,7 @@
 
 use mainstay_engine::Env;
 use mainstay_engine::limits::records_between;
-use mainstay_proto::v1::{CopyStatus, RepositoryCheck, StatusResponse};
+use mainstay_proto::v1::{ArchiveStatus, CopyStatus, RepositoryCheck, StatusResponse};
 use serde::Serialize;
 
 use super::Loss;
@@ -12,6 +12,14 @@ use crate::format::size;
 const COPY_LAG_MAX_MS: u64 = 15 * 60_000;
 /// Time for which a repaired loss is shown, in milliseconds.
 const LOSS_SHOWN_MS: u64 = 24 * 3_600_000;
+
+/// Returns the URL that opens the repository of a node. Older releases leave out its options, and without `endpoint` it would name
+/// another bucket, in a public cloud. So for them, only a directory is known.
+#[must_use]
+pub fn address(archive: &ArchiveStatus) -> Option<&str> {
+    let directory = archive.repository.starts_with("file:").then_some(&archive.repository);
+    Some(&archive.address).filter(|address| !address.is_empty()).or(directory).map(String::as_str)
+}
 
 /// The second repository.
 #[derive(Debug, Serialize)]

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{BINARY, Cluster, Node, Scratch, assert_same, json, read_jsonl, skip, succeed, until};
+use crate::support::{
+    BINARY, Cluster, Node, Scratch, assert_same, check_refusal, json, read_jsonl, skip, succeed, until,
+};
 use mainstay_bucket::{Answer, Behavior, Bucket};
 use mainstay_client::{Client, Write};
 use serde_json::Value;
@@ -67,6 +69,22 @@ async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
     until("no warning", status, |s| s["attention"].as_array().is_some_and(Vec::is_empty)).await;
     node.kill();
     restore_and_compare(&scratch, &written);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_guesses_the_endpoint_that_an_older_primary_leaves_out() {
+    let Some(released) = crate::releases::binary("582d390") else { return };
+    let (scratch, bucket, other) = (Scratch::new(), Bucket::start(), Bucket::start());
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket.url()]);
+    with_credentials(&mut node, "");
+    node.binary = released;
+    node.start();
+    node.archived("k").await;
+    let mut prune = std::process::Command::new(BINARY);
+    prune.args(["backup", "prune", "--keep", "1h", "--endpoints", &node.client]).envs(node.env.clone());
+    let out = prune.env("AWS_ENDPOINT", other.endpoint()).env("AWS_ALLOW_HTTP", "true").output().unwrap();
+    check_refusal(&out, "a prune", 1, &["older release", "--repository"]);
+    assert!(other.requests().is_empty());
 }
 
 /// Gives a node credentials for a [`Bucket`].

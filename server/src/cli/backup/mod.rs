@@ -22,6 +22,7 @@ use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::config::parse_bytes;
 use crate::format::{size, time};
+use crate::overview::repository_address;
 use copy::CopyArgs;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};
@@ -123,10 +124,12 @@ impl ClusterRepositoryArgs {
 async fn repository_of_cluster(global: &Global) -> anyhow::Result<String> {
     let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
     let archive = primary(&answers).and_then(|(_, status)| status.archive.as_ref());
-    // Older releases name only the URL without its options.
-    let url = archive.and_then(|a| [&a.address, &a.repository].into_iter().find(|url| !url.is_empty())).cloned();
-    url.ok_or_else(|| {
-        let what = "the running cluster has no repository, or no primary that knows it".to_owned();
+    let archive = archive.filter(|a| !a.repository.is_empty());
+    archive.and_then(repository_address).map(str::to_owned).ok_or_else(|| {
+        let what = archive.map_or_else(
+            || "the running cluster has no repository, or no primary that knows it".to_owned(),
+            |a| format!("the primary runs an older release, which does not say at which endpoint {} is", a.repository),
+        );
         Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
     })
 }

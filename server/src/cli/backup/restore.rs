@@ -31,7 +31,7 @@ use crate::cli::output::{self, Format};
 use crate::cli::progress::Progress;
 use crate::codes::Exit;
 use crate::config::parse_timeline;
-use crate::format::{size, time};
+use crate::format::{size, text, time};
 use crate::overview::time::TIME_DIFFERS_MS;
 use crate::service::metadata::Portable;
 
@@ -386,9 +386,7 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
 fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&StoredSettings>) -> String {
     let mut command = format!("mainstay server --data {}", args.data.display());
     if !args.new_cluster {
-        let url = repository.address();
-        let quote = if url.contains(['?', '&', ' ']) { "'" } else { "" };
-        command += &format!(" --repository {quote}{url}{quote}");
+        command += &format!(" --repository {}", text::shell_word(repository.address()));
     }
     if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
         command += &format!(" --key-file {}", file.display());

@@ -18,7 +18,8 @@ use super::progress::Progress;
 use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
-use crate::format::text::{escaped, hex};
+use crate::format::text::{escaped, hex, shell_word};
+use crate::overview::repository_address;
 
 /// Check all tables and sealed log segments of running nodes for damage
 #[derive(Debug, Args)]
@@ -469,7 +470,7 @@ fn last_resort(why: &str, archive: Option<&ArchiveStatus>, damage: &Node) -> Str
         Some(a) => format!(
             "{why}: wait until `mainstay status` shows the same LSN for ARCHIVED and COMMIT, stop all nodes, run `mainstay \
              restore --repository {} --data NEW --to-latest`, and start one node with --data NEW",
-            a.repository
+            shell_word(repository_address(a).unwrap_or("URL"))
         ),
         None => format!(
             "{why} and no base backup: if you have a copy of the disk, pass the file from it with --from; otherwise, save \
