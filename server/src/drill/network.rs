@@ -137,7 +137,9 @@ impl Network {
                 while connections.try_join_next().is_some() {}
                 let (source, address, lines) = (source.clone(), address.clone(), lines.clone());
                 connections.spawn(async move {
-                    let from = source(peer.port()).context("the connection is not from a site")?;
+                    // Finding the source can take milliseconds, in which other lines must not wait.
+                    let from = tokio::task::spawn_blocking(move || source(peer.port())).await?;
+                    let from = from.context("the connection is not from a site")?;
                     let route = Route { from, to, lines };
                     tokio::select! {
                         result = forward(near, &address, route.clone()) => result,

@@ -77,8 +77,9 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
     let mut errors = vec![String::new(); world.clusters.len()];
     loop {
         let (mut complaints, mut steps) = (String::new(), Vec::new());
-        // A restored cluster may need the same steps again.
-        let recent = &taken[taken.iter().rposition(|(_, step)| *step == Step::Restore).unwrap_or(0)..];
+        // A restored cluster may need the same steps again, and so may one whose steps have met frozen objects.
+        let anew = taken.iter().rposition(|(_, step)| matches!(step, Step::Restore | Step::Thaw));
+        let recent = &taken[anew.unwrap_or(0)..];
         for cluster in &mut world.clusters {
             let (said, advised) = examine(cluster, &errors[cluster.index]).await?;
             complaints += &said;
