@@ -224,12 +224,12 @@ fn standby_sentences(s: &StandbyStatus) -> [String; 2] {
     [format!("This is a standby of {}: it serves stale reads, and no writes until it is promoted.", s.repository), lag]
 }
 
-/// Says that there is a primary although it has not answered, so that nobody promotes another node.
+/// Says that there may be a primary although it has not answered, so that nobody promotes another node.
 fn out_of_reach(answers: &[Answer], lead: Option<&StatusResponse>) -> Option<String> {
     let s =
         answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).find(|s| s.has_live_primary && lead.is_none())?;
     Some(format!(
-        "Node {} reaches the primary, node {}, but that does not answer here at {}.",
+        "Node {} still follows node {} as the primary, but that does not answer here at {}.",
         s.node_id, s.primary_id, s.primary_addr
     ))
 }
@@ -372,6 +372,7 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     let named = answered.find(|s| !s.other_cluster.is_empty() && s.trouble.is_empty());
     out.extend(named.map(|s| s.other_cluster.clone()));
     out.extend(two_clusters(answers));
+    out.extend(open_nodes(answers));
     let Some(lead) = lead else {
         out.push(NO_PRIMARY.to_owned());
         return out;
@@ -425,6 +426,21 @@ fn backup_problem(s: &StatusResponse, lead: &StatusResponse) -> Option<String> {
     let only_here = own.map(|a| format!("it has the repository {}, but the primary has none", a.repository));
     let problem = Some(s.backup_problem.clone()).filter(|problem| !problem.is_empty()).or(only_here)?;
     Some(format!("backups depend on whether node {} is the primary: {problem}", s.node_id))
+}
+
+/// Names the nodes that do not check users, if another one does.
+fn open_nodes(answers: &[Answer]) -> impl Iterator<Item = String> {
+    let with = |checks| {
+        answers.iter().filter_map(move |(_, answer)| answer.as_ref().ok().filter(|s| s.checks_users == Some(checks)))
+    };
+    let guarded = with(true).next();
+    with(false).filter_map(move |open| {
+        Some(format!(
+            "node {}: it does not check users, but node {} does, so it is open to everybody; restart the nodes with the same \
+             access.users",
+            open.node_id, guarded?.node_id
+        ))
+    })
 }
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.

@@ -1589,7 +1589,7 @@ pub struct LinkStatus {
     /// A comparison has applied a part of its differences, so reads that could see a part of an atomic write are refused.
     #[prost(bool, tag = "15")]
     pub is_partly_applied: bool,
-    /// Whether the other cluster checked users when the link was created, if it has said so.
+    /// Whether the other cluster checked users when this one last read from it, if it has said so.
     #[prost(bool, optional, tag = "16")]
     pub checks_users: ::core::option::Option<bool>,
 }
@@ -1830,6 +1830,9 @@ pub struct FollowResponse {
     /// The time of the sender's cluster, which decides when values expire.
     #[prost(uint64, tag = "13")]
     pub time_us: u64,
+    /// As in `LinkContact`.
+    #[prost(bool, optional, tag = "14")]
+    pub checks_users: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkPage {
@@ -3019,6 +3022,9 @@ pub struct StatusResponse {
     /// Whether the node in `primary_id` is alive, as far as this one can tell.
     #[prost(bool, tag = "39")]
     pub has_live_primary: bool,
+    /// Whether this node checks users. Absent if its release does not say so.
+    #[prost(bool, optional, tag = "40")]
+    pub checks_users: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTime {

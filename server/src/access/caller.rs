@@ -97,17 +97,17 @@ impl Caller {
             return Err(refused(format!("the role {role} of {who} does not allow this request")));
         }
         for keys in keys.into_iter().take_while(|_| !permissions.prefixes.is_empty()) {
-            let (is_allowed, what) = match keys {
+            let (is_allowed, why) = match keys {
                 Keys::Lease(id @ 1..) => {
                     let is_own = |key: &[u8]| permissions.allow_keys(Keys::Prefix(key));
-                    (self.gate.0.accounts.service().lease_is_open_to(id, self.lease_owner()?, is_own)?, "lease")
+                    let is_open = self.gate.0.accounts.service().lease_is_open_to(id, self.lease_owner()?, is_own)?;
+                    (is_open, "the lease has others, or is an empty one of another user")
                 }
-                _ => (permissions.allow_keys(keys), "request"),
+                _ => (permissions.allow_keys(keys), "the request has others"),
             };
             if !is_allowed {
                 let allowed = list(&permissions.prefixes);
-                let text = format!("this user may only use keys that start with {allowed}, and the {what} has others");
-                return Err(refused(text));
+                return Err(refused(format!("this user may only use keys that start with {allowed}, and {why}")));
             }
         }
         Ok(())
@@ -149,11 +149,7 @@ impl Caller {
                 return Ok(Permissions { role: Role::Monitor, ..Permissions::ALL });
             }
             Identity::Certificate(c) => c.name.clone(),
-            Identity::Token(_) if !accounts.are_known() => {
-                let text =
-                    "this node does not know the users, because it is a witness or has no data yet; ask another node";
-                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
-            }
+            Identity::Token(_) if !accounts.are_known() => return Err(users_unknown()),
             Identity::Token(hash) => match accounts.token(hash)? {
                 Some(token) => token.user,
                 None => {
@@ -253,6 +249,12 @@ fn list(prefixes: &[Vec<u8>]) -> String {
         text.replace_range(end.., "…");
     }
     text
+}
+
+/// Returns the failure of a token or a password at a node that cannot check it.
+pub(super) fn users_unknown() -> Failure {
+    let text = "this node does not know the users, because it is a witness or has no data yet; ask another node";
+    Failure::new(Code::NotReady, Class::NotExecuted, text)
 }
 
 /// Returns the failure of a request whose caller is unknown.

@@ -21,7 +21,7 @@ impl Caller {
     /// `PermissionDenied`, and those of [`Service::revoke_lease`].
     pub async fn revoke_lease(&self, service: &Service, id: u64) -> Result<Decided<bool>, Failure> {
         let permissions = self.permissions()?;
-        self.authorize_with(&permissions, Action::Write, [])?;
+        self.authorize_with(&permissions, Action::Write, [Keys::Lease(id)])?;
         let allowed = |key: &[u8]| permissions.allow_keys(Keys::Prefix(key));
         let allowed = (!permissions.prefixes.is_empty()).then_some(allowed);
         let Decided { result, lsn, epoch } = service.revoke_lease(id, allowed).await?;

@@ -81,6 +81,9 @@ impl Gate {
         if is_token || user.is_empty() || !self.0.checks_users {
             return Ok(password.trim_ascii().to_vec());
         }
+        if !self.0.accounts.are_known() {
+            return Err(super::caller::users_unknown());
+        }
         // A user without a password takes as long as any other.
         let salt = self.0.accounts.salt(user)?.unwrap_or_default();
         let fast = blake3::Hasher::new().update(&salt).update(password).finalize();

@@ -33,6 +33,10 @@ const SALT: u8 = SystemKey::Salt as u8;
 /// Every token starts with this text, so that scanners for leaked secrets can find it.
 pub(super) const TOKEN_PREFIX: &str = "mainstay_";
 
+/// The message for a suspended user.
+pub const SUSPENDED: &str = "the user is suspended, because the data was restored or writes were lost; an administrator has to \
+                             confirm the users with `mainstay user confirm`";
+
 /// Maximum number of users, of tokens of a user, and of prefixes of a user. All users must fit into a message.
 const USERS_MAX: usize = 1000;
 const TOKENS_MAX: usize = 10;
@@ -163,9 +167,7 @@ impl Accounts {
         let denied = |text: String| Failure::new(Code::Unauthenticated, Class::NeverRetry, text);
         let user: User = decode(&found.ok_or_else(|| denied(format!("there is no user {name:?}")))?)?;
         if user.timeline != self.service.timeline()?.0 {
-            let text = "the user is suspended, because the data was restored or writes were lost; an administrator has to \
-                        confirm the users";
-            return Err(denied(text.to_owned()));
+            return Err(denied(SUSPENDED.to_owned()));
         }
         let role = Role::parse(&user.role).ok_or_else(|| denied(format!("this version has no role {}", user.role)))?;
         let quota = user.quota.unwrap_or_default();

@@ -67,6 +67,8 @@ pub struct Node {
     pub addresses: Arc<AddressBook>,
     /// The node's certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
+    /// Whether the node checks users.
+    pub checks_users: bool,
     /// The token of `access.admin_token_file`.
     pub admin_token: Option<AdminToken>,
 }
@@ -99,6 +101,7 @@ impl Node {
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
             tls,
+            checks_users: config.checks_users(),
             admin_token,
             driver,
         }
@@ -113,6 +116,7 @@ impl Node {
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
         let mut status = status::report(&self.driver, &self.archive, &self.disk_query).await;
+        status.checks_users = Some(self.checks_users);
         if status.role == "primary" && self.links.has_had_links() {
             let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
             status.links = links.ok().and_then(Result::ok);

@@ -313,6 +313,10 @@ impl Copier {
             self.link.contact.addresses = std::mem::take(&mut message.addresses);
             self.must_acknowledge = true;
         }
+        if message.checks_users.is_some() && message.checks_users != self.link.contact.checks_users {
+            self.link.contact.checks_users = message.checks_users;
+            self.must_acknowledge = true;
+        }
         let origin = |at: &LinkPosition| at.state.as_ref().map(|state| state.origin);
         self.must_acknowledge |= origin(at) != origin(&self.link.position);
         self.must_acknowledge |= message.had_writes || at.lsn.abs_diff(self.stored.0) >= IDLE_RECORDS;

@@ -139,12 +139,7 @@ impl Servers {
         let kv = KvApi { service: node.service.clone(), links: Arc::clone(&node.links), end: end.clone() };
         let kv =
             KvServer::new(kv).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let links = LinksApi {
-            node: node.clone(),
-            accounts: self.accounts.clone(),
-            checks_users: self.gate.checks_users(),
-            end: end.clone(),
-        };
+        let links = LinksApi { node: node.clone(), accounts: self.accounts.clone(), end: end.clone() };
         let links = LinksServer::new(links).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // Only permitted callers may use these services, and only if they mean this cluster.
         let header = ClusterHeader::new(node.service.clone());

@@ -131,6 +131,22 @@ async fn a_caller_needs_a_certificate_or_a_token() {
 }
 
 #[tokio::test]
+async fn an_empty_lease_is_closed_to_other_users_with_prefixes() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    let owner = place.user("owner", "read-write", &["a/"]).await;
+    let other = place.user("other", "read-write", &["b/"]).await;
+    let ttl = Duration::from_secs(600);
+    let lease = owner.lease(ttl).await.unwrap();
+    refused("a key", "PERMISSION_DENIED", other.write(Write::new().put_leased("b/1", "", &lease)).await);
+    refused("a renewal", "PERMISSION_DENIED", other.ensure_lease(lease.id(), ttl).await);
+    refused("a revocation", "PERMISSION_DENIED", other.revoke_id(lease.id()).await);
+    owner.write(Write::new().put_leased("a/1", "", &lease)).await.unwrap();
+    owner.revoke(lease).await.unwrap();
+    assert!(owner.get("a/1").await.unwrap().is_none());
+}
+
+#[tokio::test]
 async fn a_user_revokes_only_leases_whose_keys_it_may_write() {
     let scratch = Scratch::new();
     let place = Place::new(&scratch);

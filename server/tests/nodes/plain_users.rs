@@ -94,6 +94,11 @@ async fn the_administrator_s_token_confirms_users_after_a_restore() {
     cluster.node(1).start();
     run(&["put", "first", "v"]);
     assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 401);
+    for (password, message) in [("open sesame", "mainstay user confirm"), ("guess", "invalid user ID or password")] {
+        let login = AuthenticateRequest { name: "app".into(), password: password.into() };
+        let refusal = AuthClient::new(channel(&cluster.nodes[0])).authenticate(login).await.unwrap_err();
+        assert!(refusal.message().contains(message), "{refusal}");
+    }
     run(&["user", "confirm", "--yes"]);
     assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 204);
 }
@@ -151,4 +156,38 @@ async fn a_link_to_a_cluster_without_users_is_reported_on_both_sides() {
         let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
         assert!(said.contains(&format!("{who} cluster does not check users")), "{said}");
     }
+    open.node(1).kill();
+    open.node(1).args.extend(["--set=access.users=true".to_owned(), format!("--set=access.admin_token_file={token}")]);
+    open.node(1).start();
+    let list = async || as_admin(&["link", "list"]);
+    let warns = |out: &[u8]| String::from_utf8_lossy(out).contains("does not check users");
+    until("no warning", list, |out| out.status.success() && !warns(&out.stdout) && !warns(&out.stderr)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_says_why_it_cannot_check_a_password() {
+    let scratch = Scratch::new();
+    let mut cluster = with_users(&scratch, 2);
+    let settings: Vec<_> = cluster.nodes[0].args.iter().filter(|arg| arg.starts_with("access.")).cloned().collect();
+    let witness = cluster.newcomer(&scratch, 3, "witness");
+    witness.args.extend(settings.iter().map(|setting| format!("--set={setting}")));
+    witness.start();
+    let header = format!("authorization: Basic {}", BASE64_STANDARD.encode("app:open sesame"));
+    let (code, text) = request(&witness.http, "GET", "/v1/kv/k", &[&header], "");
+    assert!(code == 503 && text.contains("it is a witness"), "{code} {text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_a_node_that_checks_no_users() {
+    let scratch = Scratch::new();
+    let mut cluster = with_users(&scratch, 3);
+    client(&cluster, ADMIN).put("k", "v").await.unwrap();
+    cluster.node(2).kill();
+    cluster.node(2).args.iter_mut().for_each(|arg| *arg = arg.replace("access.users=true", "access.users=false"));
+    cluster.node(2).start();
+    let (endpoints, file) = (cluster.endpoint_list(), scratch.join("admin.token").display().to_string());
+    let status =
+        async || mainstay(&["status", "--endpoints", &endpoints, "--token-file", &file, "--token-without-tls"]);
+    let names_it = |out: &[u8]| String::from_utf8_lossy(out).contains("node 2: it does not check users");
+    assert_eq!(until("the open node", status, |out| names_it(&out.stdout)).await.status.code(), Some(3));
 }

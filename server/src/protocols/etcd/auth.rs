@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::Etcd;
 use super::error::{Error, status};
 use super::guard::AUTHENTICATE;
-use crate::access::Login;
+use crate::access::{Login, SUSPENDED};
 use crate::service::Code;
 
 #[tonic::async_trait]
@@ -33,6 +33,10 @@ impl Auth for Etcd {
         let text = String::from_utf8_lossy(&token).into_owned();
         match self.gate.authenticate(Login::Token(token), from, AUTHENTICATE).check_token_of(name) {
             Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: text })),
+            // The password is right. With the code `Unauthenticated`, clients would log in again without end.
+            Err(failure) if failure.message == SUSPENDED => {
+                Err(Status::invalid_argument(format!("mainstay: {failure}")))
+            }
             Err(failure) if failure.code == Code::Unauthenticated => Err(Error::LoginFailed.into()),
             Err(failure) => Err(status(failure)),
         }

@@ -61,7 +61,7 @@ impl LinksApi {
             return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
         }
         Ok(LinkContact {
-            checks_users: Some(self.checks_users),
+            checks_users: Some(self.node.checks_users),
             ..self.node.links.link_contact(name, addresses, ca).await?
         })
     }
@@ -100,7 +100,7 @@ impl LinksApi {
     }
 
     fn warn_of_open_cluster(&self, link: &str, other: Option<&LinkContact>) {
-        let here = (self.node.tls.is_some(), Some(self.checks_users));
+        let here = (self.node.tls.is_some(), Some(self.node.checks_users));
         if let Some(text) =
             other.and_then(|other| protection_differs(link, here, (!other.ca.is_empty(), other.checks_users)))
         {

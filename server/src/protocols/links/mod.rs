@@ -32,8 +32,6 @@ pub struct LinksApi {
     pub node: Node,
     /// The users. Each link has one.
     pub accounts: Accounts,
-    /// Whether this node checks users.
-    pub checks_users: bool,
     /// Canceled when the node stops.
     pub end: CancellationToken,
 }
@@ -63,7 +61,7 @@ impl v1::links_server::Links for LinksApi {
     }
 
     async fn list_links(&self, _: Request<v1::ListLinksRequest>) -> Answer<v1::ListLinksResponse> {
-        let (uses_tls, checks_users) = (self.node.tls.is_some(), Some(self.checks_users));
+        let (uses_tls, checks_users) = (self.node.tls.is_some(), Some(self.node.checks_users));
         answer(self.node.links.list_links().await.map(|all| v1::ListLinksResponse { uses_tls, checks_users, ..all }))
     }
 
@@ -107,6 +105,8 @@ impl v1::links_server::Links for LinksApi {
                 let _ = tx.send(Err(failure)).await;
             }
         });
-        Ok(Response::new(ReceiverStream::new(rx).map(|message| message.map_err(status)).boxed()))
+        let checks_users = Some(self.node.checks_users);
+        let complete = move |message| v1::FollowResponse { checks_users, ..message };
+        Ok(Response::new(ReceiverStream::new(rx).map(move |message| message.map(complete).map_err(status)).boxed()))
     }
 }

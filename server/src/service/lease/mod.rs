@@ -204,18 +204,25 @@ impl Service {
         Ok(Decided { result: state, lsn: view.lsn(), epoch })
     }
 
-    /// Whether a lease belongs to `owner`, or has only keys that `allowed` accepts, as far as this node has applied the log.
+    /// Whether a lease belongs to `owner`, or has only keys that `allowed` accepts, as far as this node has applied the log. An
+    /// empty lease of another owner is closed: a foreign key would keep that owner from revoking it.
     ///
     /// # Errors
     /// This node has no data, or reading failed.
     pub fn lease_is_open_to(&self, id: u64, owner: Owner, allowed: impl Fn(&[u8]) -> bool) -> Result<bool, Failure> {
         let view = self.local_view()?;
-        if stored::find(&view, id).map_err(|e| self.read_failed(e))?.is_none_or(|(_, grant)| grant.owner == owner) {
-            return Ok(true);
-        }
-        let foreign =
-            block_in_place(|| stored::keys(&view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key))));
-        Ok(foreign.transpose().map_err(|e| self.read_failed(e))?.is_none())
+        let found = stored::find(&view, id).map_err(|e| self.read_failed(e))?;
+        let Some((_, grant)) = found.filter(|(_, grant)| grant.owner != owner) else { return Ok(true) };
+        block_in_place(|| {
+            let mut is_open = grant.owner.is_none();
+            for key in stored::keys(&view, id) {
+                is_open = allowed(&key.map_err(|e| self.read_failed(e))?);
+                if !is_open {
+                    break;
+                }
+            }
+            Ok(is_open)
+        })
     }
 
     /// Returns the IDs of all leases.
