@@ -312,7 +312,7 @@ fn a_removed_node_rejoins_only_at_its_next_start() {
     assert_eq!(part(&w, other), Some(MemberKind::Voter));
 }
 
-/// Only the new node hears of its join before the primary is cut off.
+/// Only the new node receives the configuration with its join before the primary dies.
 #[test]
 fn a_node_joins_again_if_a_failover_has_undone_its_join() {
     let mut w = cluster_without(None, 1, (3, 0), Mode::Quorum);
