@@ -78,8 +78,8 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
     loop {
         let (mut complaints, mut steps) = (String::new(), Vec::new());
         // A restored cluster may need the same steps again, and so may one whose steps have met frozen objects.
-        let anew = taken.iter().rposition(|(_, step)| matches!(step, Step::Restore | Step::Thaw));
-        let recent = &taken[anew.unwrap_or(0)..];
+        let last_reset = taken.iter().rposition(|(_, step)| matches!(step, Step::Restore | Step::Thaw));
+        let recent = &taken[last_reset.unwrap_or(0)..];
         for cluster in &mut world.clusters {
             let (said, advised) = examine(cluster, &errors[cluster.index]).await?;
             complaints += &said;
