@@ -367,9 +367,9 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
             out.push(format!("standby {node_id}: {}; see `mainstay runbook standby-behind`", s.last_error));
         }
     }
-    // All nodes of a cluster find the same, and one that must not lead names it as its trouble.
+    // All nodes of a cluster find the same. One that must not lead has named it as its trouble, but no other trouble may hide it.
     let mut answered = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let named = answered.find(|s| !s.other_cluster.is_empty() && s.trouble.is_empty());
+    let named = answered.find(|s| !s.other_cluster.is_empty() && !s.trouble.contains(&s.other_cluster));
     out.extend(named.map(|s| s.other_cluster.clone()));
     out.extend(two_clusters(answers));
     out.extend(open_nodes(answers));
@@ -606,6 +606,15 @@ mod tests {
         let agree = StatusResponse { clocks: clocks(900), ..new };
         assert_eq!(clocks_differ(&agree), None);
         assert_eq!(Overview::new(&[("a".into(), Ok(agree))]).upgrade, None);
+    }
+
+    #[test]
+    fn another_cluster_is_named_once_whatever_trouble_the_node_has() {
+        for trouble in ["", "damage", "a rival", "expired; a rival"] {
+            let s = StatusResponse { other_cluster: "a rival".into(), trouble: trouble.into(), ..lead("quorum", 0) };
+            let attention = report_of(s).attention;
+            assert_eq!(attention.iter().filter(|line| line.contains("a rival")).count(), 1, "{attention:?}");
+        }
     }
 
     #[test]

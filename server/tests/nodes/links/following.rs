@@ -156,3 +156,23 @@ async fn a_cluster_that_the_group_has_removed_brings_no_deleted_key_back() {
         region.has(&data(&[("kept", "eu")])).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_keeps_the_log_that_a_linked_cluster_has_not_read() {
+    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    // A cluster stores how far the other one has read together with that one's writes.
+    us.client.put("from us", "v").await.unwrap();
+    settle(&[&eu, &us]).await;
+    cut(&[&eu, &us]).await;
+    let unread = eu.client.put("unread", "v").await.unwrap().lsn;
+    for n in 0..60 {
+        eu.client.put("busy", vec![n; 1 << 20]).await.unwrap();
+    }
+    for _ in 0..3 {
+        eu.node().stop();
+        eu.cluster.start();
+        eu.client.put("busy", "v").await.unwrap();
+        assert!(eu.cluster.primary().await.storage.unwrap().oldest_log_lsn <= unread);
+    }
+}

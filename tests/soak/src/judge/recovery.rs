@@ -62,8 +62,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("mainstay restore", Step::Restore),
     ("restore this node", Step::Restore),
     ("or remove the link", Step::Unlink),
-    ("was revoked; see `mainstay runbook link-down", Step::Unlink),
-    ("was revoked, or the password is wrong; see `mainstay runbook link-down", Step::Unlink),
+    ("runbook link-down", Step::Unlink),
     ("runbook link-down", Step::Relink),
     ("mainstay link invite", Step::Relink),
     ("on its way", Step::Wait(DEAD_PRUNE)),
@@ -92,7 +91,9 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
         }
         // Only a cluster that has lost something may need that, and the problem of a link may be that of the other cluster.
         steps.retain(|(_, step)| *step != Step::Relink || world.clusters.iter().any(|cluster| cluster.is_harmed));
-        steps.sort_by_key(|(_, step)| *step == Step::Relink);
+        // The operator knows whether a link was removed on one side.
+        steps.retain(|(_, step)| *step != Step::Unlink || world.was_unlinked);
+        steps.sort_by_key(|(_, step)| (*step == Step::Relink, *step == Step::Unlink));
         match steps.first().filter(|_| since.elapsed() > ADVICE_STANDS && taken.len() < STEPS_MAX) {
             Some(&(at, step)) => {
                 world.note(format!("{complaints}  so: {step:?} in {}", world.clusters[at].name()));
