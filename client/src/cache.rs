@@ -13,7 +13,7 @@ use crate::clock;
 use crate::error::{Error, ErrorClass, Result};
 use crate::read::{Consistency, Entry, Read, Scan, newest_lsn};
 use crate::task::Task;
-use crate::watch::{Change, Operation};
+use crate::watch::{Change, Changes, Operation};
 
 /// The default limit for the memory of a copy, in bytes.
 const BYTES_MAX: usize = 64 << 20;
@@ -75,6 +75,9 @@ impl Contents {
     }
 
     fn apply(&mut self, change: Change) {
+        if change.lsn <= self.lsn {
+            return;
+        }
         for operation in change.operations {
             match operation {
                 Operation::Put { key, value, ttl_ms } => {
@@ -129,8 +132,10 @@ impl Shared {
         Err(error)
     }
 
-    /// Replaces the copy. Reads get the old one until the new one is complete.
-    async fn load(&self) -> Result<()> {
+    /// Replaces the copy, and returns the changes after it. Reads get the old copy until the new one is complete.
+    async fn load(&self) -> Result<Changes> {
+        // A disk may be set back, and then the same LSNs name other writes. Only a stream that lasts from before the scan rules that out.
+        let changes = self.client.watch(0, self.prefix.clone(), 0).await?.without_resuming();
         let mut copy = Contents { fresh_at: clock::now(), ..Contents::default() };
         let mut entries = self.client.scan(Scan::prefix(self.prefix.clone())).await?;
         while let Some(entry) = entries.next().await? {
@@ -138,22 +143,18 @@ impl Shared {
             self.check_size(copy.bytes)?;
         }
         *self.copy() = Ok(Contents { lsn: entries.lsn(), ..copy });
-        Ok(())
+        Ok(changes)
     }
 
-    /// Applies changes until the watch cannot continue, for example after a restore.
-    async fn follow(&self) -> Result<()> {
-        let mut changes = self.client.watch(self.with(|copy| copy.lsn)? + 1, self.prefix.clone(), 0).await?;
-        loop {
-            match changes.next_or_progress().await {
-                Ok(Some(change)) => self.check_size(self.with(|copy| {
-                    copy.apply(change);
-                    copy.bytes
-                })?)?,
-                Err(e) if e.class() == ErrorClass::NotExecuted => tokio::time::sleep(INTERVAL).await,
-                ended => return ended.map(drop),
-            }
+    /// Applies changes until the stream breaks.
+    async fn follow(&self, mut changes: Changes) -> Result<()> {
+        while let Some(change) = changes.next_or_progress().await? {
+            self.check_size(self.with(|copy| {
+                copy.apply(change);
+                copy.bytes
+            })?)?;
         }
+        Ok(())
     }
 
     /// Asks the primary for its LSN. Returns if that has gone back, because the copy then has writes that the cluster has lost.
@@ -174,21 +175,21 @@ impl Shared {
         }
     }
 
-    async fn keep_current(&self) -> Infallible {
+    async fn keep_current(&self, mut changes: Changes) -> Infallible {
         loop {
             tokio::select! {
                 // An LSN of another cluster must not confirm the copy.
                 biased;
-                _ = self.follow() => {}
+                _ = self.follow(changes) => {}
                 _ = self.confirm() => {}
             }
-            loop {
+            changes = loop {
                 let pause = if self.copy().is_ok() { INTERVAL } else { FULL_PAUSE };
                 tokio::time::sleep(pause).await;
-                if self.load().await.is_ok() {
-                    break;
+                if let Ok(changes) = self.load().await {
+                    break changes;
                 }
-            }
+            };
         }
     }
 }
@@ -234,10 +235,10 @@ impl Cache {
 impl Client {
     /// Loads the keys with a prefix, and keeps this local copy current in the background. It may need up to 64 MiB.
     ///
-    /// The copy starts over by itself if it may have writes that the cluster has lost, such as after a restore.
+    /// The copy starts over by itself whenever its watch breaks, because it may then have writes that the cluster has lost.
     ///
     /// # Errors
-    /// `LIMIT` if the keys are too large, or those of [`Client::scan`].
+    /// `LIMIT` if the keys are too large, or those of [`Client::watch`] and [`Client::scan`].
     pub async fn cache(&self, prefix: impl Into<Vec<u8>>) -> Result<Cache> {
         self.cache_up_to(prefix, BYTES_MAX).await
     }
@@ -249,8 +250,8 @@ impl Client {
     pub async fn cache_up_to(&self, prefix: impl Into<Vec<u8>>, bytes_max: usize) -> Result<Cache> {
         let copy = Mutex::new(Ok(Contents::default()));
         let shared = Arc::new(Shared { client: self.clone(), prefix: prefix.into(), bytes_max, copy });
-        shared.load().await?;
+        let changes = shared.load().await?;
         let kept = Arc::clone(&shared);
-        Ok(Cache { shared, _task: Arc::new(Task::spawn(async move { match kept.keep_current().await {} })) })
+        Ok(Cache { shared, _task: Arc::new(Task::spawn(async move { match kept.keep_current(changes).await {} })) })
     }
 }

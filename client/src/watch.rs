@@ -63,6 +63,8 @@ pub struct Changes {
     stream: Option<Stream>,
     /// With a fallback: the client of both clusters, and the period with which the watch ends.
     owner: Option<(Client, Period)>,
+    /// Whether a broken stream is opened again.
+    resumes: bool,
 }
 
 #[derive(Debug)]
@@ -88,6 +90,11 @@ impl Changes {
         }
     }
 
+    /// Lets the changes end when their stream breaks.
+    pub(crate) fn without_resuming(self) -> Self {
+        Self { resumes: false, ..self }
+    }
+
     /// The same as [`Changes::next`]. A change without operations says that there are no others up to its LSN.
     pub(crate) async fn next_or_progress(&mut self) -> Result<Option<Change>> {
         let Some((owner, period)) = self.owner.clone() else { return self.next_here().await };
@@ -108,6 +115,9 @@ impl Changes {
                 return Ok(None);
             }
             let Some(stream) = &mut self.stream else {
+                if !self.resumes {
+                    return Ok(None);
+                }
                 self.stream = Some(self.client.open_watch(&mut self.request, self.client.end()).await?);
                 continue;
             };
@@ -193,7 +203,7 @@ impl Client {
 
     async fn watch_here(&self, mut request: v1::WatchRequest, end: Instant) -> Result<Changes> {
         let stream = Some(self.open_watch(&mut request, end).await?);
-        Ok(Changes { client: self.clone(), request, stream, owner: None })
+        Ok(Changes { client: self.clone(), request, stream, owner: None, resumes: true })
     }
 
     async fn open_watch(&self, request: &mut v1::WatchRequest, end: Instant) -> Result<Stream> {

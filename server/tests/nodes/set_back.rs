@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::stores::{Gate, S3};
-use crate::support::{Cluster, Node, Scratch, mainstay, succeed, until, web};
+use crate::support::{Cluster, Node, Scratch, free_port, mainstay, succeed, until, web};
 
 /// Kills the node, and copies its data.
 fn disk_image(node: &mut Node) -> PathBuf {
@@ -141,4 +141,27 @@ async fn a_witness_keeps_a_node_that_was_set_back_from_leading() {
     cluster.node(1).start();
     cluster.settled().await;
     assert_eq!(cluster.nodes[1].run(&["get", "committed"]).stdout, b"1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_starts_over_although_the_node_has_reached_its_lsn_again() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    cluster.start();
+    let image = disk_image(cluster.node(1));
+    cluster.start();
+    let client = cluster.client();
+    client.put("c/lost", "v").await.unwrap();
+    let cache = client.cache("c/").await.unwrap();
+    set_back(cluster.node(1), &image);
+
+    // The cache does not see the node before it has written again.
+    let address = std::mem::replace(&mut cluster.node(1).client, format!("127.0.0.1:{}", free_port()));
+    cluster.start();
+    cluster.client().put("c/new", "v").await.unwrap();
+    cluster.node(1).kill();
+    cluster.node(1).client = address;
+    cluster.start();
+    let keys = async || cache.entries().unwrap().0.into_iter().map(|entry| entry.key).collect::<Vec<_>>();
+    until("the keys of the node", keys, |keys| *keys == [b"c/new"]).await;
 }
