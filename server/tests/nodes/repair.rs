@@ -149,6 +149,9 @@ fn repair_from_the_repository(scratch: &Scratch, input: &Path, records: &BTreeMa
 
     let h = damage_table(&data);
     check_damage_is_found(&at, &h, &[]);
+    node.stop();
+    node.start();
+    assert_eq!(json(&["status", "--endpoints", &at], &[3])["nodes"][0]["damaged_files"], 1, "after a restart");
     let found = json(&["scrub", "--endpoints", &at, "--rate", "0"], &[4]);
     let table = &only(&found)["tables"][0];
     assert_eq!((&found["ok"], &table["id"]), (&false.into(), &h.id.as_str().into()), "{found}");
