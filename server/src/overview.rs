@@ -3,6 +3,7 @@
 //! `mainstay status`, the console and the metrics all use these answers. Every figure comes from a node; nothing is
 //! estimated here, and no sentence promises more than the figures prove \[I13\].
 
+mod access;
 mod bounded_loss;
 pub mod links;
 mod objectives;
@@ -372,7 +373,8 @@ fn attention(answers: &[Answer], lead: Option<&StatusResponse>) -> Vec<String> {
     let named = answered.find(|s| !s.other_cluster.is_empty() && !s.trouble.contains(&s.other_cluster));
     out.extend(named.map(|s| s.other_cluster.clone()));
     out.extend(two_clusters(answers));
-    out.extend(open_nodes(answers));
+    out.extend(access::open_nodes(answers));
+    out.extend(access::roles_differ(answers));
     let Some(lead) = lead else {
         out.push(NO_PRIMARY.to_owned());
         return out;
@@ -426,21 +428,6 @@ fn backup_problem(s: &StatusResponse, lead: &StatusResponse) -> Option<String> {
     let only_here = own.map(|a| format!("it has the repository {}, but the primary has none", a.repository));
     let problem = Some(s.backup_problem.clone()).filter(|problem| !problem.is_empty()).or(only_here)?;
     Some(format!("backups depend on whether node {} is the primary: {problem}", s.node_id))
-}
-
-/// Names the nodes that do not check users, if another one does.
-fn open_nodes(answers: &[Answer]) -> impl Iterator<Item = String> {
-    let with = |checks| {
-        answers.iter().filter_map(move |(_, answer)| answer.as_ref().ok().filter(|s| s.checks_users == Some(checks)))
-    };
-    let guarded = with(true).next();
-    with(false).filter_map(move |open| {
-        Some(format!(
-            "node {}: it does not check users, but node {} does, so it is open to everybody; restart the nodes with the same \
-             access.users",
-            open.node_id, guarded?.node_id
-        ))
-    })
 }
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.

@@ -3025,6 +3025,9 @@ pub struct StatusResponse {
     /// Whether this node checks users. Absent if its release does not say so.
     #[prost(bool, optional, tag = "40")]
     pub checks_users: ::core::option::Option<bool>,
+    /// Its settings for callers without a user, such as "access.anonymous_role=monitor". Empty if it has none.
+    #[prost(string, tag = "41")]
+    pub default_roles: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTime {

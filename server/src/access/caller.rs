@@ -91,6 +91,10 @@ impl Caller {
     ) -> Result<(), Failure> {
         let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, Class::NeverRetry, text));
         if !permissions.allow(action) {
+            if matches!(self.identity, Identity::Certificate(_)) && !self.gate.0.accounts.are_known() {
+                // The user may well have the right.
+                return Err(users_unknown());
+            }
             let role = permissions.role.as_str();
             let who =
                 if matches!(self.identity, Identity::Anonymous(_)) { "callers without a token" } else { "this user" };

@@ -69,6 +69,8 @@ pub struct Node {
     pub tls: Option<Arc<Tls>>,
     /// Whether the node checks users.
     pub checks_users: bool,
+    /// The settings that give callers without a user a role.
+    default_roles: Arc<str>,
     /// The token of `access.admin_token_file`.
     pub admin_token: Option<AdminToken>,
 }
@@ -102,6 +104,7 @@ impl Node {
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
             tls,
             checks_users: config.checks_users(),
+            default_roles: config.default_roles().into(),
             admin_token,
             driver,
         }
@@ -117,6 +120,7 @@ impl Node {
     pub async fn report(&self) -> v1::StatusResponse {
         let mut status = status::report(&self.driver, &self.archive, &self.disk_query).await;
         status.checks_users = Some(self.checks_users);
+        status.default_roles = self.default_roles.to_string();
         if status.role == "primary" && self.links.has_had_links() {
             let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
             status.links = links.ok().and_then(Result::ok);

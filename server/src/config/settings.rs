@@ -225,6 +225,14 @@ impl Config {
     pub fn checks_users(&self) -> bool {
         self.users.unwrap_or(self.tls.is_some())
     }
+
+    /// Names the settings that give callers without a user a role.
+    #[must_use]
+    pub fn default_roles(&self) -> String {
+        let all = [("certificate_role", &self.certificate_role), ("anonymous_role", &self.anonymous_role)];
+        let set = all.into_iter().filter_map(|(name, role)| Some(format!("access.{name}={}", role.as_ref()?)));
+        set.collect::<Vec<_>>().join(" and ")
+    }
 }
 
 fn tls_files(layers: &Layers) -> Option<TlsFiles> {

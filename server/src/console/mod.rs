@@ -151,6 +151,10 @@ fn failed(status: tonic::Status) -> Failure {
     let (code, class) = match status.code() {
         tonic::Code::FailedPrecondition => (Code::Refused, Class::NeverRetry),
         tonic::Code::Unavailable => (Code::NotReady, Class::NotExecuted),
+        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
+            let text = "the primary does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
+            return Failure::new(Code::Refused, Class::NeverRetry, text);
+        }
         _ => (Code::Stopped, Class::Indeterminate),
     };
     Failure::new(code, class, status.message())

@@ -165,6 +165,25 @@ async fn a_link_to_a_cluster_without_users_is_reported_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_does_not_deny_the_rights_of_a_certificate_and_other_roles_are_reported() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 3);
+    cluster.node(2).args.push("--set=access.anonymous_role=monitor".to_owned());
+    cluster.node(3).args.push("--part=witness".to_owned());
+    cluster.start();
+    let certificate = |name: &str| scratch.join(&format!("certs/{name}.crt")).display().to_string();
+    succeed(&["cert", "create-client", "app", "--dir", scratch.join("certs").to_str().unwrap()]);
+    let witness = &cluster.nodes[2].client;
+    let read = mainstay(&["get", "k", "--stale", "--endpoints", witness, "--tls-cert", &certificate("app")]);
+    let said = String::from_utf8_lossy(&read.stderr);
+    assert!(said.contains("it is a witness"), "{said}");
+
+    let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list(), "--tls-cert", &certificate("admin")]);
+    let said = String::from_utf8_lossy(&status.stdout);
+    assert!(said.contains("node 2: it has access.anonymous_role=monitor, but"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_says_why_it_cannot_check_a_password() {
     let scratch = Scratch::new();
     let mut cluster = with_users(&scratch, 2);

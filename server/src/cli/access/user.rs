@@ -275,6 +275,7 @@ async fn confirm_users(global: &Global, client: &mainstay_client::Client, yes: b
         let mut err = std::io::stderr();
         writeln!(err, "{}\n", list.table())?;
         writeln!(err, "Delete users and revoke tokens that must no longer be valid before you continue.")?;
+        writeln!(err, "If the nodes have access.certificate_role, the certificate of a deleted user gets that role.")?;
     }
     if !confirm("Let these users in again?", yes)? {
         return report(global, "nothing was changed");
