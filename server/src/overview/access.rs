@@ -1,5 +1,7 @@
 //! Nodes whose settings for access differ. A cluster is only as closed as its most open node.
 
+use mainstay_proto::v1::StatusResponse;
+
 use super::Answer;
 
 /// Names the nodes that do not check users, if another one does.
@@ -17,28 +19,28 @@ pub(super) fn open_nodes(answers: &[Answer]) -> impl Iterator<Item = String> {
     })
 }
 
-/// Names two nodes that give callers without a user different roles.
+/// Lists the roles that each node gives callers without a user, unless all give the same.
 pub(super) fn roles_differ(answers: &[Answer]) -> Option<String> {
-    let guarded =
-        || answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).filter(|s| s.checks_users == Some(true));
-    let one = guarded().find(|s| !s.default_roles.is_empty())?;
-    let other = guarded().find(|s| s.default_roles != one.default_roles)?;
-    let others = if other.default_roles.is_empty() { "no such role" } else { &other.default_roles };
-    Some(format!(
-        "node {}: it has {}, but node {} has {others}, so rights depend on the node; restart the nodes with the same roles",
-        one.node_id, one.default_roles, other.node_id
-    ))
+    let answered = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let guarded: Vec<_> = answered.filter(|s| s.checks_users == Some(true)).collect();
+    if guarded.iter().all(|s| s.default_roles == guarded[0].default_roles) {
+        return None;
+    }
+    let describe = |s: &StatusResponse| {
+        let roles = if s.default_roles.is_empty() { "none" } else { &s.default_roles };
+        format!("node {} has {roles}", s.node_id)
+    };
+    let all = guarded.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+    Some(format!("the roles for callers without a user differ: {all}; restart the nodes with the same roles"))
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstay_proto::v1::StatusResponse;
-
     use super::*;
 
     #[test]
     fn roles_are_reported_only_if_they_differ() {
-        let differ = |roles: [&str; 2]| {
+        let differ = |roles: [&str; 3]| {
             let node = |(node_id, roles): (u64, &str)| {
                 let default_roles = roles.to_owned();
                 (
@@ -48,8 +50,7 @@ mod tests {
             };
             roles_differ(&(1..).zip(roles).map(node).collect::<Vec<_>>())
         };
-        assert_eq!((differ(["", ""]), differ(["a", "a"])), (None, None));
-        assert!(differ(["", "a"]).unwrap().starts_with("node 2: it has a, but node 1 has no such role"));
-        assert!(differ(["a", "b"]).unwrap().starts_with("node 1: it has a, but node 2 has b"));
+        assert_eq!((differ([""; 3]), differ(["a"; 3])), (None, None));
+        assert!(differ(["a", "", "b"]).unwrap().contains("node 1 has a, node 2 has none, node 3 has b;"));
     }
 }

@@ -180,7 +180,7 @@ async fn a_witness_does_not_deny_the_rights_of_a_certificate_and_other_roles_are
 
     let status = mainstay(&["status", "--endpoints", &cluster.endpoint_list(), "--tls-cert", &certificate("admin")]);
     let said = String::from_utf8_lossy(&status.stdout);
-    assert!(said.contains("node 2: it has access.anonymous_role=monitor, but"), "{said}");
+    assert!(said.contains("node 1 has none, node 2 has access.anonymous_role=monitor"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
