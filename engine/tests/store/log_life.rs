@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::mpsc::{TryRecvError, sync_channel};
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
@@ -134,51 +134,53 @@ fn a_checkpoint_during_writes_is_the_state_at_its_lsn() {
     let (fs, env, store) = store(3, &options);
     let _slot = store.log().slot("the judge", Lsn::ZERO);
     let workers = store.start_background().unwrap();
-    let done = AtomicBool::new(false);
-    let made: Mutex<Vec<(Lsn, State)>> = Mutex::default();
+    let checkpoint = || {
+        let to = PathBuf::from(format!("{DIR}/checkpoint"));
+        let at = store.checkpoint(&to).unwrap().position.lsn;
+        let opened = ReadOnly::open(env.clone(), &to, &options).unwrap();
+        assert_eq!(opened.position().lsn, at);
+        let found = all(&opened.view());
+        drop(opened);
+        fs.remove_dir_all(&to).unwrap();
+        (at, found)
+    };
+    assert_eq!(checkpoint(), (Lsn::ZERO, State::new()));
+    let mut made = Vec::new();
     std::thread::scope(|s| {
-        let writers: Vec<_> = (0..4_u8)
-            .map(|t| {
-                let store = &store;
-                s.spawn(move || {
-                    for n in 0..1_500_u32 {
-                        let durability =
-                            [Durability::Written, Durability::Synced, Durability::Buffered][n as usize % 3];
-                        let mut batch = Batch::new();
-                        // Overwrites, deletes and batches with two keys, on separate and shared keys.
-                        batch.put(&[b'k', (n % 40) as u8], &[&[t][..], &n.to_be_bytes()].concat()).unwrap();
-                        if n % 7 == 0 {
-                            batch.delete(&[b'k', (n % 11) as u8]).unwrap();
-                        } else {
-                            batch.put(&[b'o', t, (n % 90) as u8], &n.to_be_bytes()).unwrap();
-                        }
-                        store.write(&batch, &[], durability).unwrap();
+        let (pause, pauses) = sync_channel(0);
+        for t in 0..4_u8 {
+            let (store, pause) = (&store, pause.clone());
+            s.spawn(move || {
+                for n in 0..1_500_u32 {
+                    let durability = [Durability::Written, Durability::Synced, Durability::Buffered][n as usize % 3];
+                    let mut batch = Batch::new();
+                    // Overwrites, deletes and batches with two keys, on separate and shared keys.
+                    batch.put(&[b'k', (n % 40) as u8], &[&[t][..], &n.to_be_bytes()].concat()).unwrap();
+                    if n % 7 == 0 {
+                        batch.delete(&[b'k', (n % 11) as u8]).unwrap();
+                    } else {
+                        batch.put(&[b'o', t, (n % 90) as u8], &n.to_be_bytes()).unwrap();
                     }
-                })
-            })
-            .collect();
-        s.spawn(|| {
-            for n in 0.. {
-                let last = done.load(Ordering::Acquire);
-                let to = PathBuf::from(format!("{DIR}/checkpoint-{n}"));
-                let at = store.checkpoint(&to).unwrap().position.lsn;
-                let opened = ReadOnly::open(env.clone(), &to, &options).unwrap();
-                assert_eq!(opened.position().lsn, at);
-                made.lock().unwrap().push((at, all(&opened.view())));
-                drop(opened);
-                fs.remove_dir_all(&to).unwrap();
-                if last {
-                    break;
+                    store.write(&batch, &[], durability).unwrap();
+                    // Wait for the next checkpoint to begin. On a busy machine, the writers could otherwise finish without one.
+                    if n == 750 {
+                        pause.send(()).unwrap();
+                    }
                 }
+            });
+        }
+        drop(pause);
+        loop {
+            let has_ended = pauses.try_recv() == Err(TryRecvError::Disconnected);
+            made.push(checkpoint());
+            if has_ended {
+                break;
             }
-        });
-        let results: Vec<_> = writers.into_iter().map(|w| w.join()).collect();
-        done.store(true, Ordering::Release);
-        results.into_iter().for_each(|r| r.unwrap());
+        }
     });
     drop(workers);
-    // Compare with the log, record by record.
-    let mut made = made.into_inner().unwrap();
+    // Compare with the log, record by record. A checkpoint from before the first record is empty.
+    made.retain(|(lsn, found)| *lsn > Lsn::ZERO || !found.is_empty());
     made.reverse();
     let checkpoints = made.len();
     let mut state = State::new();
