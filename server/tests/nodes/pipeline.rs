@@ -290,8 +290,10 @@ async fn a_client_that_takes_no_replies_does_not_stop_the_writes_of_others() {
     let mut stuck = Vec::new();
     for _ in 0..5 {
         let pipeline = Pipeline::open(&node.client).await;
-        pipeline.send(1, 0, (0..90).map(|_| get(b"large"))).await;
-        pipeline.send(91, 0, (0..4000).map(|i| put(format!("k{i}").as_bytes(), b"v"))).await;
+        // The reads wait until the replies are taken, which can be later than the default timeout.
+        let timeout_ms = 2000 * PATIENCE.as_secs();
+        pipeline.send(1, timeout_ms, (0..90).map(|_| get(b"large"))).await;
+        pipeline.send(91, timeout_ms, (0..4000).map(|i| put(format!("k{i}").as_bytes(), b"v"))).await;
         stuck.push(pipeline);
     }
     let newest = || async { client.get("k3999").await.unwrap().map(|e| e.version) };
@@ -300,6 +302,6 @@ async fn a_client_that_takes_no_replies_does_not_stop_the_writes_of_others() {
     client.put("k", "v").await.unwrap();
     for mut pipeline in stuck {
         let all = pipeline.take(4090).await;
-        assert!(all.values().all(|r| !matches!(r, Reply::Error(_))));
+        assert_eq!(all.values().find(|r| matches!(r, Reply::Error(_))), None);
     }
 }
