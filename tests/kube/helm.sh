@@ -57,7 +57,7 @@ stopped_alone() {
 
 mkdir "$dir/image"
 ln -s "$(realpath "$MAINSTAY")" "$dir/image/mainstay"
-for release in 3da5262 582d390; do
+for release in 3da5262 582d390 bd2be677; do
   mkdir "$dir/$release"
   if ! git -C "$here/../.." archive "$release:deploy/helm/mainstay" | tar -x -C "$dir/$release"; then
     echo "left out: the chart of $release, because the history does not go back to it"
@@ -112,15 +112,19 @@ eventually has_members "1:voter 2:voter 3:voter"
 stopped_alone "orders-3 orders-2 orders-1"
 ok "an installation of 3da5262 is upgraded, one pod after the other"
 
-# The chart of the next release takes over the installation, with its own defaults and the values that were set.
-helm get values orders -o yaml | helm upgrade orders "$dir/582d390" --reset-values --values - >/dev/null
-eventually runs 3
-rm -f "$dir/stops"
-upgrade --set settings.storage.scrub_rate=2MiB
-eventually runs 3
-eventually has_members "1:voter 2:voter 3:voter"
-stopped_alone "orders-3 orders-2 orders-1"
-ok "an installation of 582d390 is upgraded, one pod after the other"
+rate=1
+for release in 582d390 bd2be677; do
+  # The chart of the next release takes over the installation, with its own defaults and the values that were set.
+  helm get values orders -o yaml | helm upgrade orders "$dir/$release" --reset-values --values - >/dev/null
+  eventually runs 3
+  rm -f "$dir/stops"
+  # A new value restarts the pods, even if the two charts make the same ones.
+  upgrade --set settings.storage.scrub_rate=$((++rate))MiB
+  eventually runs 3
+  eventually has_members "1:voter 2:voter 3:voter"
+  stopped_alone "orders-3 orders-2 orders-1"
+  ok "an installation of $release is upgraded, one pod after the other"
+done
 
 same "$(selected orders-read)" "orders-1 orders-2 orders-3"
 scale 5

@@ -214,3 +214,27 @@ async fn users_http_and_objectives_keep_their_fields_and_metrics() {
     describe_metrics(&metrics, &mut seen.0);
     super::check("single-node.txt", &seen.0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_audits_and_test_restores_keep_their_fields_and_metrics() {
+    let [scratch, copy, offline] = [(); 3].map(|()| Scratch::new());
+    let test_often = "archive.test_restore_interval_s=1";
+    let mut node =
+        started(&scratch, 1, &["--repository", &scratch.bucket(), "--copy-to", &copy.bucket(), "--set", test_often]);
+    let mut seen = Seen::default();
+    node.archived("k").await;
+    // Most of these exist only after the node has measured them.
+    let released = super::released("copy.txt");
+    let is_monitored = |line: &&str| ["mainstay_", "status.", "GET /v1/cluster."].iter().any(|s| line.starts_with(s));
+    let late: Vec<_> = released.iter().map(String::as_str).filter(is_monitored).collect();
+    seen.until(&late, |seen| seen.monitor(&node)).await;
+    seen.request(&http(&node), "GET /v1/history?prefix=k", "");
+    seen.run(&node.client, "backup copy", &format!("--to {}", offline.bucket()));
+    seen.run(&node.client, "cluster drop-history", "--yes");
+    node.stop();
+    node.args.clear();
+    node.start();
+    node.archived("k").await;
+    seen.run(&node.client, "backup off", "--yes");
+    super::check("copy.txt", &seen.0);
+}

@@ -1,10 +1,11 @@
 //! What programs may rely on, as of every release: the command line, the messages, the settings, the metrics and the
-//! fields of JSON documents. And what a release has written: see `data`, `linked_data` and `upgrade`.
+//! fields of JSON documents. And what a release has written: see `data`, `linked_data`, `backup_data` and `upgrade`.
 //!
 //! `server/tests/releases` contains a list of each. A list may only grow: what was released once must work with every
 //! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test -p mainstay --test nodes releases::` adds what is new. Run it
 //! before a release, and only then.
 
+mod backup_data;
 mod command_line;
 mod data;
 mod documents;
@@ -18,8 +19,9 @@ mod upgrade;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
+use std::process::Output;
 
-use crate::support::{mainstay, skip, succeed, until};
+use crate::support::{Scratch, mainstay, read_jsonl, skip, succeed, until};
 
 /// The directory with everything that releases left. It is read at run time: a copied target directory would otherwise
 /// use the original checkout.
@@ -28,7 +30,7 @@ fn stored(name: &str) -> PathBuf {
     Path::new(&package).join("tests/releases").join(name)
 }
 
-/// Returns the binary of the release with this commit, or `None` if the test must be skipped. `.ci/run` builds them all.
+/// Returns the binary of the release with this commit, or `None` if the test must be skipped. `.ci/full` builds them all.
 pub(crate) fn binary(commit: &str) -> Option<PathBuf> {
     let Some(dir) = std::env::var_os("MAINSTAY_RELEASED_BINARIES") else {
         skip("MAINSTAY_RELEASED_BINARIES does not name a directory with the binaries of the releases");
@@ -43,6 +45,24 @@ pub(crate) fn binary(commit: &str) -> Option<PathBuf> {
 fn at<'a>(endpoints: &'a str, command: &'a str) -> Vec<&'a str> {
     let timeout = (!command.contains("--timeout")).then_some("--timeout=60s");
     command.split_whitespace().chain(["--endpoints", endpoints]).chain(timeout).collect()
+}
+
+/// Returns the export of a restore from a repository. `args` name the target.
+fn restored(repository: &str, args: &[&str]) -> Output {
+    let scratch = Scratch::new();
+    let data = scratch.join("restored").display().to_string();
+    mainstay(&[&["restore", "--repository", repository, "--data", &data, "--prefix", ""], args].concat())
+}
+
+/// Waits until a restore from a copy has the same records as a cluster.
+async fn until_copied(endpoints: &str, copy: &str, args: &[&str]) {
+    let expected = read_jsonl(&succeed(&at(endpoints, "export")));
+    let compare = async || {
+        let out = restored(copy, &[&["--to-latest"], args].concat());
+        let is_same = out.status.success() && read_jsonl(std::str::from_utf8(&out.stdout).unwrap()) == expected;
+        (is_same, String::from_utf8(out.stderr).unwrap())
+    };
+    until("the copy to have all records", compare, |(is_same, _)| *is_same).await;
 }
 
 /// Waits until a key has this value.

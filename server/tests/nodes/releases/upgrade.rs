@@ -6,9 +6,10 @@ use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::lease_client::LeaseClient;
 use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 
-use super::{at, check_link};
+use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
+use crate::support::web::get;
 use crate::support::{BINARY, Cluster, Node, Scratch, json, mainstay, succeed, until};
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
@@ -82,14 +83,19 @@ async fn a_rolling_upgrade_from_3da5262_loses_nothing_and_can_be_undone_before_i
     cluster.settled().await;
 }
 
+/// Moves the primary to a node.
+async fn lead(cluster: &Cluster, primary: u64) {
+    if cluster.whole().await.node_id != primary {
+        cluster.client().switch_over(primary).await.unwrap();
+    }
+}
+
 /// The ID of a lease of etcd.
 const LEASE: i64 = 7;
 
 /// Moves the primary to a node, and writes a key with the lease through the etcd port of the next one, which forwards it.
 async fn put_leased(cluster: &Cluster, primary: u64) {
-    if cluster.whole().await.node_id != primary {
-        cluster.client().switch_over(primary).await.unwrap();
-    }
+    lead(cluster, primary).await;
     let replica = cluster.nodes.iter().find(|node| node.id == primary % 3 + 1).unwrap();
     let request = PutRequest { key: bytes(format!("leased/{primary}")), lease: LEASE, ..PutRequest::default() };
     let put = || async { KvClient::new(channel(replica)).put(request.clone()).await };
@@ -141,4 +147,31 @@ async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone
     assert_eq!(leases(&cluster.nodes[1]).await, [LEASE; 3]);
     LeaseClient::new(channel(&cluster.nodes[1])).lease_revoke(LeaseRevokeRequest { id: LEASE }).await.unwrap();
     assert_eq!(leases(&cluster.nodes[1]).await, [0; 0]);
+}
+
+/// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_upgrade_from_bd2be677_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
+    let Some(released) = super::binary("bd2be677") else { return };
+    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
+    let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
+    let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &settings);
+    cluster.nodes.iter_mut().for_each(|node| node.binary.clone_from(&released));
+    cluster.start();
+    let endpoints = cluster.endpoint_list();
+    cluster.nodes[0].archived("first").await;
+    until_copied(&endpoints, &copy, &[]).await;
+    cluster.nodes.iter_mut().for_each(|node| drop(node.args.drain(..settings.len())));
+
+    upgrade(&mut cluster, &released, async |_: &Cluster| ()).await;
+    // The format of the cluster is still that of the release, so its binary can return even now.
+    replace(&mut cluster, 1, &released).await;
+    for primary in [2, 1] {
+        lead(&cluster, primary).await;
+        let node = &*cluster.node(primary);
+        node.archived(&format!("archived/{primary}")).await;
+        assert!(get(node, "/metrics").1.contains("mainstay_rpo_objective_seconds 77"));
+        until_copied(&endpoints, &copy, &[]).await;
+    }
 }
