@@ -115,8 +115,13 @@ pub(super) fn find_record(bytes: &mut impl Bytes, above: Lsn, expected: Option<u
     let mut false_frames = 0;
     let salt = frame_at(bytes, at, None)?.map(|(_, salt)| salt).or(expected);
     loop {
-        if bytes.from(at, 1)?.is_empty() {
+        let rest = bytes.from(at, 1)?;
+        if rest.is_empty() {
             return Ok(Headerless::Unused);
+        }
+        if let blank @ 1.. = frame::blank_len(rest) {
+            at += blank as u64;
+            continue;
         }
         let Some((len, _)) = frame_at(bytes, at, salt)? else {
             at += 8;

@@ -109,8 +109,17 @@ pub(super) fn evidence(bytes: &[u8], salt: u32) -> Option<Lsn> {
 
 /// Offsets at which a frame with this salt may start, valid or torn.
 pub(super) fn places(bytes: &[u8], salt: u32) -> impl Iterator<Item = usize> {
-    let salt = salt.to_le_bytes();
-    bytes.chunks_exact(8).enumerate().filter(move |(_, c)| c.ends_with(&salt)).map(|(i, _)| i * 8)
+    salts(bytes).enumerate().filter(move |(_, found)| *found == salt).map(|(i, _)| i * 8)
+}
+
+/// Number of bytes at the start in which no frame can begin, because a salt is never 0.
+pub(super) fn blank_len(bytes: &[u8]) -> usize {
+    salts(bytes).take_while(|salt| *salt == 0).count() * 8
+}
+
+/// The salt that a frame would have at each offset at which one may start.
+fn salts(bytes: &[u8]) -> impl Iterator<Item = u32> {
+    bytes.as_chunks::<8>().0.iter().map(|&[.., a, b, c, d]| u32::from_le_bytes([a, b, c, d]))
 }
 
 /// Length that the frame at the start of `bytes` claims to have, whether it is valid or not.
