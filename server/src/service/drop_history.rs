@@ -10,6 +10,7 @@ use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
+use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -76,6 +77,11 @@ impl Service {
             }
         }
     }
+}
+
+/// Returns the LSN before which an operator has given up the history of `view`, or zero. Tables may still have some of it.
+pub(super) fn dropped_before(view: &View) -> Result<Lsn, mainstay_engine::Error> {
+    Ok(view.get(Keyspace::SYSTEM, KEY)?.map_or(Lsn::ZERO, |request| request.lsn.min(view.history_floor().0)))
 }
 
 async fn drop_before(store: &Store, lsn: Lsn) {

@@ -7,6 +7,7 @@ use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, Lsn};
 
+use super::drop_history::dropped_before;
 use super::{Failure, ReadAt, Service};
 
 /// Default and maximum number of changes in a response.
@@ -60,8 +61,15 @@ fn read(view: &View, start: &[u8], end: &[u8], since: CommitTs, limit: usize) ->
     let mut newest = BTreeMap::new();
     let mut more = false;
     let mut key_bytes = 0;
+    let dropped = dropped_before(view)?;
+    // The key whose remaining changes were given up.
+    let mut finished = None;
     for change in view.changes(Keyspace::USER, start, end) {
         let change = change?;
+        if finished.as_ref() == Some(&change.key) {
+            continue;
+        }
+        finished = (change.lsn <= dropped).then(|| change.key.clone());
         let value = change.envelope.as_deref().map(Value::decode).transpose()?.map(|v| v.data);
         let shown = value.map(|v| v.get(..VALUE_BYTES_MAX).unwrap_or(v).to_vec());
         key_bytes += change.key.len();

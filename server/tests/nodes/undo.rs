@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::support::{BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, succeed};
 use mainstay_client::{Client, Write};
+use mainstay_engine::rng::{Rng, SeededRng};
 
 /// Returns the columns of `mainstay history` without the times, which differ in each run.
 fn history(node: &Node, args: &[&str]) -> Vec<String> {
@@ -34,6 +35,27 @@ async fn history_shows_every_change_of_a_key() {
     assert_eq!(history(&node, &["a", "--since", &since]), want[2..]);
     let out = mainstay(&["history", "missing", "--endpoints", &node.client]);
     assert_eq!(out.status.code(), Some(5));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_shows_no_dropped_value_that_a_table_still_has() {
+    let scratch = Scratch::new();
+    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    // Beside this value, the others are too small for a rewrite of their table.
+    let random = SeededRng::new(1);
+    let large: Vec<u8> = (0..10_000).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let write = Write::new().put("large", large).put("a/deleted", "old").put("a/overwritten", "old");
+    client.write(write).await.unwrap();
+    // This flushes the old values to a table.
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    let kept = client.write(Write::new().delete("a/deleted").put("a/overwritten", "kept")).await.unwrap().lsn;
+    succeed(&["cluster", "drop-history", "--yes", "--endpoints", &node.client]);
+    let new = client.put("a/overwritten", "new").await.unwrap().lsn;
+    let mut shown = history(&node, &["--prefix", "a/"]);
+    shown.retain(|change| change.contains("put"));
+    assert_eq!(shown, [format!("{kept} put a/overwritten kept"), format!("{new} put a/overwritten new")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
