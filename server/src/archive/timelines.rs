@@ -356,8 +356,12 @@ impl Archive {
     pub(super) async fn compare_timelines(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
         let mut comparison = Comparison { takes_over: self.inner.takes_over, ..Comparison::default() };
         let (mut roles, began) = (driver.role(), driver.now());
+        let mut last_compared = store.identity().timeline;
         loop {
             let own = store.identity().timeline;
+            if std::mem::replace(&mut last_compared, own) != own {
+                self.forget_other_cluster();
+            }
             let role = roles.borrow_and_update().clone();
             let has_changed = |now: &RoleView| (now.role, now.epoch) != (role.role, role.epoch);
             let in_copy = self.newer_in_copy(own);
@@ -402,6 +406,14 @@ impl Archive {
                     break;
                 }
             }
+        }
+    }
+
+    /// What was found about another cluster does not hold for a new timeline. Keeping it until the repository answers would hide why
+    /// it does not.
+    fn forget_other_cluster(&self) {
+        if !std::mem::take(&mut *self.inner.other_cluster.lock()).is_empty() {
+            self.inner.standing.send_modify(|s| s.whose = Whose::Unknown);
         }
     }
 

@@ -87,6 +87,32 @@ async fn no_command_guesses_the_endpoint_that_an_older_primary_leaves_out() {
     assert!(other.requests().is_empty());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_an_operator_has_decided_for_a_replaced_cluster_status_names_what_still_hinders_it() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let args = ["--repository", &bucket.url(), "--archive-interval-ms", "50"];
+    let mut old = Node::new(&scratch, 1, &args);
+    old.args.extend(["--peers".to_owned(), format!("1={}", old.peer)]);
+    old.start();
+    old.archived("old").await;
+    succeed(&["backup", "create", "--endpoints", &old.client]);
+    old.kill();
+    let mut new = Node::new(&scratch, 2, &[&args[..], &["--take-over"]].concat());
+    succeed(&["restore", "--repository", &bucket.url(), "--data", new.data.to_str().unwrap(), "--to-latest"]);
+    new.start();
+    new.archived("new").await;
+    new.kill();
+    old.start();
+    old.attention(&["another cluster has taken over"]).await;
+
+    bucket.edit(|objects| objects.values_mut().for_each(|object| object.is_frozen = true));
+    old.promote("--accept-loss");
+    let status = old.attention(&["cold storage"]).await;
+    assert!(!status["attention"].to_string().contains("taken over"), "{status}");
+    bucket.edit(|objects| objects.values_mut().for_each(|object| object.is_frozen = false));
+    old.archived("decided").await;
+}
+
 /// Gives a node credentials for a [`Bucket`].
 fn with_credentials(node: &mut Node, prefix: &str) {
     let variables = [("AWS_ACCESS_KEY_ID", format!("{prefix}id")), ("AWS_SECRET_ACCESS_KEY", "secret".to_owned())];
