@@ -111,14 +111,13 @@ pub(super) async fn replace(global: &Global, args: ReplaceArgs) -> anyhow::Resul
     })
 }
 
-/// Lets a new voter take the place of the primary. It tries several times, because the whole command cannot be repeated any more.
+/// Lets a new voter take the place of the primary. It tries until the timeout, because the whole command cannot be repeated any more.
 async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
-    const ATTEMPTS: usize = 6;
     const PAUSE: Duration = Duration::from_millis(500);
-    let client = connect::patient_client(global)?;
+    let (client, patient, began) = (connect::client(global)?, connect::patient_client(global)?, Instant::now());
     let attempt = async || {
         if member(global, new).await?.1 == old {
-            client.switch_over(new).await?;
+            patient.switch_over(new).await?;
         }
         client.replace_member(old, new).await?;
         anyhow::Ok(())
@@ -128,13 +127,12 @@ async fn take_over(global: &Global, old: u64, new: u64) -> anyhow::Result<()> {
         e.downcast_ref::<mainstay_client::Error>()
             .is_some_and(|e| e.class() == mainstay_client::ErrorClass::Indeterminate)
     };
-    for _ in 1..ATTEMPTS {
+    loop {
         match attempt().await {
-            Err(e) if !is_unknown(&e) => tokio::time::sleep(PAUSE).await,
+            Err(e) if !is_unknown(&e) && began.elapsed() < global.timeout => tokio::time::sleep(PAUSE).await,
             ended => return ended,
         }
     }
-    attempt().await
 }
 
 pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareAfterArgs) -> anyhow::Result<Exit> {
