@@ -2,7 +2,7 @@
 //! fields of JSON documents. And what a release has written: see `data`, `linked_data`, `backup_data` and `upgrade`.
 //!
 //! `server/tests/releases` contains a list of each. A list may only grow: what was released once must work with every
-//! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test -p mainstay --test nodes releases::` adds what is new. Run it
+//! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test --workspace releases::` adds what is new. Run it
 //! before a release, and only then.
 
 mod backup_data;
