@@ -38,16 +38,12 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// Asserts that no file has changed, except `PROMISE`, which counts the starts of a node. An existing event log may grow.
+/// Asserts that no file has changed, except `PROMISE`, which counts the starts of a node.
 fn assert_unchanged(before: &BTreeMap<PathBuf, Vec<u8>>, dir: &Path, what: &str) {
     let mut before = before.clone();
     let mut after = contents(dir);
     for all in [&mut before, &mut after] {
         ["PROMISE", "PROMISE.tmp", "PROMISE.old"].iter().for_each(|name| drop(all.remove(&dir.join(name))));
-    }
-    let events = dir.join("events.jsonl");
-    if let Some((old, new)) = before.get(&events).zip(after.get_mut(&events)) {
-        new.truncate(old.len());
     }
     let names = |all: &BTreeMap<PathBuf, Vec<u8>>| all.keys().cloned().collect::<Vec<_>>();
     assert_eq!(names(&before), names(&after), "{what}");
