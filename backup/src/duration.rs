@@ -14,6 +14,23 @@ pub fn parse(text: &str) -> Option<Duration> {
     span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
+/// Rewrites the months and years of a duration as days, so that [`parse`] accepts it. A month has 31 days and a year has 366,
+/// so the result is never shorter than the calendar says. Returns `None` if there are no months or years.
+pub(crate) fn in_days(text: &str) -> Option<String> {
+    let span: Span = text.trim().parse().ok()?;
+    let days = Some(366 * i64::from(span.get_years()) + 31 * i64::from(span.get_months())).filter(|days| *days > 0)?;
+    Some(format!("{:#}", span.years(0).months(0).try_days(days + i64::from(span.get_days())).ok()?))
+}
+
+/// Returns the number before the unit `m`, which is minutes here, but months in other programs.
+pub(crate) fn bare_minutes(text: &str) -> Option<&str> {
+    text.match_indices('m').find_map(|(at, _)| {
+        let (before, after) = (text.get(..at)?.trim_end(), text.get(at + 1..)?);
+        let number = before.rsplit(|c: char| !c.is_ascii_digit() && c != '.').next()?;
+        (!number.is_empty() && !after.starts_with(char::is_alphabetic)).then_some(number)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::SignedDuration;

@@ -62,11 +62,14 @@ impl Period {
 
 /// What a repository keeps, such as `7d, 30 daily, 12 monthly`: any moment of the last seven days, the last base backup of
 /// each of 30 days, and that of each of 12 months. Days without a base backup do not count.
+///
+/// It prints months and years as days, because a cluster stores that text, and nodes of 0.4.0 must be able to read it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     text: String,
     any_moment: Duration,
     rules: Vec<(u32, Period, &'static str)>,
+    warning: Option<String>,
 }
 
 impl fmt::Display for Policy {
@@ -84,8 +87,10 @@ impl FromStr for Policy {
                 "{part:?} is not understood; write a time and numbers of backups, such as \"7d, 30 daily, 12 monthly\""
             )
         };
-        let mut policy = Self { text: text.trim().to_owned(), any_moment: Duration::ZERO, rules: Vec::new() };
-        for part in text.split(',').map(str::trim) {
+        let mut policy = Self { text: String::new(), any_moment: Duration::ZERO, rules: Vec::new(), warning: None };
+        let mut terms: Vec<_> = text.trim().split(',').map(str::to_owned).collect();
+        for term in &mut terms {
+            let part = term.trim();
             let rule = part.split_once(' ').and_then(|(number, word)| {
                 let (name, period) = Period::ALL.into_iter().find(|(name, _)| *name == word.trim())?;
                 Some((number.parse().ok().filter(|n| *n > 0)?, period, name))
@@ -94,12 +99,17 @@ impl FromStr for Policy {
                 policy.rules.push(rule);
                 continue;
             }
-            let time = duration::parse(part).filter(|time| !time.is_zero()).ok_or_else(|| expected(part))?;
+            let exact = duration::in_days(part).unwrap_or_else(|| part.to_owned());
+            let time = duration::parse(&exact).filter(|time| !time.is_zero()).ok_or_else(|| expected(part))?;
             if !policy.any_moment.is_zero() {
                 return Err(format!("{part:?}: only one time is possible"));
             }
             policy.any_moment = time;
+            policy.warning = duration::bare_minutes(part)
+                .map(|n| format!("\"{n}m\" means minutes, not months; write \"{n} minutes\" or \"{n} months\""));
+            *term = term.replace(part, &exact);
         }
+        policy.text = terms.join(",");
         Ok(policy)
     }
 }
@@ -109,6 +119,12 @@ fn before(now: CommitTs, time: Duration) -> CommitTs {
 }
 
 impl Policy {
+    /// Returns a warning if the policy may keep far less than its author intended.
+    #[must_use]
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
+    }
+
     /// Returns the time since which a timeline must have been used, or it counts as abandoned.
     pub(crate) fn used_since(&self, now: CommitTs) -> CommitTs {
         before(now, self.any_moment.saturating_add(GRACE).max(ABANDONED_AFTER))
@@ -297,11 +313,41 @@ mod tests {
             ("7 days of", "30 daily"),
             ("0 daily", "30 daily"),
             ("1d, 2d", "only one"),
-            ("1mo", "30 daily"),
+            ("1mo ago", "30 daily"),
+            ("19998y", "30 daily"),
+            ("1mo, 2d", "only one"),
         ] {
             let error = text.parse::<Policy>().unwrap_err();
             assert!(error.contains(says), "{text}: {error}");
         }
         assert_eq!("7d, 30 daily".parse::<Policy>().unwrap().to_string(), "7d, 30 daily");
+    }
+
+    #[test]
+    fn months_and_years_have_their_greatest_length_and_are_printed_as_days() {
+        for (text, days, printed) in [
+            ("6 months", 186, "186d"),
+            ("1mo", 31, "31d"),
+            ("P1M", 31, "31d"),
+            ("2 years", 732, "732d"),
+            ("1y 1mo 1w 1d", 405, "1w 398d"),
+            ("1 monthly, 1 month,2 yearly", 31, "1 monthly, 31d,2 yearly"),
+        ] {
+            let policy: Policy = text.parse().unwrap();
+            assert_eq!((policy.any_moment.as_secs(), policy.to_string().as_str()), (days * 86_400, printed), "{text}");
+            assert_eq!(printed.parse(), Ok(policy));
+        }
+    }
+
+    #[test]
+    fn a_bare_m_means_minutes_and_gets_a_warning() {
+        assert_eq!("6m".parse::<Policy>().unwrap().any_moment, Duration::from_secs(360));
+        let warning = |text: &str| text.parse::<Policy>().unwrap().warning;
+        for text in ["6m", "6 m", "3 daily, 6m", "1y6m", "1mo 6m", "6m30s"] {
+            assert!(warning(text).unwrap().contains(r#""6 minutes" or "6 months""#), "{text}");
+        }
+        for text in ["6min", "6 minutes", "6mo", "6 months", "1y 6min", "600ms", "6 monthly", "PT6M", "7d"] {
+            assert_eq!(warning(text), None, "{text}");
+        }
     }
 }
