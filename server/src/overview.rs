@@ -60,7 +60,7 @@ pub struct Overview {
     /// What a restore to the newest write needs and the repository lacks.
     repository_damage: Option<String>,
     copy: Option<repository::Copy>,
-    /// About the copy, and about losses that were repaired.
+    /// About the copy, losses that were repaired, and retention policies that do not apply.
     pub(crate) repository_sentences: Vec<String>,
     #[serde(flatten)]
     pub(crate) zones: zones::Zones,

@@ -3266,6 +3266,9 @@ pub struct ArchiveStatus {
     /// The second repository, if there is one.
     #[prost(message, optional, tag = "21")]
     pub copy: ::core::option::Option<CopyStatus>,
+    /// On a primary: facts about its settings that an operator should know, but that need no attention.
+    #[prost(string, repeated, tag = "22")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Whether a repository still has everything that a restore to the newest write needs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -152,6 +152,9 @@ impl Archive {
         let mut next_prune = Duration::ZERO;
         let mut next_oldest = Duration::ZERO;
         *self.inner.oldest.lock() = None;
+        for note in self.notes() {
+            tracing::warn!("{note}");
+        }
         loop {
             let mut pause = CHECK_INTERVAL;
             if let Some(due) = self.due(&repository, &store).await {

@@ -2,6 +2,8 @@
 //!
 //! A node's own setting takes precedence, and the primary stores the result. A node that differs only says so. Stored settings belong
 //! to the cluster that stored them: a restored node, a copy and a promoted standby have the record, too, but must not use it.
+//!
+//! A setting that deletes is never inherited. The retention policies are stored only so that nodes and restores can name them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use serde::{Deserialize, Serialize};
 
 use super::Archive;
-use crate::config::{Backups, COPY, Config, REPOSITORY, Texts, default_text};
+use crate::config::{Backups, COPY, COPY_KEEP, Config, KEEP, Place, REPOSITORY, Texts, default_text};
 use crate::events::{Kind, emit};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, RoleChecks, Service, blocking};
@@ -27,6 +29,8 @@ const KEY: &[u8] = &[SystemKey::BackupSettings as u8];
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the commit of new settings.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The key of each retention policy, and that of the repository which it prunes.
+const POLICIES: [(&str, &str); 2] = [(KEEP, REPOSITORY), (COPY_KEEP, COPY)];
 
 /// The record in the system keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +45,9 @@ pub struct Stored {
     copy_key_id: String,
     /// The values that differ from their defaults.
     values: Texts,
+    /// The keys of the retention policies in `values` that the primary lacks, and so does not apply.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    unapplied: BTreeSet<String>,
 }
 
 impl Stored {
@@ -54,11 +61,28 @@ impl Stored {
         Self::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??)
     }
 
-    /// The flags that give a node these settings, except for the repositories and their keys.
+    /// The flags that give these settings to a node with the repository `url`, except for the repositories and their keys.
+    ///
+    /// A retention policy stays with the repository that it has pruned. So a repository that the cluster did not use gets none.
     #[must_use]
-    pub fn flags(&self) -> String {
-        let others = self.values.iter().filter(|(path, _)| ![REPOSITORY, COPY].contains(&path.as_str()));
-        others.map(|(path, text)| format!(" --set '{path}={text}'")).collect()
+    pub fn flags(&self, url: &str) -> String {
+        let roles = (self.is_at(REPOSITORY, url), self.is_at(COPY, url));
+        let flag = |(path, text): (&String, &String)| {
+            let path = match (path.as_str(), roles) {
+                _ if self.unapplied.contains(path) => return None,
+                (KEEP | COPY_KEEP, (true, false)) => path,
+                (COPY_KEEP, (false, true)) => KEEP,
+                (KEEP | COPY_KEEP | REPOSITORY | COPY, _) => return None,
+                _ => path,
+            };
+            Some(format!(" --set '{path}={text}'"))
+        };
+        self.values.iter().filter_map(flag).collect()
+    }
+
+    /// Whether the setting `path` names the same repository as `url`.
+    fn is_at(&self, path: &str, url: &str) -> bool {
+        Place::of(self.text(path)) == Place::of(url)
     }
 
     /// Returns a setting that is a duration, unless it is turned off.
@@ -88,6 +112,7 @@ pub(super) struct Active {
     pub(super) repository: Option<Repository>,
     pub(super) copy: Option<Repository>,
     pub(super) backups: Backups,
+    /// What this node stores as the primary, including the retention policies that it does not apply.
     values: Texts,
 }
 
@@ -126,6 +151,18 @@ impl Own {
         values
     }
 
+    /// Whether `path` is a retention policy that this node has not set.
+    fn lacks_policy(&self, path: &str) -> bool {
+        POLICIES.iter().any(|(policy, _)| *policy == path) && !self.values.contains_key(path)
+    }
+
+    /// Returns the `values` that this node applies.
+    fn applied(&self, values: &Texts) -> Texts {
+        let mut applied = values.clone();
+        applied.retain(|path, _| !self.lacks_policy(path));
+        applied
+    }
+
     fn activate(&self, values: Texts) -> anyhow::Result<Active> {
         let inherited = values.get(REPOSITORY).filter(|_| self.repository.is_none());
         let inherited = inherited.map(|url| self.open(url)).transpose()?;
@@ -136,7 +173,7 @@ impl Own {
         Ok(Active {
             repository: inherited.or(self.repository.clone()),
             copy,
-            backups: self.backups.with(&values)?,
+            backups: self.backups.with(&self.applied(&values))?,
             values,
         })
     }
@@ -200,10 +237,26 @@ impl Archive {
     /// The shared settings that this node uses, where they differ from the defaults. The URLs are left out.
     #[must_use]
     pub fn shared_texts(&self) -> Texts {
-        let mut values = self.inner.active.borrow().values.clone();
+        let mut values = self.inner.own.applied(&self.inner.active.borrow().values);
         values.remove(REPOSITORY);
         values.remove(COPY);
         values
+    }
+
+    /// Returns a note for each stored retention policy that this node does not apply.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let values = &self.inner.active.borrow().values;
+        let lacking =
+            POLICIES.iter().filter(|(path, url)| self.inner.own.lacks_policy(path) && values.contains_key(*url));
+        let note = |(path, _): &(&str, &str)| {
+            Some(format!(
+                "the stored {path} = {:?} deletes nothing, because the primary does not set it; set it on every node, or set it to \
+                 \"all\" to keep everything",
+                values.get(*path)?
+            ))
+        };
+        lacking.filter_map(note).collect()
     }
 
     /// Why backups would change or stop if this node became the primary.
@@ -242,7 +295,7 @@ impl Archive {
                 {
                     let text = format!(
                         "this cluster takes no backups; the one whose data it continues had --repository '{url}'{}",
-                        stored.flags()
+                        stored.flags(url)
                     );
                     emit(Kind::BackupSettingsChanged, text);
                     has_told = true;
@@ -269,7 +322,7 @@ impl Archive {
         let stored = record.as_ref().filter(is_own);
         *self.inner.difference.lock() = stored.and_then(|stored| own.difference(stored));
         let is_encrypted =
-            |r: &&Repository| stored.is_some_and(|s| !s.key_id.is_empty() && s.text(REPOSITORY) == r.address());
+            |r: &&Repository| stored.is_some_and(|s| !s.key_id.is_empty() && s.is_at(REPOSITORY, r.address()));
         if let Some(repository) = own.repository.as_ref().filter(is_encrypted).filter(|_| own.key.is_none()) {
             // This node would create it without encryption.
             repository.expect_existing();
@@ -305,14 +358,16 @@ impl Archive {
         let kept = old.as_ref().filter(|_| is_own);
         let Some(url) = values.get(REPOSITORY) else { return };
         // A primary that lacks the key must not make the others forget it.
-        let known = kept.filter(|old| old.text(REPOSITORY) == url).map(|old| old.key_id.clone());
+        let known = kept.filter(|old| old.is_at(REPOSITORY, url)).map(|old| old.key_id.clone());
         let key_id = self.inner.own.key.as_ref().map(Key::id).or(known).unwrap_or_default();
         let cluster = driver.cluster();
         let disks = cluster.configuration.iter().flat_map(|c| &c.rule.members).map(|m| m.disk.0).collect();
-        let known = kept.filter(|old| old.values.get(COPY) == values.get(COPY)).map(|old| old.copy_key_id.clone());
+        let known = kept.filter(|old| values.get(COPY).is_some_and(|url| old.is_at(COPY, url)));
+        let known = known.map(|old| old.copy_key_id.clone());
         let copy_key_id = self.inner.own.copy_key.as_ref().map(Key::id).or(known);
         let copy_key_id = copy_key_id.filter(|_| values.contains_key(COPY)).unwrap_or_default();
-        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, copy_key_id, values };
+        let unapplied = values.keys().filter(|path| self.inner.own.lacks_policy(path)).cloned().collect();
+        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, copy_key_id, values, unapplied };
         if Some(&new) == kept || write(driver, store, epoch, &new).await.is_err() {
             return;
         }
@@ -344,5 +399,49 @@ impl Archive {
         self.load_settings(driver, store, service).await;
         emit(Kind::BackupSettingsChanged, "an operator has turned backups off");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: &str = "s3://b/p?endpoint=http://first&region=eu";
+    const SECOND: &str = "s3://b/p?endpoint=http://second";
+
+    fn stored(values: &[(&str, &str)]) -> Stored {
+        let values = values.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
+        Stored { values, ..Stored::default() }
+    }
+
+    #[test]
+    fn a_retention_policy_stays_with_its_repository() {
+        let rto = " --set 'recovery.rto=15m'";
+        let mut both =
+            stored(&[(REPOSITORY, FIRST), (COPY, SECOND), (KEEP, "1d"), (COPY_KEEP, "9d"), ("recovery.rto", "15m")]);
+        for (url, policies) in [
+            (FIRST, " --set 'backup.keep=1d' --set 'copy.keep=9d'"),
+            ("s3://b/p/?endpoint=http://first/", " --set 'backup.keep=1d' --set 'copy.keep=9d'"),
+            (SECOND, " --set 'backup.keep=9d'"),
+            ("s3://b/p", ""),
+            ("file:///offline", ""),
+        ] {
+            assert_eq!(both.flags(url), format!("{policies}{rto}"), "{url}");
+        }
+        both.unapplied.insert(COPY_KEEP.to_owned());
+        assert_eq!(both.flags(SECOND), rto);
+        assert_eq!(stored(&[(REPOSITORY, FIRST), (COPY, SECOND), (KEEP, "1d")]).flags(SECOND), "");
+        // The environment can give two equal URLs different endpoints.
+        assert_eq!(stored(&[(REPOSITORY, FIRST), (COPY, FIRST), (KEEP, "1d"), (COPY_KEEP, "9d")]).flags(FIRST), "");
+    }
+
+    #[test]
+    fn a_node_inherits_everything_but_the_retention_policies() {
+        let mut layers = crate::config::Layers::defaults();
+        layers.add_toml("copy.keep = '30d'", "f").unwrap();
+        let own = Own::new(&Config::without_data(&layers).unwrap()).unwrap();
+        let stored = stored(&[(KEEP, "1d"), (COPY_KEEP, "9d"), ("recovery.rto", "15m")]);
+        let Backups { keep, copy_keep, rto, .. } = own.activate(own.merge(Some(&stored))).unwrap().backups;
+        assert_eq!((keep, copy_keep, rto), (None, "30d".parse().ok(), Some(Duration::from_secs(900))));
     }
 }

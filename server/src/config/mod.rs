@@ -25,7 +25,7 @@ pub use rules::loopback_only;
 pub use schedule::Schedule;
 pub use schema::{Flag, Key, OBSOLETE, Obsolete};
 pub use settings::{Backups, Config, KEYS};
-pub use shared::{COPY, REPOSITORY, Texts, default_text};
+pub use shared::{COPY, COPY_KEEP, KEEP, Place, REPOSITORY, Texts, default_text};
 pub use sources::{Layers, Value};
 pub(crate) use syntax::{parse_bytes, parse_timeline};
 
@@ -70,6 +70,13 @@ impl Config {
             disk_reserve_bytes: self.disk_reserve,
             ..Options::with_memory_limit(self.memory_limit)
         }
+    }
+
+    /// Returns a warning for each value that is valid, but probably not what the operator means.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let policies = [(KEEP, &self.backups.keep), (COPY_KEEP, &self.backups.copy_keep)];
+        policies.into_iter().filter_map(|(path, keep)| Some(format!("{path}: {}", keep.as_ref()?.warning()?))).collect()
     }
 
     /// Returns all values that are set, by key and without secrets.
@@ -181,6 +188,8 @@ mod tests {
             ("[backup]\nschedule = 'daily'", "backup.schedule", "every 6h"),
             ("[node]\nreplace_data = 'true'", "node.replace_data", "16 hexadecimal digits"),
             ("[backup]\nkeep = '30 days ago'", "backup.keep", "30 daily"),
+            ("[copy]\nrepository = 'file:///c'", "copy.repository", "set archive.repository"),
+            ("[archive]\nrepository = 'file:///r'\n[recovery]\nrto = '1 month'", "recovery.rto", "15m"),
             ("[recovery]\nenforce_rpo = true", "recovery.enforce_rpo", "set recovery.rpo"),
             ("[recovery]\nrpo = '10s'", "recovery.rpo", "set archive.repository"),
             ("[archive]\nrepository = 'file:///r'\n[recovery]\nrto = 'soon'", "recovery.rto", "15m"),
@@ -190,6 +199,7 @@ mod tests {
             assert!(e.contains(key) && e.contains(reason), "{toml:?}: {e}");
         }
         assert!(config("[listen]\nclient = '0.0.0.0:7400'\ninsecure = true").is_ok());
+        assert!(config("[copy]\nkeep = '30d'").is_ok(), "a node that inherits the repositories needs its own policies");
         assert!(config("[listen]\nclient = '0.0.0.0:7400'\n[tls]\ncert = 'n.crt'").is_ok());
         assert_eq!(config("[storage]\nsegment_bytes = '1GiB'").unwrap().segment_bytes, 1 << 30);
     }

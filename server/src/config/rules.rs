@@ -8,11 +8,11 @@ use super::{Config, ConfigError, KEYS, Layers, check_bound};
 /// Rejects a key that is set without the key that it depends on, whatever its value is.
 pub(super) fn check_dependencies(layers: &Layers) -> Result<(), ConfigError> {
     for (keys, needed, what) in [
-        (["tls.key", "tls.ca"], "tls.cert", "it needs a certificate; set tls.cert, too"),
-        (["recovery.rpo", "recovery.rto"], "archive.repository", "this needs a repository; set archive.repository"),
-        (["copy.repository", "copy.keep"], "archive.repository", "a copy needs a repository; set archive.repository"),
+        (&["tls.key", "tls.ca"][..], "tls.cert", "it needs a certificate; set tls.cert, too"),
+        (&["recovery.rpo", "recovery.rto"], "archive.repository", "this needs a repository; set archive.repository"),
+        (&["copy.repository"], "archive.repository", "a copy needs a repository; set archive.repository"),
     ] {
-        if let Some(key) = keys.into_iter().find(|key| layers.is_set(key) && !layers.is_set(needed)) {
+        if let Some(key) = keys.iter().find(|key| layers.is_set(key) && !layers.is_set(needed)) {
             return Err(layers.invalid(key, what));
         }
     }

@@ -8,20 +8,34 @@ use super::{Backups, Config, ConfigError, KEYS, Layers, Origin};
 pub const REPOSITORY: &str = "archive.repository";
 /// The key of the copy's URL.
 pub const COPY: &str = "copy.repository";
+/// The key of the repository's retention policy.
+pub const KEEP: &str = "backup.keep";
+/// The key of the copy's retention policy.
+pub const COPY_KEEP: &str = "copy.keep";
 /// The keys that are stored. None of them contains a secret.
-const SHARED: [&str; 8] = [
-    REPOSITORY,
-    "backup.schedule",
-    "backup.keep",
-    "recovery.rpo",
-    "recovery.enforce_rpo",
-    "recovery.rto",
-    COPY,
-    "copy.keep",
-];
+const SHARED: [&str; 8] =
+    [REPOSITORY, "backup.schedule", KEEP, "recovery.rpo", "recovery.enforce_rpo", "recovery.rto", COPY, COPY_KEEP];
 
 /// Values as text, by key. An empty text turns a setting off.
 pub type Texts = BTreeMap<String, String>;
+
+/// The parts of a URL that identify a repository. Other options, such as the region, only say how to reach it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Place<'a> {
+    /// The URL without options.
+    pub path: &'a str,
+    endpoint: Option<String>,
+}
+
+impl<'a> Place<'a> {
+    /// Returns the place that a URL names.
+    #[must_use]
+    pub fn of(url: &'a str) -> Self {
+        let (path, options) = url.split_once('?').unwrap_or((url, ""));
+        let endpoint = url::form_urlencoded::parse(options.as_bytes()).find(|(name, _)| name == "endpoint");
+        Self { path: path.trim_end_matches('/'), endpoint: endpoint.map(|(_, at)| at.trim_end_matches('/').to_owned()) }
+    }
+}
 
 /// Returns the default of a key, which is empty if it has none.
 #[must_use]

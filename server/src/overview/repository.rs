@@ -94,6 +94,7 @@ pub(super) fn sentences(s: &StatusResponse) -> Vec<String> {
         let age = size::millis(age_ms(check.last_loss_us));
         out.push(format!("The {name} is protected again after a loss that was found {age} ago: {}.", check.last_loss));
     }
+    out.extend(s.archive.iter().flat_map(|a| &a.notes).map(|note| format!("Note: {note}.")));
     out
 }
 

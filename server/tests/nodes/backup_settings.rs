@@ -1,6 +1,6 @@
 //! The cluster stores its settings for backups, so that they do not depend on which node is the primary.
 
-use crate::support::{Cluster, Node, Scratch, check_refusal, json, succeed, until, web};
+use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until, web};
 
 /// Starts node 1 with a repository and these flags, and lets two nodes without any of that join.
 async fn only_one_is_configured(scratch: &Scratch, flags: &[&str]) -> Cluster {
@@ -41,6 +41,57 @@ async fn nodes_without_settings_continue_the_backups_until_an_operator_turns_the
     succeed(&["backup", "off", "--yes", "--endpoints", &cluster.endpoint_list()]);
     let status = async || String::from_utf8(cluster.nodes[1].run(&["status"]).stdout).unwrap();
     until("the end of the backups", status, |text| text.contains("no repository is configured")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_primary_sets_it() {
+    let scratch = Scratch::new();
+    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket, "--copy-to", &copy]);
+    let plain = node.args.clone();
+    let restart = async |node: &mut Node, policies: &[&str]| {
+        node.kill();
+        node.args.clone_from(&plain);
+        node.args.extend(policies.iter().flat_map(|policy| ["--set", policy]).map(str::to_owned));
+        node.start();
+        node.archived("key").await;
+        node.attention(&[]).await["repository_sentences"].to_string()
+    };
+    let prune = |node: &Node, url: &str| node.run(&["backup", "prune", "--dry-run", "--repository", url, "-o", "json"]);
+    assert!(!restart(&mut node, &["backup.keep=6m", "copy.keep=6 months"]).await.contains("Note"));
+    for (url, policy, warns) in [(&bucket, "6m", true), (&copy, "186d", false)] {
+        let out = prune(&node, url);
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()["policy"], policy);
+        assert_eq!(String::from_utf8_lossy(&out.stderr).contains("6 months"), warns, "{out:?}");
+    }
+    assert!(node.log().contains("backup.keep: \"6m\" means minutes"), "{}", node.log());
+
+    // The second start shows that the note outlasts a restart.
+    for _ in 0..2 {
+        let notes = restart(&mut node, &[]).await;
+        assert!(notes.contains("the stored backup.keep") && notes.contains("the stored copy.keep"), "{notes}");
+    }
+    assert!(node.log().contains("the stored backup.keep = \"6m\" deletes nothing"), "{}", node.log());
+    check_refusal(&node.run(&["backup", "prune"]), "a prune", 2, &["backup.keep", "--keep"]);
+    let data = scratch.join("restored").display().to_string();
+    let said = succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-latest"]);
+    assert!(!said.contains(".keep"), "{said}");
+
+    restart(&mut node, &["backup.keep=all", "copy.keep=all"]).await;
+    until("the change", async || node.log(), |log| log.contains("backup.keep from \"6m\" to none")).await;
+    assert!(!restart(&mut node, &[]).await.contains("Note"));
+}
+
+#[test]
+fn the_commands_for_the_configuration_warn_about_a_bare_m() {
+    let scratch = Scratch::new();
+    let file = scratch.join("node.toml").display().to_string();
+    std::fs::write(&file, "copy.keep = '6m'").unwrap();
+    for command in [&["config", "check", &file][..], &["config", "print", "--config", &file]] {
+        let out = mainstay(command);
+        let said = String::from_utf8_lossy(&out.stderr);
+        assert!(out.status.success() && said.starts_with("warning: copy.keep") && said.contains("6 months"), "{out:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

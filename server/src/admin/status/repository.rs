@@ -31,6 +31,7 @@ fn check(store: &Store, checked: Checked) -> v1::RepositoryCheck {
 
 pub(super) async fn add(archive: &Archive, store: &Arc<Store>, disk_query: &DiskQuery, out: &mut v1::ArchiveStatus) {
     out.check = archive.checked().map(|checked| check(store, checked));
+    out.notes = archive.notes();
     let Some(copy) = archive.copy_status() else { return };
     let end = copy.end.unwrap_or_default();
     let mut lag_ms = 0;

@@ -391,7 +391,7 @@ fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&
     if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
         command += &format!(" --key-file {}", file.display());
     }
-    command + &settings.filter(|_| !args.new_cluster).map(StoredSettings::flags).unwrap_or_default()
+    command + &settings.filter(|_| !args.new_cluster).map(|s| s.flags(repository.address())).unwrap_or_default()
 }
 
 /// Prints the keys with a prefix, and removes the restored data. Returns their number.

@@ -1,6 +1,7 @@
 //! `mainstay backup pin`, `unpin` and `prune`: decide which backups stay. With `--repository`, they need no running node.
 
 use clap::Args;
+use mainstay_backup::Repository;
 use mainstay_backup::prune::{Pruned, prune as run_prune};
 use mainstay_backup::retention::Policy;
 use serde::Serialize;
@@ -10,6 +11,7 @@ use crate::cli::failure::{Hint, usage};
 use crate::cli::observe::status::{ask, primary};
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
+use crate::config::{COPY_KEEP, KEEP, Place};
 use crate::format::{size, time};
 
 /// Keep a base backup until you unpin it
@@ -45,10 +47,10 @@ pub struct UnpinArgs {
 #[command(after_help = "\
 Examples:
   mainstay backup prune --dry-run --keep '7d, 30 daily, 12 monthly'
-  mainstay backup prune --dry-run  # with the cluster's policy, if backup.keep is set
+  mainstay backup prune --dry-run  # with the primary's policy, if backup.keep is set
 
 The primary does the same by itself if backup.keep is set in its configuration. Without --keep, this command
-asks the primary for that setting.")]
+asks the primary for that setting, or for copy.keep if the repository is its copy.")]
 pub struct PruneArgs {
     /// Show what would be kept and deleted; delete nothing
     #[arg(long)]
@@ -97,8 +99,11 @@ pub(in crate::cli) async fn prune(global: &Global, args: PruneArgs) -> anyhow::R
     let repository = args.repository.open(global).await?;
     let policy = match args.keep {
         Some(policy) => policy,
-        None => configured_policy(global).await?,
+        None => configured_policy(global, &repository).await?,
     };
+    if let Some(warning) = policy.warning() {
+        output::eprint(format!("warning: {warning}"));
+    }
     let pruned = run_prune(&repository, None, &policy, args.dry_run).await?;
     let repository = repository.url().to_owned();
     let policy = policy.to_string();
@@ -107,18 +112,24 @@ pub(in crate::cli) async fn prune(global: &Global, args: PruneArgs) -> anyhow::R
     Ok(Exit::Ok)
 }
 
-/// Asks the primary for its retention policy.
-async fn configured_policy(global: &Global) -> anyhow::Result<Policy> {
+/// Asks the primary for its own retention policy for a repository.
+async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::Result<Policy> {
     let missing = |what: &str| Hint {
         what: what.to_owned(),
         next: "say what to keep, for example --keep '7d, 30 daily, 12 monthly'".to_owned(),
         exit: Exit::Usage,
     };
     let answers = ask(global).await?;
-    let (endpoint, _) =
+    let (endpoint, status) =
         primary(&answers).ok_or_else(|| missing("no primary answers that knows the retention policy"))?;
     let mut settings = connect::client(global)?.diagnose(endpoint, u64::MAX).await?.configuration;
-    let keep = settings.remove("backup.keep").ok_or_else(|| missing("the cluster has no retention policy"))?;
+    let place = Place::of(repository.address());
+    // The status lacks the endpoint of the copy, which may be all that distinguishes it from the first repository.
+    let copy = status.archive.as_ref().filter(|first| Place::of(&first.address) != place).and_then(|a| a.copy.as_ref());
+    let is_copy = copy.is_some_and(|copy| Place::of(&copy.repository) == Place::of(repository.url()));
+    let path = if is_copy { COPY_KEEP } else { KEEP };
+    let keep =
+        settings.remove(path).ok_or_else(|| missing(&format!("the primary has no retention policy in {path}")))?;
     keep.parse().map_err(usage)
 }
 

@@ -67,18 +67,27 @@ pub(in crate::cli) fn run(global: &Global, command: ConfigCommand) -> anyhow::Re
     match command {
         ConfigCommand::Print(args) => {
             let layers = args.config.layers(&global.tls)?;
-            let config = Config::without_data(&layers)?;
+            let config = check(&layers)?;
             output::print(global.output, &document(&layers, &config), || toml(&layers, &config, args.origin))?;
         }
         ConfigCommand::Check(args) => {
             let mut layers = Layers::defaults();
             layers.add_file(&args.file)?;
-            Config::without_data(&layers)?;
+            check(&layers)?;
             let file = args.file.display().to_string();
             output::print(global.output, &BTreeMap::from([("valid", &file)]), || format!("{file} is valid"))?;
         }
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the configuration, and prints its warnings.
+fn check(layers: &Layers) -> anyhow::Result<Config> {
+    let config = Config::without_data(layers)?;
+    for warning in config.warnings() {
+        output::eprint(format!("warning: {warning}"));
+    }
+    Ok(config)
 }
 
 fn origin(layers: &Layers, path: &str) -> String {

@@ -74,7 +74,7 @@ pub(in crate::cli) async fn run(global: &Global, args: ServerArgs) -> anyhow::Re
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;
     log_to_stderr()?;
-    for note in layers.notes() {
+    for note in layers.notes().iter().chain(&config.warnings()) {
         tracing::warn!("{note}");
     }
     let ended = crate::node::run(config).await;

@@ -28,7 +28,8 @@ fn copy_in(sample: &Scratch) -> (String, String) {
     (format!("file://{}", sample.join("copy").display()), sample.join("copy.key").display().to_string())
 }
 
-/// The repositories have moved with the sample, so the nodes get their URLs. They inherit all other settings.
+/// The repositories have moved with the sample, so the nodes get their URLs. They inherit all other settings, except
+/// for the retention policies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_directories_of_bd2be677_open_with_their_settings_and_continue_both_repositories() {
     let sample = Scratch::new();
@@ -48,6 +49,11 @@ async fn data_directories_of_bd2be677_open_with_their_settings_and_continue_both
     primary.archived("new").await;
     let metrics = async || get(primary, "/metrics").1;
     until("the stored objective", metrics, |text| text.contains("mainstay_rpo_objective_seconds 77")).await;
+    let status = String::from_utf8(primary.run(&["status"]).stdout).unwrap();
+    for (path, policy) in SETTINGS.iter().filter_map(|s| s.split_once('=')).filter(|(path, _)| path.ends_with(".keep"))
+    {
+        assert!(status.contains(&format!("the stored {path} = {policy:?} deletes nothing")), "{status}");
+    }
     until_copied(&endpoints, &copy, &["--key-file", &key]).await;
     let moved = format!(
         "changed archive.repository from \"file:///var/backups/mainstay\" to \"{bucket}\", \
@@ -77,15 +83,21 @@ fn both_repositories_of_bd2be677_are_restored_to_their_restore_point_and_their_l
     }
 }
 
-#[test]
-fn a_restore_names_the_settings_that_bd2be677_has_stored() {
+/// The repository has moved with the sample, so the retention policies are named only together with its old URL.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_names_the_settings_that_bd2be677_has_stored() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let data = sample.join("restored").display().to_string();
+    let mut node = Node::new(&sample, 4, &[]);
+    let data = node.data.display().to_string();
     let said = succeed(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data]);
     for setting in SETTINGS {
-        assert!(said.contains(&format!("--set '{setting}'")), "{setting}: {said}");
+        assert_eq!(said.contains(&format!("--set '{setting}'")), !setting.contains(".keep="), "{setting}: {said}");
     }
+    node.start();
+    let all = SETTINGS.map(|setting| format!("--set '{setting}'")).join(" ");
+    let all = format!("--repository 'file:///var/backups/mainstay' {all}");
+    until("an event with all settings", async || node.log(), |log| log.contains(&all)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
