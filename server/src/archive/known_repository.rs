@@ -14,12 +14,15 @@ use mainstay_engine::value::Value;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Result};
 
+use crate::config::Place;
 use crate::service::system_keys::SystemKey;
 
-/// First byte of the keys in the system keyspace. The repository's URL follows.
+/// First byte of the keys in the system keyspace. The repository's name follows.
 const KEY: u8 = SystemKey::Repository as u8;
 /// Time between two looks whether the repository was created.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// Pause after the repository could not be remembered.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 
@@ -36,26 +39,64 @@ impl Known<'_> {
         repository
     }
 
-    fn key(self) -> Vec<u8> {
-        let name = match self {
-            Self::First(first) => first.url().to_owned(),
-            // It may differ from the first one only in its endpoint.
-            Self::Copy(copy) => format!("copy {}", copy.address()),
-        };
-        [&[KEY], name.as_bytes()].concat()
+    /// The start of its name in a key. The URL with its options follows.
+    const fn role(self) -> &'static str {
+        match self {
+            Self::First(_) => "first ",
+            Self::Copy(_) => "copy ",
+        }
+    }
+
+    /// The URL without options, which is all that 0.4.0 writes and reads for the first repository.
+    fn short_name(self) -> Option<String> {
+        matches!(self, Self::First(_)).then(|| self.repository().url().to_owned())
+    }
+
+    /// Looks for the repository among the `names` that the cluster remembers.
+    fn find(self, names: &[String]) -> Memory {
+        let own = Place::of(self.repository().address());
+        let places = || names.iter().filter_map(|name| name.strip_prefix(self.role())).map(Place::of);
+        if places().any(|place| place == own) {
+            Memory::Certain
+        } else if places().all(|place| place.path != own.path) && self.short_name().is_some_and(|n| names.contains(&n))
+        {
+            Memory::Possible
+        } else {
+            Memory::None
+        }
+    }
+
+    async fn look_up(self, store: &Arc<Store>) -> Memory {
+        let store = Arc::clone(store);
+        match tokio::task::spawn_blocking(move || names(&store)).await {
+            Ok(Ok(names)) => self.find(&names),
+            _ => Memory::Possible,
+        }
     }
 }
 
-/// Returns whether the cluster has this key. May read from the disk.
-fn is_known(store: &Store, key: &[u8]) -> Result<bool> {
-    Ok(store.get(Keyspace::SYSTEM, key)?.is_some())
+/// Whether the cluster has used a repository before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Memory {
+    None,
+    /// The cluster remembers its URL but no endpoint, or the records cannot be read.
+    Possible,
+    Certain,
 }
 
-/// Tells writers not to create the repository if the cluster remembers it. Returns whether it does.
+/// Returns the names of all repositories that the cluster remembers. May read from the disk.
+fn names(store: &Store) -> Result<Vec<String>> {
+    let mut scan = store.view().scan_prefix(Keyspace::SYSTEM, &[KEY], false);
+    let mut names = Vec::new();
+    while let Some(entry) = scan.next_entry()? {
+        names.push(String::from_utf8_lossy(entry.key.get(1..).unwrap_or_default()).into_owned());
+    }
+    Ok(names)
+}
+
+/// Tells writers not to create the repository if the cluster may have used it. Returns whether that is so.
 pub(super) async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
-    let (store, key) = (Arc::clone(store), known.key());
-    // If the record cannot be read, waiting for a repository is the safe choice.
-    let is_known = !matches!(tokio::task::spawn_blocking(move || is_known(&store, &key)).await, Ok(Ok(false)));
+    let is_known = known.look_up(store).await != Memory::None;
     if is_known {
         known.repository().expect_existing();
     }
@@ -64,27 +105,39 @@ pub(super) async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
 
 /// Remembers the repository as soon as it exists, unless the cluster remembers it already.
 pub(super) async fn remember(store: &Arc<Store>, epoch: Epoch, known: Known<'_>) {
+    let repository = known.repository();
+    while !repository.exists() {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
     loop {
-        let (store, key) = (Arc::clone(store), known.key());
-        let write = move || if is_known(&store, &key)? { Ok(()) } else { touch(&store, epoch, &key) };
-        if known.repository().exists() && matches!(tokio::task::spawn_blocking(write).await, Ok(Ok(()))) {
+        let is_there = match known.look_up(store).await {
+            Memory::Certain => return,
+            // The cluster may have used another endpoint. Writing a wrong one would make it forget the right one.
+            Memory::Possible => repository.check_present(store.identity().cluster).await.is_ok(),
+            Memory::None => true,
+        };
+        let names = [format!("{}{}", known.role(), repository.address())].into_iter().chain(known.short_name());
+        let store = Arc::clone(store);
+        if is_there && matches!(tokio::task::spawn_blocking(move || touch(&store, epoch, names)).await, Ok(Ok(()))) {
             return;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Writes that the cluster uses a repository. Fails if this node is no longer the primary of `epoch`.
-fn touch(store: &Store, epoch: Epoch, key: &[u8]) -> Result<()> {
+fn touch(store: &Store, epoch: Epoch, names: impl IntoIterator<Item = String>) -> Result<()> {
     let mut batch = Batch::new();
-    batch.put_with(Keyspace::SYSTEM, key, &Value::plain(b""))?;
+    for name in names {
+        batch.put_with(Keyspace::SYSTEM, &[&[KEY], name.as_bytes()].concat(), &Value::plain(b""))?;
+    }
     store.append(epoch, &batch, &[]).map(drop)
 }
 
 /// Writes a record, so that the archive shows that this cluster is running.
 pub(super) async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Repository) {
-    let (store, key) = (Arc::clone(store), Known::First(repository).key());
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, &key)).await {
+    let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, name)).await {
         tracing::debug!(%error, "cannot write a record for the archive");
     }
 }
@@ -99,5 +152,34 @@ pub(super) async fn show_life_when_idle(store: Arc<Store>, epoch: Epoch, reposit
             show_life(&store, epoch, &repository).await;
         }
         tokio::time::sleep(idle_max.saturating_sub(idle).max(idle_max / 6)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_is_known_by_its_url_with_its_endpoint() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let repository = Repository::open("s3://b/p?endpoint=http://127.0.0.1:1&region=eu").unwrap();
+        let (first, copy) = (Known::First(&repository), Known::Copy(&repository));
+        for (known, names, expected) in [
+            (first, &[][..], Memory::None),
+            (first, &["first s3://b/p?region=us&endpoint=http://127.0.0.1:1/", "s3://b/p"], Memory::Certain),
+            (first, &["first s3://b/p?endpoint=http://127.0.0.1:2&region=eu", "s3://b/p"], Memory::None),
+            (first, &["first s3://b/p", "s3://b/p"], Memory::None),
+            (first, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=eu"], Memory::None),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=us"], Memory::Certain),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:2&region=eu"], Memory::None),
+            // What 0.4.0 has written.
+            (first, &["s3://b/p"], Memory::Possible),
+            (first, &["s3://b/p", "first s3://b/p2", "s3://b/p2", "copy s3://b/p"], Memory::Possible),
+            (first, &["s3://b/p2"], Memory::None),
+            (copy, &["s3://b/p"], Memory::None),
+        ] {
+            let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
+            assert_eq!(known.find(&names), expected, "{}{names:?}", known.role());
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! The cluster stores its settings for backups, so that they do not depend on which node is the primary.
 
+use mainstay_bucket::Bucket;
+
 use crate::support::{Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until, web};
 
 /// Starts node 1 with a repository and these flags, and lets two nodes without any of that join.
@@ -92,6 +94,29 @@ fn the_commands_for_the_configuration_warn_about_a_bare_m() {
         let said = String::from_utf8_lossy(&out.stderr);
         assert!(out.status.success() && said.starts_with("warning: copy.keep") && said.contains("6 months"), "{out:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_same_bucket_at_another_endpoint_is_created_but_not_in_another_region() {
+    let (scratch, old, new) = (Scratch::new(), Bucket::start(), Bucket::start());
+    let mut node = Node::new(&scratch, 1, &[]);
+    node.env.extend(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "test".to_owned())));
+    let plain = node.args.clone();
+    let restart = |node: &mut Node, bucket: &Bucket, region: &str| {
+        node.kill();
+        let url = format!("s3://bucket/prod?endpoint={}&region={region}", bucket.endpoint());
+        node.args = [plain.clone(), vec!["--repository".to_owned(), url]].concat();
+        node.start();
+    };
+    for bucket in [&old, &new] {
+        restart(&mut node, bucket, "eu");
+        node.archived("key").await;
+        node.attention(&[]).await;
+    }
+    old.edit(|objects| objects.clear());
+    restart(&mut node, &old, "us");
+    node.attention(&["disappeared"]).await;
+    assert!(old.names("").is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
