@@ -291,6 +291,9 @@ pub enum Error {
          remove its retention policy from the nodes"
     )]
     CannotDelete(String),
+    /// A prune has left objects behind.
+    #[error("the store refuses to delete some old objects, perhaps because it locks them; prune again later: {0}")]
+    Undeleted(Box<Error>),
     /// A table or a manifest is unusable, and the store does not allow overwriting it.
     #[error("{object} in {url} {what}, and the store does not allow replacing it; {next}, or use a new URL")]
     CannotReplace {

@@ -305,7 +305,11 @@ impl Merger {
             let mut deleted = 0;
             for large in larges.iter().filter(|large| is_due(large, now)) {
                 let copies = self.copies(access, large).await?;
-                pin.delete(&copies).await?;
+                if let Some(e) = pin.delete(&copies).await? {
+                    // Younger objects are probably locked, too. What the runs of the next day cannot delete stays until a prune.
+                    tracing::info!(error = %e, "the store refuses to delete merged log objects, so they stay");
+                    break;
+                }
                 deleted += copies.len() as u64;
             }
             Ok(deleted)

@@ -32,8 +32,9 @@ const VALID_FOR: Duration = Duration::from_secs(90);
 const RENEW_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of renewals that stay. Older ones have expired, so nobody who has just listed the pins is about to read them.
 const RENEWALS_KEPT: usize = 12;
-/// Number of objects to delete before looking whether a backup or restore waits.
-const BATCH: usize = 10_000;
+/// Number of objects to delete before looking whether a backup or restore waits. A slow store must delete them within
+/// [`DELETE_TIMEOUT`].
+const BATCH: usize = 1_000;
 /// Time between two checks whether a running prune has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest time in the name of a prune's pin. No number of seconds reaches it.
@@ -178,19 +179,23 @@ impl Pin {
         self.held.check()
     }
 
-    /// Deletes objects.
+    /// Deletes all objects that the store allows. Returns its first refusal.
     ///
     /// # Errors
     /// `InUse` if a backup or restore waits, `PinLost`, or an error of the store. Some objects may be deleted then.
-    pub(crate) async fn delete(&self, names: &[ObjectName]) -> Result<()> {
+    pub(crate) async fn delete(&self, names: &[ObjectName]) -> Result<Option<Error>> {
+        let mut refusal = None;
         for batch in names.chunks(BATCH) {
             if let Some(other) = self.other(|doc| !doc.deletes).await? {
                 return Err(Error::InUse { url: self.held.access.url().to_owned(), purpose: other.purpose });
             }
             self.check()?;
-            self.held.access.delete(batch).await?;
+            match self.held.access.delete(batch).await {
+                Err(e) if e.is_transient() => return Err(e),
+                deleted => refusal = refusal.or(deleted.err()),
+            }
         }
-        Ok(())
+        Ok(refusal)
     }
 
     /// Ends the protection. A pin that is only dropped expires after three minutes, and until then nothing is deleted.

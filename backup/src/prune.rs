@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mainstay_engine::store::Identity;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::base::BaseInfo;
@@ -22,7 +23,7 @@ use crate::repository::documents::BaseDoc;
 use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::names::{ContentHash, Listing, ObjectName};
 use crate::restore_point::read_points;
-use crate::retention::{Kept, Policy, decide};
+use crate::retention::{Policy, decide};
 use crate::timers::scaled;
 
 /// Age until which an object stays although nothing needs it. An interrupted backup may have uploaded it, and then the
@@ -77,6 +78,7 @@ pub struct Pruned {
 /// - `InUse` while a backup or restore runs. Some objects may be deleted then.
 /// - `Unreadable` if a document cannot be read, because the objects that it needs are not known then.
 /// - `ForeignCluster` if the repository does not belong to the cluster in `own`.
+/// - `Undeleted` if the store refuses to delete a part of the old backups. The rest is deleted then.
 /// - `CannotDelete`, or an error of the store.
 pub async fn prune(repository: &Repository, own: Option<Identity>, policy: &Policy, dry_run: bool) -> Result<Pruned> {
     repository.verify_owner(own.map(|o| o.cluster)).await?;
@@ -104,6 +106,8 @@ struct Sweep<'a> {
     pin: Option<&'a Pin>,
     store_time: CommitTs,
     has_more: AtomicBool,
+    /// The first refusal of the store to delete an object.
+    refusal: Mutex<Option<Error>>,
 }
 
 impl<'a> Sweep<'a> {
@@ -112,7 +116,8 @@ impl<'a> Sweep<'a> {
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
-        Ok(Self { access: repository.access().await?, catalog, pin, store_time, has_more: false.into() })
+        let (has_more, refusal) = Default::default();
+        Ok(Self { access: repository.access().await?, catalog, pin, store_time, has_more, refusal })
     }
 
     async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
@@ -124,14 +129,22 @@ impl<'a> Sweep<'a> {
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
         bases.sort_by_key(|j| (j.base.ts, j.base.created_us, j.base.id));
         let old = bases.iter().filter(|j| j.kept_for.is_empty()).map(|j| ObjectName::Base(j.base.id));
-        self.delete(&old.collect::<Vec<_>>()).await?;
-        let tables = self.sweep_tables(&kept).await?;
+        let mut staying: BTreeSet<_> = kept.bases.keys().copied().map(ObjectName::Base).collect();
+        if !self.delete(&old.collect::<Vec<_>>()).await? {
+            staying.extend(self.access.list(Listing::Bases).await?.0.iter().map(|l| l.name));
+        }
+        let tables = self.sweep_tables(&staying).await?;
         let mut log = Amount::default();
         for (timeline, archive) in &self.catalog.archives {
             log.add(self.sweep_log(*timeline, archive, kept.log.get(timeline).copied()).await?);
         }
+        // Pins and test objects belong to no backup, so it is no error if they stay.
+        let refusal = self.refusal.lock().take();
         self.sweep(Listing::Pins, |l| Some(self.is_old(l))).await?;
         self.sweep(Listing::Probes, |l| Some(self.is_old(l))).await?;
+        if let Some(e) = refusal {
+            return Err(Error::Undeleted(Box::new(e)));
+        }
         Ok(Pruned { bases, tables, log, has_more: self.has_more.into_inner() })
     }
 
@@ -153,9 +166,9 @@ impl<'a> Sweep<'a> {
         self.store_time.0.saturating_sub(object.written_us) >= scaled(UNUSED_AGE).as_micros() as u64
     }
 
-    /// Deletes the tables and manifests that no kept base backup contains.
-    async fn sweep_tables(&self, kept: &Kept) -> Result<Amount> {
-        let bases = self.catalog.bases.iter().filter(|b| kept.bases.contains_key(&b.id));
+    /// Deletes the tables and manifests that none of the base backups in `staying` contains.
+    async fn sweep_tables(&self, staying: &BTreeSet<ObjectName>) -> Result<Amount> {
+        let bases = self.catalog.bases.iter().filter(|b| staying.contains(&ObjectName::Base(b.id)));
         let hashes = |b: &BaseDoc| b.tables.iter().map(|t| t.blake3).chain([b.manifest.blake3]).collect::<Vec<_>>();
         let needed: HashSet<ContentHash> = bases.flat_map(hashes).collect();
         let is_garbage = |l: &Listed| match l.name {
@@ -196,20 +209,22 @@ impl<'a> Sweep<'a> {
             let found = self.access.find(what, FOUND_MAX, &is_garbage).await?;
             let bytes = found.iter().map(|l| l.bytes).sum();
             deleted.add(Amount { objects: found.len() as u64, bytes });
-            self.delete(&found.iter().map(|l| l.name).collect::<Vec<_>>()).await?;
+            let are_gone = self.delete(&found.iter().map(|l| l.name).collect::<Vec<_>>()).await?;
             let is_last = found.len() < FOUND_MAX;
-            if is_last || self.pin.is_none() {
+            // The next search would find the objects that stay again.
+            if is_last || !are_gone || self.pin.is_none() {
                 self.has_more.fetch_or(!is_last, Ordering::Relaxed);
                 return Ok(deleted);
             }
         }
     }
 
-    /// Deletes objects, unless this is a dry run.
-    async fn delete(&self, names: &[ObjectName]) -> Result<()> {
-        match self.pin {
-            Some(pin) => pin.delete(names).await,
-            None => Ok(()),
-        }
+    /// Deletes objects, unless this is a dry run. Returns false if the store refuses to delete some.
+    async fn delete(&self, names: &[ObjectName]) -> Result<bool> {
+        let refusal = match self.pin {
+            Some(pin) => pin.delete(names).await?,
+            None => None,
+        };
+        Ok(refusal.map(|e| _ = self.refusal.lock().get_or_insert(e)).is_none())
     }
 }

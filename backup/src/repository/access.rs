@@ -374,19 +374,21 @@ impl Access {
     /// Deletes objects, without retries. It is no error if some do not exist.
     ///
     /// # Errors
-    /// An error of the store. Some of the objects may be deleted then.
+    /// A transient error of the store ends the call. Any other is a refusal, which is returned after all objects were tried.
     pub(crate) async fn delete(&self, names: &[ObjectName]) -> Result<()> {
         let Some(first) = names.first() else { return Ok(()) };
         let paths: Vec<_> = names.iter().map(|name| Ok(name.path())).collect();
         let mut deleted = self.store.delete_stream(futures::stream::iter(paths).boxed());
         let all = async {
+            let mut refusal = Ok(());
             while let Some(result) = deleted.next().await {
-                match result {
-                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                    Err(e) => return Err(self.error("delete", first, &e)),
+                match result.map_err(|e| self.error("delete", first, &e)) {
+                    Err(e) if e.is_transient() => return Err(e),
+                    Err(e) if !e.is_not_found() => refusal = refusal.and(Err(e)),
+                    _ => {}
                 }
             }
-            Ok(())
+            refusal
         };
         let late = |_| self.error_text("delete", first, "the store took too long", StoreKind::Transient);
         tokio::time::timeout(DELETE_TIMEOUT, all).await.map_err(late)?

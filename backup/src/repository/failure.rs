@@ -11,6 +11,10 @@ use crate::error::StoreKind;
 /// Codes of S3 in answers with the status 400 that say that the same request can succeed later.
 const TEMPORARY: [&str; 4] = ["RequestTimeout", "BadDigest", "IncompleteBody", "XAmzContentSHA256Mismatch"];
 
+/// Starts of the codes with which S3 and Azure say that they can delete an object later. Azure's code is the HTTP status.
+const DELETE_LATER: [&str; 7] =
+    ["InternalError", "ServiceUnavailable", "SlowDown", "RequestTimeout", "408", "429", "5"];
+
 /// Codes with which S3 and Azure refuse to read an object in cold storage.
 const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 
@@ -62,11 +66,19 @@ fn kind_of_answer(text: &str) -> StoreKind {
     if text.contains("redirect without LOCATION") {
         return StoreKind::Unsupported;
     }
+    // A request to delete several objects succeeds, and has an error for each. Every store has its own code for a lock.
+    if let Some((_, code)) = text.split_once("request failed for key").and_then(|(_, rest)| rest.rsplit_once("(code: "))
+    {
+        return match code {
+            _ if code.starts_with("NoSuchKey") => StoreKind::NotFound,
+            _ if DELETE_LATER.iter().any(|start| code.starts_with(start)) => StoreKind::Transient,
+            _ => StoreKind::Denied,
+        };
+    }
     let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
     match status {
         Some(416) => StoreKind::OutOfRange,
         Some(401 | 403) => StoreKind::Denied,
-        // A request to delete several objects succeeds, and has an error for each.
         None if text.contains("AccessDenied") => StoreKind::Denied,
         Some(408 | 429) => StoreKind::Transient,
         Some(400) if TEMPORARY.iter().any(|code| text.contains(code)) => StoreKind::Transient,

@@ -83,7 +83,7 @@ impl Repository {
     /// Processes that have opened the repository continue with the old data keys. They cannot read objects that others
     /// write with the new data key until they are restarted with the new key.
     ///
-    /// Returns false if the credentials do not allow deleting the old documents. The old key then still opens the old data keys.
+    /// Returns false if the store refuses to delete the old documents. The old key then still opens the old data keys.
     ///
     /// # Errors
     /// `WrongKey` if this repository was not opened with its current key, `NoKey`, `NotEncrypted`, or an error of the
@@ -111,7 +111,7 @@ impl Repository {
         let (listed, _) = stored.list(Listing::Keys).await?;
         let old: Vec<_> = listed.iter().map(|l| l.name).filter(|n| *n < ObjectName::Keys(newest)).collect();
         match stored.delete(&old).await {
-            Err(e) if e.is_denied() => Ok(false),
+            Err(e) if !e.is_transient() => Ok(false),
             deleted => deleted.map(|()| true),
         }
     }

@@ -7,11 +7,13 @@ use mainstay_bucket::{Answer, Bucket};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{in_bucket, in_bucket_as, options};
 use crate::archive::{Archiver, ArchiverHandle, ArchiverState};
 use crate::error::{Error, StoreKind};
+use crate::repository::access::{Access, RetryPolicy};
 use crate::repository::names::ObjectName;
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
 
@@ -149,4 +151,35 @@ async fn missing_credentials_are_explained_and_a_role_is_used_once_it_exists() {
     });
     repository.prepare_for(CLUSTER).await.unwrap();
     assert!(bucket.requests().last().unwrap().headers["authorization"].contains("Credential=role/"));
+}
+
+#[tokio::test]
+async fn a_lock_is_a_refusal_in_the_words_of_each_store() {
+    let bucket = Bucket::start();
+    let s3 = in_bucket(&bucket, "p").stored(false).await.unwrap();
+    let azure = MicrosoftAzureBuilder::new().with_account("a").with_container_name("c").with_access_key("a2V5");
+    let azure = azure.with_endpoint(bucket.endpoint()).with_allow_http(true).build().unwrap();
+    let azure = Access::new(Arc::new(azure), "az://c".into(), RetryPolicy::default(), true);
+    let of_s3: fn(&str) -> Answer = |code| {
+        let name = ObjectName::Keys(1);
+        let error = format!("<Error><Key>p/{name}</Key><Code>{code}</Code><Message>No.</Message></Error>");
+        Answer::new(200, format!("<DeleteResult>{error}</DeleteResult>"))
+    };
+    let of_azure: fn(&str) -> Answer = |status| {
+        let part = format!("Content-Type: application/http\r\nContent-ID: 0\r\n\r\nHTTP/1.1 {status} No.\r\n\r\n");
+        Answer::new(202, format!("--b\r\n{part}\r\n--b--\r\n")).with("content-type", "multipart/mixed; boundary=b")
+    };
+    for (access, answer, code, is_refusal) in [
+        (&s3, of_s3, "AccessDenied", true),
+        (&s3, of_s3, "ObjectLockedByBucketPolicy", true),
+        (&s3, of_s3, "ServiceUnavailable", false),
+        (&azure, of_azure, "409", true),
+        (&azure, of_azure, "403", true),
+        (&azure, of_azure, "503", false),
+    ] {
+        bucket.answer(move |_| Some(answer(code)));
+        let error = access.delete(&[ObjectName::Keys(1)]).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("(code: {code})")), "{error}");
+        assert_eq!((error.is_denied(), error.is_transient()), (is_refusal, !is_refusal), "{error}");
+    }
 }

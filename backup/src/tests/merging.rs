@@ -8,6 +8,7 @@ use mainstay_engine::record::Record;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{CommitTs, Env, Lsn, Position};
 
+use super::refusing::{Call, DENIED, LOCKED, Refusing};
 use super::{archive_all, archiver, drain, opaque_base, options, primary};
 use crate::archive::ArchiverOptions;
 use crate::error::Result;
@@ -280,5 +281,25 @@ async fn a_standby_continues_after_the_objects_that_it_listed_were_deleted() {
             other => other,
         };
         assert_eq!(Record::decode(&records.unwrap()).unwrap().header.lsn, after.next());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn merging_continues_while_the_store_refuses_to_delete() {
+    for refusal in [DENIED, LOCKED] {
+        let mut world = World::new().await;
+        let store = Refusing::new(&world.store);
+        store.refuse(move |call, _| (call == Call::Delete).then_some(refusal));
+        let mut merger = Merger::new(store.repository(world.repository().env().clone()), primary(3));
+        assert_eq!(merger.run().await.unwrap(), Merged { created: 2, deleted: 0 });
+        world.pass(HOUR * 25);
+        world.history = world.history.clone().epoch(3, 20).epoch(4, 1);
+        archive_all(&world.store, &world.history.cut(80), primary(3), 1).await;
+        archive_all(&world.store, &world.history, primary(4), 1).await;
+        assert_eq!(merger.run().await.unwrap(), Merged { created: 1, deleted: 0 }, "{refusal}");
+        // The pins that could not be deleted have ended.
+        store.refuse(|_, _| None);
+        assert_eq!(merger.run().await.unwrap(), Merged { created: 0, deleted: 55 }, "{refusal}");
+        world.check(0, refusal).await;
     }
 }

@@ -21,6 +21,7 @@ mod planning;
 mod probing;
 mod proof;
 mod pruning;
+mod refusing;
 mod restoring;
 mod resuming;
 mod trials;

@@ -10,6 +10,7 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Position, TimelineId};
 
+use super::refusing::{Call, DENIED, LOCKED, Refusing};
 use crate::archive::Archiver;
 use crate::error::{Error, Result};
 use crate::prune::{Pruned, prune};
@@ -77,6 +78,13 @@ impl World {
         let source = opaque_checkpoint(dir.path(), self.position(), &self.tables);
         self.bases.push(create_base(&self.repository, &source, &WRITER, |_, _| ()).await?);
         Ok(())
+    }
+
+    /// Sends all further requests through a store that can refuse them.
+    fn refusing(&mut self) -> Refusing {
+        let store = Refusing::new(&self.store);
+        self.repository = store.repository(self.repository.env().clone());
+        store
     }
 
     fn position(&self) -> Position {
@@ -338,4 +346,48 @@ async fn a_wrong_clock_does_not_make_backups_old() {
     world.clock.set_wall(CommitTs(1000 * DAY_US));
     world.prune("30d").await.unwrap();
     assert_eq!(names(&world.store, "").await, before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_delete_keeps_only_that_object_and_what_it_needs() {
+    for (kind, refusal) in [("base", LOCKED), ("base", DENIED), ("sst", LOCKED), ("wal", LOCKED), ("pin", LOCKED)] {
+        let rng = SeededRng::new(7);
+        let mut world = old_backups(&rng).await;
+        let planned = prune(&world.repository, None, &"2d, 3 daily".parse().unwrap(), true).await.unwrap();
+        drop(world.repository.pin("a test dies").await.unwrap());
+        world.store.advance(HOUR * 24);
+        let log = names(&world.store, "wal").await.len() as u64;
+        let mut locked = None;
+        let store = world.refusing();
+        store.refuse(move |call, name| {
+            let is_candidate = call == Call::Delete && name.starts_with(kind);
+            (is_candidate && locked.get_or_insert_with(|| name.to_owned()) == name).then_some(refusal)
+        });
+        match world.prune("2d, 3 daily").await {
+            Ok(_) => assert_eq!(kind, "pin"),
+            Err(e) => assert!(kind != "pin" && e.to_string().contains("refuses to delete"), "{kind}: {e}"),
+        }
+        let kept = planned.bases.iter().filter(|j| !j.kept_for.is_empty()).count();
+        assert_eq!(names(&world.store, "base").await.len(), kept + usize::from(kind == "base"), "{kind}");
+        let left = names(&world.store, "wal").await.len() as u64;
+        assert_eq!(left, log - planned.log.objects + u64::from(kind == "wal"), "{kind}");
+        if kind == "wal" {
+            // Until the lock ends, `verify` reports the gap after this object.
+            store.refuse(|_, _| None);
+            assert_eq!(world.prune("2d, 3 daily").await.unwrap().log.objects, 1);
+        }
+        world.check(&rng, kind).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_deletes_slowly_is_pruned() {
+    let mut world = old_backups(&SeededRng::new(7)).await;
+    // The store deletes 100 objects a second.
+    for n in 0..7_000 {
+        crate::testing::replace(&world.store, &ObjectName::Probe(ulid::Ulid(n)).to_string(), b"old").await;
+    }
+    world.refusing();
+    world.prune("2d").await.unwrap();
+    assert_eq!(names(&world.store, "probe").await, [""; 0]);
 }
