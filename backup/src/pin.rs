@@ -184,18 +184,11 @@ impl Pin {
     /// # Errors
     /// `InUse` if a backup or restore waits, `PinLost`, or an error of the store. Some objects may be deleted then.
     pub(crate) async fn delete(&self, names: &[ObjectName]) -> Result<Option<Error>> {
-        let mut refusal = None;
-        for batch in names.chunks(BATCH) {
-            if let Some(other) = self.other(|doc| !doc.deletes).await? {
-                return Err(Error::InUse { url: self.held.access.url().to_owned(), purpose: other.purpose });
-            }
-            self.check()?;
-            match self.held.access.delete(batch).await {
-                Err(e) if e.is_transient() => return Err(e),
-                deleted => refusal = refusal.or(deleted.err()),
-            }
-        }
-        Ok(refusal)
+        let waiting = || async {
+            let other = self.other(|doc| !doc.deletes).await?;
+            self.check().map(|()| other)
+        };
+        delete_unless(&self.held.access, names, waiting).await
     }
 
     /// Ends the protection. A pin that is only dropped expires after three minutes, and until then nothing is deleted.
@@ -218,15 +211,7 @@ impl Pin {
     /// Returns another pin that `matters` and has not expired. Only a prune sees all pins.
     async fn other(&self, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
         let (_, others) = self.now_and_others().await?;
-        for name in others {
-            match read_document::<PinDoc>(&self.held.access, &name).await {
-                Ok(doc) if matters(&doc) => return Ok(Some(doc)),
-                Ok(_) => {}
-                Err(e) if e.is_not_found() => {}
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(None)
+        find(&self.held.access, others, matters).await
     }
 
     /// Returns a recent time of the store, in microseconds since the Unix epoch.
@@ -246,11 +231,57 @@ impl Pin {
         // If the listing lacks the pin, it may lack others, too.
         let renewal = listed.iter().find(|l| l.name == ObjectName::Pin(own));
         let now = renewal.ok_or_else(|| Error::PinLost(access.url().to_owned()))?.written_us;
-        let is_live = |written_us: u64| now.saturating_sub(written_us) < EXPIRES_AFTER.as_micros() as u64;
-        let mut others = not_ended(listed.iter().filter(|l| is_live(l.written_us)));
+        let mut others = live(&listed, now);
         others.remove(&own.random());
         Ok((now, others.into_values().collect()))
     }
+}
+
+/// As [`Pin::delete`], in a store that has no room for a pin. Backups do not wait for this, so the objects must be ones that no
+/// backup reuses. Pins count unless they had expired at `now_us`.
+pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], now_us: u64) -> Result<Option<Error>> {
+    let any = || async {
+        let (listed, _) = access.list(Listing::Pins).await?;
+        find(access, live(&listed, now_us).into_values().collect(), |_| true).await
+    };
+    delete_unless(access, names, any).await
+}
+
+/// Deletes objects in batches, until `other` returns a pin.
+async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
+    access: &Access,
+    names: &[ObjectName],
+    other: impl Fn() -> F,
+) -> Result<Option<Error>> {
+    let mut refusal = None;
+    for batch in names.chunks(BATCH) {
+        if let Some(other) = other().await? {
+            return Err(Error::InUse { url: access.url().to_owned(), purpose: other.purpose });
+        }
+        match access.delete(batch).await {
+            Err(e) if e.is_transient() => return Err(e),
+            deleted => refusal = refusal.or(deleted.err()),
+        }
+    }
+    Ok(refusal)
+}
+
+/// Returns the first of `pins` that still exists and `matters`.
+async fn find(access: &Access, pins: Vec<ObjectName>, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
+    for name in pins {
+        match read_document::<PinDoc>(access, &name).await {
+            Ok(doc) if matters(&doc) => return Ok(Some(doc)),
+            Ok(_) => {}
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(None)
+}
+
+/// As [`not_ended`], without the pins that had expired at `now_us`.
+fn live(listed: &[Listed], now_us: u64) -> BTreeMap<u128, ObjectName> {
+    not_ended(listed.iter().filter(|l| now_us.saturating_sub(l.written_us) < EXPIRES_AFTER.as_micros() as u64))
 }
 
 /// Returns the newest object of each pin that has not ended, by the random part of its name.

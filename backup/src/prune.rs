@@ -2,7 +2,8 @@
 //!
 //! The document of a base backup is deleted first, and what only it needed after that. So a prune that is interrupted
 //! leaves valid base backups and objects that nothing needs, which the next one deletes. A [pin](crate::pin) keeps
-//! backups and restores from relying on an object at the same time.
+//! backups and restores from relying on an object at the same time. If the store has no room for the pin, the prune first
+//! deletes what no backup reuses: documents of base backups, and the log.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,16 +13,17 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
+use ulid::Ulid;
 
 use crate::base::BaseInfo;
 use crate::catalog::{Catalog, TimelineArchive};
 use crate::error::{Error, Result};
-use crate::pin::Pin;
-use crate::repository::Repository;
+use crate::pin::{Pin, delete_without_pin};
 use crate::repository::access::Access;
 use crate::repository::documents::BaseDoc;
 use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::names::{ContentHash, Listing, ObjectName};
+use crate::repository::{Repository, is_full};
 use crate::restore_point::read_points;
 use crate::retention::{Policy, decide};
 use crate::timers::scaled;
@@ -40,6 +42,12 @@ pub struct Judged {
     pub base: BaseInfo,
     /// The reasons to keep it. It is deleted if there are none.
     pub kept_for: BTreeSet<String>,
+}
+
+impl Judged {
+    const fn order(&self) -> (CommitTs, u64, Ulid) {
+        (self.base.ts, self.base.created_us, self.base.id)
+    }
 }
 
 /// A number of objects and their size.
@@ -84,26 +92,62 @@ pub async fn prune(repository: &Repository, own: Option<Identity>, policy: &Poli
     repository.verify_owner(own.map(|o| o.cluster)).await?;
     let own = own.map(|o| o.timeline);
     let wall = repository.env().clock.wall();
-    if dry_run {
-        return Sweep::new(repository, None, wall).await?.run(policy, wall, own).await;
-    }
-    let pin = repository.pin_to_delete("old backups are being deleted").await?;
-    let pruning = async {
-        let store_time = CommitTs(pin.store_time().await?);
-        // A wrong clock of this machine or of the store must not make backups look old.
-        Sweep::new(repository, Some(&pin), store_time).await?.run(policy, wall.min(store_time), own).await
+    // A wrong clock of this machine or of the store must not make backups look old.
+    let sweep = |mode, store_time| async move {
+        Sweep::new(repository, mode, store_time).await?.run(policy, wall.min(store_time), own).await
     };
-    let result = pruning.await;
+    if dry_run {
+        return sweep(Mode::DryRun, wall).await;
+    }
+    let take_pin = || repository.pin_to_delete("old backups are being deleted");
+    let (pin, earlier) = match take_pin().await {
+        Err(e) if is_full(&e) => {
+            let (store_time, now_us) = match repository.store_time_us().await {
+                Ok(us) => (CommitTs(us), us),
+                Err(_) => (last_backup_time(repository).await?, wall.0),
+            };
+            let earlier = match sweep(Mode::Full { now_us }, store_time).await {
+                // There may be room all the same, and the second sweep reports the refusal.
+                Err(Error::Undeleted(_)) => None,
+                earlier => Some(earlier?),
+            };
+            (take_pin().await?, earlier)
+        }
+        pin => (pin?, None),
+    };
+    let result = async { sweep(Mode::Pinned(&pin), CommitTs(pin.store_time().await?)).await }.await;
     pin.release().await;
-    result
+    let mut pruned = result?;
+    if let Some(earlier) = earlier {
+        pruned.bases.extend(earlier.bases.into_iter().filter(|j| j.kept_for.is_empty()));
+        pruned.bases.sort_by_key(Judged::order);
+        pruned.log.add(earlier.log);
+    }
+    Ok(pruned)
+}
+
+/// Returns when the store received the last base backup. That is a lower bound for its time, if it accepts no object at all.
+async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
+    let (bases, _) = repository.access().await?.list(Listing::Bases).await?;
+    Ok(CommitTs(bases.iter().map(|l| l.written_us).max().unwrap_or(0)))
+}
+
+/// What a [`Sweep`] may delete.
+#[derive(Clone, Copy)]
+enum Mode<'a> {
+    DryRun,
+    /// No tables or manifests, because there is no room for a pin. `now_us` decides which other pins have expired.
+    Full {
+        now_us: u64,
+    },
+    Pinned(&'a Pin),
 }
 
 /// Deletes objects of one repository.
 struct Sweep<'a> {
     access: Access,
     catalog: Catalog,
-    /// Allows deletion. `None` for a dry run.
-    pin: Option<&'a Pin>,
+    mode: Mode<'a>,
     store_time: CommitTs,
     has_more: AtomicBool,
     /// The first refusal of the store to delete an object.
@@ -111,13 +155,13 @@ struct Sweep<'a> {
 }
 
 impl<'a> Sweep<'a> {
-    async fn new(repository: &Repository, pin: Option<&'a Pin>, store_time: CommitTs) -> Result<Self> {
+    async fn new(repository: &Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
         let catalog = Catalog::load(repository).await?;
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
         let (has_more, refusal) = Default::default();
-        Ok(Self { access: repository.access().await?, catalog, pin, store_time, has_more, refusal })
+        Ok(Self { access: repository.access().await?, catalog, mode, store_time, has_more, refusal })
     }
 
     async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
@@ -127,13 +171,16 @@ impl<'a> Sweep<'a> {
         let kept = decide(policy, now, &self.catalog, &points, &used)?;
         let judge = |base: &BaseDoc| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
-        bases.sort_by_key(|j| (j.base.ts, j.base.created_us, j.base.id));
+        bases.sort_by_key(Judged::order);
         let old = bases.iter().filter(|j| j.kept_for.is_empty()).map(|j| ObjectName::Base(j.base.id));
         let mut staying: BTreeSet<_> = kept.bases.keys().copied().map(ObjectName::Base).collect();
         if !self.delete(&old.collect::<Vec<_>>()).await? {
             staying.extend(self.access.list(Listing::Bases).await?.0.iter().map(|l| l.name));
         }
-        let tables = self.sweep_tables(&staying).await?;
+        let tables = match self.mode {
+            Mode::Full { .. } => Amount::default(),
+            Mode::DryRun | Mode::Pinned(_) => self.sweep_tables(&staying).await?,
+        };
         let mut log = Amount::default();
         for (timeline, archive) in &self.catalog.archives {
             log.add(self.sweep_log(*timeline, archive, kept.log.get(timeline).copied()).await?);
@@ -212,7 +259,7 @@ impl<'a> Sweep<'a> {
             let are_gone = self.delete(&found.iter().map(|l| l.name).collect::<Vec<_>>()).await?;
             let is_last = found.len() < FOUND_MAX;
             // The next search would find the objects that stay again.
-            if is_last || !are_gone || self.pin.is_none() {
+            if is_last || !are_gone || matches!(self.mode, Mode::DryRun) {
                 self.has_more.fetch_or(!is_last, Ordering::Relaxed);
                 return Ok(deleted);
             }
@@ -221,9 +268,10 @@ impl<'a> Sweep<'a> {
 
     /// Deletes objects, unless this is a dry run. Returns false if the store refuses to delete some.
     async fn delete(&self, names: &[ObjectName]) -> Result<bool> {
-        let refusal = match self.pin {
-            Some(pin) => pin.delete(names).await?,
-            None => None,
+        let refusal = match self.mode {
+            Mode::DryRun => None,
+            Mode::Full { now_us } => delete_without_pin(&self.access, names, now_us).await?,
+            Mode::Pinned(pin) => pin.delete(names).await?,
         };
         Ok(refusal.map(|e| _ = self.refusal.lock().get_or_insert(e)).is_none())
     }

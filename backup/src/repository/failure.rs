@@ -18,6 +18,14 @@ const DELETE_LATER: [&str; 7] =
 /// Codes with which S3 and Azure refuse to read an object in cold storage.
 const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 
+/// Parts of the messages, in lower case, with which disks and stores say that they are full.
+const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
+
+/// Whether the store has no room for an object. The kind of the error does not show that, because the statuses differ.
+pub(crate) fn is_full(e: &crate::Error) -> bool {
+    matches!(e, crate::Error::Store { text, .. } if FULL.iter().any(|part| text.to_lowercase().contains(part)))
+}
+
 /// Returns the causes of an error, from the error itself on.
 fn chain(e: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     let mut next: Option<&(dyn Error + 'static)> = Some(e);

@@ -39,6 +39,7 @@ pub use data_format::NEWEST_DATA_FORMAT;
 use directory::Directory;
 use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc, TimelineDoc};
 pub use encryption::Key;
+pub(crate) use failure::is_full;
 use failure::{full_text, kind_of, kind_of_local};
 use names::{Listing, ObjectName};
 pub use probe::Rights;

@@ -79,7 +79,8 @@ impl Repository {
         let access = self.access().await?;
         let id = new_ulid(&self.inner.env);
         let name = ObjectName::Probe(id);
-        access.create(&name, Bytes::from_static(b"time")).await?;
+        // A full disk usually still takes an empty file.
+        access.create(&name, Bytes::new()).await?;
         let listed = access.list_after(Listing::Probes, before(id)).await;
         access.discard(&name).await;
         let found = listed?.into_iter().find(|listed| listed.name == name);

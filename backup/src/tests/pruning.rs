@@ -10,7 +10,7 @@ use mainstay_engine::store::Identity;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Position, TimelineId};
 
-use super::refusing::{Call, DENIED, LOCKED, Refusing};
+use super::refusing::{Call, DENIED, LOCKED, Refusing, SLOW_DOWN};
 use crate::archive::Archiver;
 use crate::error::{Error, Result};
 use crate::prune::{Pruned, prune};
@@ -377,6 +377,60 @@ async fn a_refused_delete_keeps_only_that_object_and_what_it_needs() {
             assert_eq!(world.prune("2d, 3 daily").await.unwrap().log.objects, 1);
         }
         world.check(&rng, kind).await;
+    }
+}
+
+const NO_SPACE: &str = "No space left on device (os error 28)";
+
+/// Refuses uploads of at least `bytes` until an object is deleted. A table or a manifest must not be deleted without a pin.
+fn fill(store: &Refusing, bytes: usize, refusal: &'static str) {
+    let (mut is_full, mut has_pin) = (true, false);
+    store.refuse(move |call, name| {
+        match call {
+            Call::Put(size) if is_full && size >= bytes => return Some(refusal),
+            Call::Put(_) => has_pin |= name.starts_with("pin/"),
+            Call::Delete if name.starts_with("base/") || name.starts_with("wal/") => is_full = false,
+            Call::Delete => assert!(has_pin || name.starts_with("probe/"), "{name} is deleted without a pin"),
+            Call::Read | Call::List => {}
+        }
+        None
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_repository_is_pruned() {
+    // A full disk still takes an empty file, and a bucket at its quota takes nothing.
+    for (bytes, refusal) in [(1, NO_SPACE), (0, "status code: 403 Forbidden: QuotaExceeded")] {
+        let rng = SeededRng::new(7);
+        let mut world = old_backups(&rng).await;
+        let planned = prune(&world.repository, None, &"2d, 3 daily".parse().unwrap(), true).await.unwrap();
+        fill(&world.refusing(), bytes, refusal);
+        assert_eq!(world.prune("2d, 3 daily").await.unwrap(), planned, "{refusal}");
+        world.check(&rng, refusal).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_pin_a_prune_needs_a_full_store_and_respects_pins_and_the_clock_of_the_store() {
+    for bytes in [0, 1] {
+        let mut world = old_backups(&SeededRng::new(7)).await;
+        let before = names(&world.store, "").await;
+        let store = world.refusing();
+        fill(&store, bytes, SLOW_DOWN);
+        assert!(world.prune("2d").await.unwrap_err().is_transient());
+
+        store.refuse(|_, _| None);
+        let pin = world.repository.pin("a test restores").await.unwrap();
+        fill(&store, bytes, NO_SPACE);
+        assert!(matches!(world.prune("2d").await, Err(Error::InUse { .. })));
+        store.refuse(|_, _| None);
+        pin.release().await;
+        assert_eq!(names(&world.store, "").await, before);
+
+        fill(&store, bytes, NO_SPACE);
+        world.clock.set_wall(CommitTs(1000 * DAY_US));
+        world.prune("30d").await.unwrap();
+        assert_eq!(world.repository.bases().await.unwrap().len(), 6);
     }
 }
 
