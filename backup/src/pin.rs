@@ -84,8 +84,9 @@ impl Held {
         };
         self.create(id).await?;
         // A prune may have run while the pin was not valid, so it never becomes valid again.
-        self.check()?;
-        *self.renewed.lock() = (id, started);
+        if self.check().is_ok() {
+            *self.renewed.lock() = (id, started);
+        }
         let excess = self.attempts.lock().len().saturating_sub(RENEWALS_KEPT);
         let expired: Vec<_> = self.attempts.lock().drain(..excess).map(ObjectName::Pin).collect();
         // If this fails, a prune deletes them.
@@ -159,7 +160,8 @@ impl Repository {
         held.create(id).await?;
         let renewed = Arc::clone(&held);
         let renewing = tokio::spawn(async move {
-            while renewed.check().is_ok() {
+            // A restore continues after an outage, so its pin must keep later prunes away even if it has lapsed.
+            while !deletes || renewed.check().is_ok() {
                 tokio::time::sleep(RENEW_INTERVAL).await;
                 if let Err(e) = renewed.renew().await {
                     tracing::warn!(error = %e, "cannot protect objects of the repository from deletion");

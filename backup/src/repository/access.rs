@@ -12,13 +12,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use backon::{ExponentialBuilder, Retryable};
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryFutureExt};
 use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
 use super::encryption::{Key, Keys, plain_size, stored_range};
 use super::failure::{full_text, kind_of};
 use super::names::ObjectName;
+use super::patience::Patience;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line, redact};
 use crate::in_flight::Transfers;
@@ -93,6 +94,8 @@ pub struct Access {
     store: Arc<dyn ObjectStore>,
     url: Arc<str>,
     pub(super) policy: RetryPolicy,
+    /// Replaces `policy` for reads, once the store has answered.
+    pub(super) patience: Option<Arc<Patience>>,
     /// Whether the store lists objects in the order of their names. Local directories do not.
     pub(super) lists_in_order: bool,
     /// Limits the rate of downloads.
@@ -114,6 +117,7 @@ impl Access {
             store,
             url,
             policy,
+            patience: None,
             lists_in_order,
             pace: None,
             transfers: Transfers::new(!lists_in_order, None),
@@ -203,18 +207,40 @@ impl Access {
         }
     }
 
-    /// Runs `attempt`, which transfers next to nothing, with a timeout. Retries it after transient errors.
-    pub(super) async fn with_retries<T, F: Future<Output = object_store::Result<T>>>(
+    /// Runs a read that transfers next to nothing, with a timeout. Retries it after transient errors.
+    pub(super) async fn read_small<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         action: &'static str,
         object: impl ToString,
         mut attempt: impl FnMut() -> F,
     ) -> Result<T> {
-        self.with_retries_only(action, object, || in_time(0, attempt())).await
+        self.read(action, object, || in_time(0, attempt())).await
     }
 
-    /// As [`Access::with_retries`], for an attempt that applies its own timeout.
-    pub(super) async fn with_retries_only<T, F: Future<Output = object_store::Result<T>>>(
+    /// As [`Access::read_small`], for a read that applies its own timeout.
+    pub(super) async fn read<T, F: Future<Output = object_store::Result<T>>>(
+        &self,
+        action: &'static str,
+        object: impl ToString,
+        mut attempt: impl FnMut() -> F,
+    ) -> Result<T> {
+        let object = object.to_string();
+        let Some(patience) = self.patience.as_ref().filter(|patience| patience.has_answered()) else {
+            let answer = self.with_retries(action, object, attempt).await?;
+            self.patience.iter().for_each(|patience| patience.set_answered());
+            return Ok(answer);
+        };
+        let once = || attempt().map_err(|e| self.error(action, &object, &e));
+        let control = || async {
+            let found = in_time(0, self.store.head(&ObjectName::Repo.path())).await;
+            found.map(drop).map_err(|e| self.error("look up", ObjectName::Repo, &e))
+        };
+        // The box keeps the futures of all callers small.
+        Box::pin(patience.read(once, control)).await
+    }
+
+    /// Runs a request that applies its own timeout. Retries it a few times after transient errors.
+    pub(super) async fn with_retries<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         action: &'static str,
         object: impl ToString,
@@ -226,10 +252,7 @@ impl Access {
             .with_min_delay(self.policy.min_delay)
             .with_max_delay(self.policy.max_delay)
             .with_max_times(self.policy.retries);
-        let once = || {
-            let future = attempt();
-            async { future.await.map_err(|e| self.error(action, &object, &e)) }
-        };
+        let once = || attempt().map_err(|e| self.error(action, &object, &e));
         once.retry(policy).when(Error::is_transient).await
     }
 
@@ -246,7 +269,7 @@ impl Access {
         // The store may report that the name exists and then that it does not. Then nothing was created, so try again.
         for _ in 0..=self.policy.retries {
             let put = self
-                .with_retries_only("create", name, || {
+                .with_retries("create", name, || {
                     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
                     let payload = PutPayload::from(stored.clone());
                     in_time(payload.content_length() as u64, self.store.put_opts(&path, payload, options))
@@ -282,7 +305,7 @@ impl Access {
         let path = name.path();
         let stored = self.seal(name, bytes).await?;
         let put = || in_time(stored.len() as u64, self.store.put(&path, PutPayload::from(stored.clone())));
-        self.with_retries_only("write", name, put).await.map(drop)
+        self.with_retries("write", name, put).await.map(drop)
     }
 
     /// Reads a whole object.
@@ -292,7 +315,7 @@ impl Access {
     pub async fn get(&self, name: &ObjectName, max: u64) -> Result<Bytes> {
         let path = name.path();
         let read = self
-            .with_retries_only("read", name, || async {
+            .read("read", name, || async {
                 let found = in_time(0, self.store.get_opts(&path, GetOptions::default())).await?;
                 let size = self.content_size(name, found.meta.size);
                 if size > max { Ok(Err(size)) } else { in_time(found.meta.size, found.bytes()).await.map(Ok) }
@@ -319,7 +342,7 @@ impl Access {
     pub async fn get_range(&self, name: &ObjectName, range: Range<u64>) -> Result<Bytes> {
         let path = name.path();
         let stored = if self.keys_of(name).is_some() { stored_range(&range) } else { range.clone() };
-        let read = self.with_retries_only("read", name, || {
+        let read = self.read("read", name, || {
             let range = Some(GetRange::Bounded(stored.clone()));
             async {
                 let options = GetOptions { range, ..GetOptions::default() };
@@ -345,7 +368,7 @@ impl Access {
     /// An error of the store.
     pub async fn size(&self, name: &ObjectName) -> Result<Option<u64>> {
         let path = name.path();
-        match self.with_retries("look up", name, || self.store.head(&path)).await {
+        match self.read_small("look up", name, || self.store.head(&path)).await {
             Ok(meta) => Ok(Some(self.content_size(name, meta.size))),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
@@ -355,7 +378,7 @@ impl Access {
     /// Finds out whether an object can be read, by reading one byte. Its size alone does not say that.
     pub(crate) async fn look_at(&self, name: &ObjectName) -> Result<Found> {
         let path = name.path();
-        let read = self.with_retries("read", name, || async {
+        let read = self.read_small("read", name, || async {
             let options = GetOptions { range: Some(GetRange::Bounded(0..1)), ..GetOptions::default() };
             let found = self.store.get_opts(&path, options).await?;
             let size = found.meta.size;

@@ -182,7 +182,7 @@ impl Access {
         let prefix = what.path();
         let after = after.map(|name| name.path());
         let listed = self
-            .with_retries_only("list", &prefix, || async {
+            .read("list", &prefix, || async {
                 let mut found = Vec::new();
                 let mut unknown = UnknownNames::default();
                 let mut stream = match &after {
@@ -224,7 +224,7 @@ impl Access {
     /// An error of the store.
     pub(crate) async fn list_logs(&self) -> Result<(BTreeSet<TimelineId>, UnknownNames)> {
         let prefix = Path::from("wal");
-        let listed = self.with_retries("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
+        let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
         let mut found = BTreeSet::new();
         let mut unknown = UnknownNames::default();
         for directory in &listed.common_prefixes {

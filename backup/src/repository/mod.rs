@@ -14,6 +14,7 @@ mod keys;
 pub mod listing;
 pub mod names;
 pub mod parts;
+mod patience;
 mod probe;
 pub(crate) mod spelling;
 mod upload_checksum;
@@ -23,12 +24,14 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_engine::{ClusterId, Env, TimelineId};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
 
 use crate::activity::COPIED_AFTER_US;
 use crate::blocking::blocking;
@@ -42,6 +45,7 @@ pub use encryption::Key;
 pub(crate) use failure::is_full;
 use failure::{full_text, kind_of, kind_of_local};
 use names::{Listing, ObjectName};
+use patience::Patience;
 pub use probe::Rights;
 pub(crate) use probe::new_ulid;
 
@@ -67,6 +71,7 @@ struct Inner {
     access: OnceCell<Access>,
     /// Maximum rate of downloads in bytes per second.
     max_rate: Option<u64>,
+    patience: Option<Arc<Patience>>,
     /// Limits the rate at which base backups are uploaded.
     uploads: Pace,
     /// The repository was created earlier, so that writers must not create it again.
@@ -139,6 +144,7 @@ impl Repository {
             stored: OnceCell::new(),
             access: OnceCell::new(),
             max_rate: None,
+            patience: None,
             uploads: Pace::new(0),
             exists: AtomicBool::new(false),
             data_format: OnceLock::new(),
@@ -154,6 +160,21 @@ impl Repository {
     pub fn with_max_rate(mut self, bytes_per_second: u64) -> Self {
         if let Some(inner) = Arc::get_mut(&mut self.inner) {
             inner.max_rate = Some(bytes_per_second);
+        }
+        self
+    }
+
+    /// Lets reads from a bucket that has answered once wait out its failures, for up to 15 minutes or until `stop` is canceled.
+    /// Meanwhile, `report` regularly gets the error and the time that is left. Call this before the repository is used.
+    #[must_use]
+    pub fn with_patience(
+        mut self,
+        stop: CancellationToken,
+        report: impl Fn(&Error, Duration) + Send + Sync + 'static,
+    ) -> Self {
+        // The errors of a disk rarely pass.
+        if let Some(inner) = Arc::get_mut(&mut self.inner).filter(|i| matches!(i.location, url::Location::Store(_))) {
+            inner.patience = Some(Arc::new(Patience::new(stop, Box::new(report))));
         }
         self
     }
@@ -250,7 +271,8 @@ impl Repository {
                 url::Location::Store(store) => (Arc::clone(store), true),
                 url::Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
             };
-            let access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
+            let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
+            access.patience.clone_from(&self.inner.patience);
             Ok(access.with_max_rate(self.inner.max_rate))
         };
         self.inner.stored.get_or_try_init(make).await.cloned()

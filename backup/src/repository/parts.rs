@@ -183,7 +183,7 @@ impl Access {
         let sealer = self.keys_of(name).map(|keys| keys.sealer(name)).transpose()?;
         let path = name.path();
         let options = || PutMultipartOptions::default().with_retry_policy(Arc::new(self.policy));
-        let start = || self.store().put_multipart_opts(&path, options());
+        let start = || in_time(0, self.store().put_multipart_opts(&path, options()));
         let upload = self.with_retries("start writing", name, start).await?;
         Ok(Parts { access: self.clone(), name: *name, upload, sealer, is_conditional, bytes: 0 })
     }

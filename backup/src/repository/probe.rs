@@ -115,7 +115,7 @@ async fn test_order(access: &Access, [first, second, third]: &[ObjectName; 3]) -
     }
     let (prefix, after) = (Listing::Probes.path(), first.path());
     let list = || access.store().list_with_offset(Some(&prefix), &after).map_ok(|meta| meta.location).try_collect();
-    let listed: Vec<_> = access.with_retries("list", &prefix, list).await?;
+    let listed: Vec<_> = access.read_small("list", &prefix, list).await?;
     if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
         return Err(unfit(access, first, "a listing does not start after the requested name"));
     }

@@ -17,6 +17,7 @@ mod measuring;
 mod merging;
 mod old_names;
 mod parts;
+mod patience;
 mod planning;
 mod probing;
 mod proof;

@@ -129,7 +129,9 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
             "check the credentials in the environment, or the permissions of the directory: they must allow listing, reading \
              and creating objects"
         }
-        E::Store { kind: K::Transient, .. } => "check the URL, and that the store is reachable",
+        E::Store { kind: K::Transient, .. } => {
+            "try again later; if the store has never answered, check the URL and that the store is reachable"
+        }
         _ => return None,
     };
     Some(step.to_owned())

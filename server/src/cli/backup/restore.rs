@@ -295,7 +295,12 @@ async fn dry_run(format: Format, repository: &Repository, plan: &RestorePlan) ->
 
 async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -> anyhow::Result<Exit> {
     let started = clock();
-    let repository = args.rate.limit(args.repository.open()?);
+    let repository = args.rate.limit(args.repository.open()?).with_patience(stop.clone(), |error, left| {
+        output::eprint(format!(
+            "waiting for the repository, for up to {} more min: {error}",
+            left.as_secs().div_ceil(60)
+        ));
+    });
     let planning = async {
         let planned = args.plan_when_archived(&repository, global.output).await;
         if args.to_time.is_some() {
