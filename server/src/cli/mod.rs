@@ -249,6 +249,7 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
         // These handle Ctrl-C themselves, to stop cleanly.
         Command::Server(args) => server::run(&global, *args).await,
         Command::Import(args) => import::run(&global, args).await,
+        Command::Restore(args) => restore::run(&global, args).await,
         Command::Bench(args) => drill::bench::run(&global, args).await,
         Command::Drill(command) if command.is_chaos() => drill::run(&global, command).await,
         command => tokio::select! {
@@ -261,7 +262,9 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
 
 async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<Exit> {
     match command {
-        Command::Server(_) | Command::Import(_) | Command::Bench(_) => Err(anyhow::anyhow!("dispatched before")),
+        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) => {
+            Err(anyhow::anyhow!("dispatched before"))
+        }
         Command::Put(args) => put::run(global, args).await,
         Command::Get(args) => get::run(global, args).await,
         Command::Incr(args) => incr::run(global, args).await,
@@ -279,7 +282,6 @@ async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<
         Command::Scrub(args) => repair::scrub(global, args).await,
         Command::Repair(args) => repair::repair(global, args).await,
         Command::Backup(command) => backup::run(global, command).await,
-        Command::Restore(args) => restore::run(global, args).await,
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Link(command) => link::run(global, command).await,
         Command::Cert(command) => cert::run(global, command),

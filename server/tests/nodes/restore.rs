@@ -262,11 +262,15 @@ async fn a_restore_stops_at_a_signal_and_releases_its_pin() {
     let pins = || std::fs::read_dir(scratch.join("bucket/pin")).unwrap().count();
     let (before, bucket, data) = (pins(), scratch.bucket(), scratch.join("restored"));
     let restore = ["restore", "--repository", &bucket, "--data", data.to_str().unwrap(), "--to-latest"];
-    let slow = Command::new(BINARY).args(restore).args(["--max-rate", "3000"]).stderr(Stdio::piped()).spawn().unwrap();
-    let _ = until("the download", async || scratch.join("restored.restoring").exists(), |exists| *exists).await;
-    assert_eq!(pins(), before + 1);
-    assert!(Command::new("kill").arg(slow.id().to_string()).status().unwrap().success());
-    check_refusal(&slow.wait_with_output().unwrap(), "a signal", 130, &["interrupted", "same command again"]);
-    assert_eq!(pins(), before);
-    succeed(&restore);
+    for signal in ["-TERM", "-INT"] {
+        let slow =
+            Command::new(BINARY).args(restore).args(["--max-rate", "3000"]).stderr(Stdio::piped()).spawn().unwrap();
+        let _ = until("the download", async || scratch.join("restored.restoring").exists(), |exists| *exists).await;
+        assert_eq!(pins(), before + 1);
+        assert!(Command::new("kill").args([signal, &slow.id().to_string()]).status().unwrap().success());
+        check_refusal(&slow.wait_with_output().unwrap(), signal, 130, &["interrupted", "same command again"]);
+        assert_eq!(pins(), before);
+        succeed(&restore);
+        std::fs::remove_dir_all(&data).unwrap();
+    }
 }
