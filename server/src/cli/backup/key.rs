@@ -54,7 +54,7 @@ Examples:
 
 Then replace the key file of each node and restart it. Until then, running nodes continue to archive.
 
-Someone who has the old key and a copy of the repository from before the change can still read the data of that time.")]
+The old key still opens the data of its time in an older copy of the repository, or in a bucket that keeps versions.")]
 pub struct ChangeKeyArgs {
     /// File with the new key
     new: PathBuf,
@@ -104,10 +104,11 @@ pub(in crate::cli) async fn change(global: &Global, args: ChangeKeyArgs) -> anyh
     let changed = Changed { repository: repository.url().to_owned(), key: new.id(), old_key_removed };
     output::print(global.output, &changed, || {
         let warning = match old_key_removed {
-            true => "",
+            true if changed.repository.starts_with("file:") => "",
+            true => "\nif the bucket keeps versions, delete the old ones in keys/: the old key still opens them",
             false => {
-                "\nattention: these credentials may not delete, so the old key still opens what was written until now; \
-                      run this command again with credentials that may"
+                "\nattention: the store refuses to delete, so the old key still opens what was written until now; \
+                      run this command again with credentials that may delete, or when the lock has ended"
             }
         };
         format!(
