@@ -1,4 +1,4 @@
-//! Tests with the client of S3 against a server on this machine: how refusals, damage and missing credentials are handled.
+//! Tests with the clients of S3 and Azure against a server on this machine: how refusals, damage and missing credentials are handled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,9 +10,11 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{in_bucket, in_bucket_as, options};
+use super::{archive_into, base, in_bucket, in_bucket_as, options, restore_latest};
 use crate::archive::{Archiver, ArchiverHandle, ArchiverState};
 use crate::error::{Error, StoreKind};
+use crate::prune::prune;
+use crate::repository::Repository;
 use crate::repository::access::{Access, RetryPolicy};
 use crate::repository::names::ObjectName;
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
@@ -182,4 +184,33 @@ async fn a_lock_is_a_refusal_in_the_words_of_each_store() {
         assert!(error.to_string().contains(&format!("(code: {code})")), "{error}");
         assert_eq!((error.is_denied(), error.is_transient()), (is_refusal, !is_refusal), "{error}");
     }
+}
+
+/// Uses Azurite or an S3 server if there is one.
+#[tokio::test]
+async fn a_repository_is_tested_pruned_and_restored_in_any_store() {
+    let bucket = Bucket::start();
+    let mut repository = in_bucket(&bucket, "p");
+    for (url, key) in
+        [("MAINSTAY_TEST_S3_URL", "AWS_ACCESS_KEY_ID"), ("MAINSTAY_TEST_AZURE_URL", "AZURE_STORAGE_ACCOUNT_KEY")]
+    {
+        let Ok(url) = std::env::var(url) else { continue };
+        // Without credentials, a machine in a cloud would use those of its role.
+        assert!(std::env::var_os(key).is_some(), "{url} needs {key}");
+        let (place, options) = url.split_once('?').unwrap_or((&url, ""));
+        repository = Repository::open(&format!("{place}-pruned-{}?{options}", std::process::id())).unwrap();
+    }
+    let rights = repository.test().await.unwrap();
+    assert!(rights.delete && rights.overwrite, "{rights:?}");
+    let history = History::new().epoch(1, 40);
+    archive_into(&repository, &history, WRITER).await;
+    base(&repository, &history, 30, WRITER).await;
+    super::parts::a_large_object_is_not_overwritten(&repository).await;
+    assert!(repository.store_time_us().await.unwrap() > 0);
+    for has_garbage in [true, false] {
+        let pruned = prune(&repository, None, &"1d".parse().unwrap(), false).await.unwrap();
+        assert_eq!(pruned.log.objects > 0, has_garbage);
+    }
+    assert_eq!(crate::verify(&repository, 1.0, |_, _| ()).await.unwrap().findings, []);
+    assert_eq!(restore_latest(&repository).await.unwrap(), 40);
 }

@@ -1,12 +1,13 @@
 //! Tests backup and restore with a real S3 server, and with stores that are missing, deny access,
 //! or do not answer. `MAINSTAY_TEST_S3_URL` names the server; see `support::stores`.
+//! The tests whose names end with `in_any_store` also run against Azurite.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use crate::support::stores::{Gate, S3, forbidding, shown, unique};
+use crate::support::stores::{Gate, S3, any_store, forbidding, shown, unique};
 use crate::support::{
     BINARY, Cluster, Node, PATIENCE, Scratch, assert_same, check_refusal, json, read_jsonl, sample, skip, succeed,
     until,
@@ -130,10 +131,9 @@ fn gives_up(args: &[&str], env: &[(&str, &str)]) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state() {
+async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state_in_any_store() {
     let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
-    let url = s3.url();
+    let Some(url) = any_store(&scratch) else { return };
     let args = [&["--repository", &url], &FAST[..]].concat();
     let mut node = Node::new(&scratch, 1, &args);
     node.start();
@@ -185,11 +185,11 @@ async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign() {
+async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign_in_any_store() {
     use mainstay_engine::rng::{Rng, SeededRng};
     let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
-    let url = s3.url().replace('?', "/a#b?");
+    let Some(url) = any_store(&scratch) else { return };
+    let url = url.replacen(shown(&url), &format!("{}/a#b", shown(&url)), 1);
     let mut node = Node::new(&scratch, 1, &["--repository", &url]);
     node.start();
     let rng = SeededRng::new(1);
@@ -205,15 +205,36 @@ async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign() {
     assert!(client.get("large").await.unwrap().unwrap().value == value);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_key_is_changed_in_any_store() {
+    let scratch = Scratch::new();
+    let Some(url) = any_store(&scratch) else { return };
+    let [old, new] = ["old.key", "new.key"].map(|name| scratch.join(name).to_str().unwrap().to_owned());
+    for file in [&old, &new] {
+        succeed(&["backup", "create-key", file]);
+    }
+    let mut node = Node::new(&scratch, 1, &[&["--repository", &url, "--key-file", &old], &FAST[..]].concat());
+    node.start();
+    let mut history = History::new(&[node.client.clone()]);
+    history.load(100).await;
+    create_base(&node.client);
+    history.churn("after", 3).await;
+    history.client.wait_archived().await.unwrap();
+    node.stop();
+    let said = succeed(&["backup", "change-key", &new, "--repository", &url, "--key-file", &old]);
+    assert!(said.contains("if the bucket keeps versions"), "{said}");
+    succeed(&["backup", "verify", "--repository", &url, "--key-file", &new]);
+    restore_and_compare(&scratch, &url, "latest", &["--to-latest", "--key-file", &new], history.last()).kill();
+}
+
 fn first_timeline(bases: &[Value]) -> String {
     bases[0]["timeline"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_cluster_is_restored_after_a_failover() {
+async fn a_lost_cluster_is_restored_after_a_failover_in_any_store() {
     let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
-    let url = s3.url();
+    let Some(url) = any_store(&scratch) else { return };
     let args = [&["--repository", &url], &FAST[..]].concat();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
     cluster.start();

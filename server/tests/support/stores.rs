@@ -86,6 +86,13 @@ impl S3 {
     }
 }
 
+/// Returns the URL of a new repository in the container that `MAINSTAY_TEST_AZURE_URL` names, or else as [`S3::of`] does.
+pub fn any_store(scratch: &Scratch) -> Option<String> {
+    let Ok(url) = std::env::var("MAINSTAY_TEST_AZURE_URL") else { return S3::of(scratch).map(|s3| s3.url()) };
+    assert!(std::env::var_os("AZURE_STORAGE_ACCOUNT_KEY").is_some(), "{url} needs AZURE_STORAGE_ACCOUNT_KEY");
+    Some(format!("{url}/{}", unique(scratch)))
+}
+
 /// Returns the name of the scratch directory in a form that is valid for buckets and objects.
 pub fn unique(scratch: &Scratch) -> String {
     let name = scratch.path().file_name().unwrap().to_string_lossy();
