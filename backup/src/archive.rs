@@ -543,7 +543,7 @@ impl Archiver {
 
 /// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects.
 const fn can_pass(e: &Error) -> bool {
-    matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. })
+    matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. } | Error::CannotReplace { .. })
 }
 
 /// Finds out from the log how the timeline began.

@@ -1,7 +1,7 @@
 //! Checks that a repository still has what a restore to the newest write needs, and writes again what this node still has \[I9\].
 //!
 //! An audit is cheap. It lists the log since the newest base backup, and reads one byte of each table and of a few log objects. So it
-//! finds objects that were deleted, cut short or moved to cold storage. Only a restore finds changed bytes; it then names the suspects.
+//! finds objects that were deleted, emptied or moved to cold storage. Only a restore finds changed bytes; it then names the suspects.
 
 mod documents;
 
@@ -113,7 +113,10 @@ impl Auditor {
             Ok(damage) => damage,
             Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
                 let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
-                let what = format!("nothing can be restored: {e}{next}");
+                let what = match e.unusable_object() {
+                    Some(ObjectName::Timeline(_) | ObjectName::Epoch(..)) => format!("no audit is possible: {e}{next}"),
+                    _ => format!("nothing can be restored: {e}{next}"),
+                };
                 Some(Damage { what, restorable: None, needs_base: false })
             }
             Err(e) => return Err(e),

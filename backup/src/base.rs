@@ -17,7 +17,7 @@ use ulid::Ulid;
 
 use crate::error::{Error, Result, StoreKind};
 use crate::pin::Pin;
-use crate::repository::access::Found;
+use crate::repository::access::{Access, Found};
 use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableId, TableRef};
 use crate::repository::names::{ContentHash, ObjectName};
 use crate::repository::spelling::{number, text};
@@ -26,7 +26,7 @@ use crate::table_upload::{parallel_tables, upload_table};
 use crate::wal_object::WriterId;
 
 /// Maximum size of an engine manifest.
-pub(crate) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 
 /// A checkpoint to upload.
 #[derive(Clone, Debug)]
@@ -94,9 +94,48 @@ impl From<&BaseDoc> for BaseInfo {
     }
 }
 
+impl BaseDoc {
+    /// Returns the state before the first record of a cluster, as a base backup without any objects.
+    pub(crate) fn empty(cluster: ClusterId, timeline: TimelineId) -> Self {
+        Self {
+            format: FORMAT,
+            id: Ulid::nil(),
+            cluster,
+            timeline,
+            at: Position::default().into(),
+            manifest: BlobRef { blake3: ContentHash::of(b""), bytes: 0 },
+            tables: Vec::new(),
+            node: 0,
+            tool: String::new(),
+            created_us: 0,
+        }
+    }
+
+    /// Whether this stands for the state before the first record of a cluster, and is not in the repository.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.id.is_nil()
+    }
+
+    /// Returns the names of the tables and the manifest.
+    pub(crate) fn objects(&self) -> impl Iterator<Item = ObjectName> {
+        self.tables.iter().map(|t| ObjectName::Table(t.blake3)).chain([ObjectName::Manifest(self.manifest.blake3)])
+    }
+}
+
 /// Returns the path of a table file in a checkpoint or data directory.
 pub(crate) fn table_path(dir: &Path, id: u128) -> PathBuf {
     dir.join("tables").join(format!("{id:032x}.table"))
+}
+
+/// Downloads and verifies the manifest of a base backup.
+pub(crate) async fn fetch_manifest(access: &Access, base: &BaseDoc) -> Result<Bytes> {
+    let name = ObjectName::Manifest(base.manifest.blake3);
+    let manifest = access.get(&name, MANIFEST_BYTES_MAX).await?;
+    if manifest.len() as u64 != base.manifest.bytes || ContentHash::of(&manifest) != base.manifest.blake3 {
+        return Err(Error::damaged(name, "its size or hash differs from the base backup's document"));
+    }
+    Ok(manifest)
 }
 
 /// Uploads a checkpoint as a base backup, without the tables that the repository has already.

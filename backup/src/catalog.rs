@@ -6,8 +6,10 @@
 //! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need.
 
 pub(crate) mod log_listing;
+mod salvage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
@@ -24,6 +26,7 @@ use crate::repository::names::{Listing, ObjectName, WalName};
 use crate::repository::spelling::number;
 use crate::repository::{Repository, read_document};
 use crate::timeline::read_listed_timeline;
+use crate::wal_object::is_possible_size;
 use crate::window::Missing;
 use log_listing::LogListing;
 
@@ -74,6 +77,8 @@ pub struct TimelineArchive {
     pub objects: Vec<(WalName, u64)>,
     /// Names of log objects that are unknown, so that their records are not known either.
     pub unknown: UnknownNames,
+    /// Log objects that a reader has found to be unusable.
+    pub unusable: BTreeSet<WalName>,
 }
 
 impl TimelineArchive {
@@ -94,7 +99,8 @@ impl TimelineArchive {
     ) -> Result<Self> {
         let (listed, _) = access.list(Listing::EpochsOf(timeline)).await?;
         let epochs = read_epochs(access, cluster, listed, documents).await?;
-        Ok(Self { epochs: epochs.into_iter().map(|f| (f.epoch, f)).collect(), ..Self::default() })
+        let epochs = epochs.into_iter().map(|read| read.map(|doc| (doc.epoch, doc))).collect::<Result<_>>()?;
+        Ok(Self { epochs, ..Self::default() })
     }
 
     /// Adds the log objects with records in `from..=to`.
@@ -123,20 +129,27 @@ impl TimelineArchive {
         self.epochs.range(epoch.next()..).map(|(_, f)| f.start_lsn).min().unwrap_or(Lsn::MAX)
     }
 
-    /// Returns the range of an object that is part of the history. An object is only valid if its epoch has a document,
-    /// which the archiver always writes first.
-    fn usable(&self, &(name, bytes): &(WalName, u64)) -> Option<Piece> {
-        let epoch = self.epochs.get(&name.epoch)?;
-        let from = name.first.max(epoch.start_lsn);
-        let to = name.last.min(self.epoch_end(name.epoch).prev());
-        (from <= to).then_some(Piece { name, bytes, from, to })
+    /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
+    /// its epoch has a document, which the archiver always writes first.
+    pub(crate) fn named(&self) -> impl Iterator<Item = Piece> {
+        self.objects.iter().filter_map(|&(name, bytes)| {
+            let from = name.first.max(self.epochs.get(&name.epoch)?.start_lsn);
+            let to = name.last.min(self.epoch_end(name.epoch).prev());
+            (from <= to).then_some(Piece { name, bytes, from, to })
+        })
     }
 
-    /// Returns pieces that cover `from..=to` without overlap, and the ranges in between that no object contains. If
-    /// `to` is `Lsn::MAX`, nothing is missing after the last object.
+    /// Whether nothing is known against an object.
+    pub(crate) fn is_usable(&self, piece: &Piece) -> bool {
+        is_possible_size(piece.bytes) && !self.unusable.contains(&piece.name)
+    }
+
+    /// Returns pieces that cover `from..=to` without overlap, and the ranges in between that no usable object contains. If
+    /// `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
     #[must_use]
     pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<Piece>, Vec<Missing>) {
-        let mut usable: Vec<Piece> = self.objects.iter().filter_map(|o| self.usable(o)).collect();
+        let to = if to == Lsn::MAX { self.named().map(|p| p.to).max().unwrap_or_default() } else { to };
+        let mut usable: Vec<Piece> = self.named().filter(|p| self.is_usable(p)).collect();
         usable.sort_unstable_by_key(|p| (p.from, p.to));
         let mut chosen = Vec::new();
         let mut missing = Vec::new();
@@ -156,18 +169,9 @@ impl TimelineArchive {
                 next = piece.to.next();
                 continue;
             }
-            let gap_end = rest.peek().map(|p| p.from.prev()).filter(|end| *end < to);
-            match (gap_end, to) {
-                (Some(last), _) => {
-                    missing.push(Missing { timeline, first: next, last });
-                    next = last.next();
-                }
-                (None, Lsn::MAX) => break,
-                (None, last) => {
-                    missing.push(Missing { timeline, first: next, last });
-                    break;
-                }
-            }
+            let last = rest.peek().map_or(to, |p| p.from.prev().min(to));
+            missing.push(Missing { timeline, first: next, last });
+            next = last.next();
         }
         (chosen, missing)
     }
@@ -175,7 +179,15 @@ impl TimelineArchive {
     /// Returns the last usable piece, where the archive of this timeline ends.
     #[must_use]
     pub fn last(&self) -> Option<Piece> {
-        self.objects.iter().filter_map(|o| self.usable(o)).max_by_key(|p| (p.to, p.name.epoch))
+        self.named().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
+    }
+}
+
+/// Sets the error of a single object apart from those of the store.
+pub(crate) fn apart<T>(read: Result<T>) -> Result<Result<T>> {
+    match read {
+        Err(e) if !e.is_unusable() => Err(e),
+        read => Ok(read),
     }
 }
 
@@ -184,7 +196,7 @@ async fn read_epochs(
     cluster: ClusterId,
     listed: Vec<Listed>,
     documents: &Remembered,
-) -> Result<Vec<EpochDoc>> {
+) -> Result<Vec<Result<EpochDoc>>> {
     let read = |l: Listed| async move {
         let doc: EpochDoc = documents.read(access, l).await?;
         if doc.cluster != cluster || ObjectName::Epoch(doc.timeline, doc.epoch) != l.name {
@@ -192,21 +204,12 @@ async fn read_epochs(
         }
         Ok(doc)
     };
-    stream::iter(listed).map(read).buffered(PARALLEL_READS).try_collect().await
+    stream::iter(listed).map(read).buffered(PARALLEL_READS).map(apart).try_collect().await
 }
 
 /// Returns the name and size of a log object, or `None` for other objects.
 pub(crate) fn wal_object(l: &Listed) -> Option<(WalName, u64)> {
     if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
-}
-
-/// When the documents of a timeline were written, by the clock of the store, in microseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Written {
-    /// The document of the timeline.
-    pub began_us: u64,
-    /// The newest document of one of its epochs or base backups.
-    pub last_us: u64,
 }
 
 /// The documents of a repository, and the log objects that were listed.
@@ -222,8 +225,8 @@ pub struct Catalog {
     pub archives: BTreeMap<TimelineId, TimelineArchive>,
     /// Base backups, in order of their names.
     pub bases: Vec<BaseDoc>,
-    /// When the documents of each timeline were written.
-    pub written: BTreeMap<TimelineId, Written>,
+    /// When the store received each document, by its clock, in microseconds since the Unix epoch. Also has the damaged ones.
+    pub written: BTreeMap<ObjectName, u64>,
     /// What was ignored and why, such as damaged base backups. Written for users.
     pub problems: Vec<String>,
 }
@@ -240,6 +243,12 @@ impl Catalog {
 
     /// As [`Catalog::load`], but downloads only new documents of epochs and timelines.
     pub(crate) async fn load_with(repository: &Repository, documents: &Remembered) -> Result<Self> {
+        let (catalog, unusable) = Self::read(repository, documents).await?;
+        unusable.into_iter().next().map_or(Ok(catalog), Err)
+    }
+
+    /// Reads the documents. Also returns why those of some timelines and epochs are left out.
+    async fn read(repository: &Repository, documents: &Remembered) -> Result<(Self, Vec<Error>)> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
         let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
@@ -250,36 +259,23 @@ impl Catalog {
         if !unknown.is_empty() {
             problems.push(unknown.to_string());
         }
-        let mut written: BTreeMap<TimelineId, Written> = BTreeMap::new();
-        for l in &epochs {
-            if let ObjectName::Epoch(timeline, _) = l.name {
-                let last = &mut written.entry(timeline).or_default().last_us;
-                *last = l.written_us.max(*last);
-            }
-        }
-        let mut reads = Vec::new();
-        for l in timelines {
-            if let ObjectName::Timeline(timeline) = l.name {
-                written.entry(timeline).or_default().began_us = l.written_us;
-                reads.push(read_listed_timeline(&access, repo.cluster, l, documents));
-            }
-        }
-        let times: BTreeMap<_, _> = bases.iter().map(|l| (l.name, l.written_us)).collect();
+        let written = timelines.iter().chain(&epochs).chain(&bases).map(|l| (l.name, l.written_us)).collect();
+        let reads: Vec<_> =
+            timelines.into_iter().map(|l| read_listed_timeline(&access, repo.cluster, l, documents)).collect();
         let (docs, epochs, bases) = try_join!(
-            stream::iter(reads).buffered(PARALLEL_READS).try_collect::<Vec<_>>(),
+            stream::iter(reads).buffered(PARALLEL_READS).map(apart).try_collect::<Vec<_>>(),
             read_epochs(&access, repo.cluster, epochs, documents),
             read_bases(&access, repo.cluster, bases, &mut problems),
         )?;
+        let mut unusable = Vec::new();
+        let docs = docs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()?);
+        let timelines = docs.map(|doc| (doc.timeline, doc)).collect();
         let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
-        for epoch in epochs {
+        for epoch in epochs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()) {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
-        for base in &bases {
-            let last = &mut written.entry(base.timeline).or_default().last_us;
-            *last = (*last).max(times.get(&ObjectName::Base(base.id)).copied().unwrap_or_default());
-        }
-        let docs = docs.into_iter().flatten().map(|doc| (doc.timeline, doc)).collect();
-        Ok(Self { url: repository.url().to_owned(), repo, timelines: docs, archives, bases, written, problems })
+        let url = repository.url().to_owned();
+        Ok((Self { url, repo, timelines, archives, bases, written, problems }, unusable))
     }
 
     /// Adds the log objects of a timeline with records in `from..=to`.
@@ -297,25 +293,47 @@ impl Catalog {
     #[must_use]
     pub fn known_timelines(&self) -> BTreeSet<TimelineId> {
         let based = self.bases.iter().map(|b| b.timeline);
-        self.timelines.keys().copied().chain(self.archives.keys().copied()).chain(based).collect()
+        let named = self.written.keys().filter_map(|name| match *name {
+            ObjectName::Timeline(timeline) | ObjectName::Epoch(timeline, _) => Some(timeline),
+            _ => None,
+        });
+        self.timelines.keys().chain(self.archives.keys()).copied().chain(based).chain(named).collect()
     }
 
     /// Returns the archive of a timeline, or an empty one if it has none.
     #[must_use]
-    pub fn archive(&self, timeline: TimelineId) -> TimelineArchive {
-        self.archives.get(&timeline).cloned().unwrap_or_default()
+    pub fn archive(&self, timeline: TimelineId) -> &TimelineArchive {
+        static EMPTY: LazyLock<TimelineArchive> = LazyLock::new(TimelineArchive::default);
+        self.archives.get(&timeline).unwrap_or(&EMPTY)
+    }
+
+    /// Returns the base backups that were taken on a timeline.
+    pub(crate) fn bases_on(&self, timeline: TimelineId) -> impl Iterator<Item = &BaseDoc> {
+        self.bases.iter().filter(move |base| base.timeline == timeline)
+    }
+
+    /// Returns when the store received the documents of a timeline that can be read. Damage changes that time.
+    pub(crate) fn written_on(&self, timeline: TimelineId) -> impl Iterator<Item = u64> {
+        let own = self.timelines.get(&timeline).map(|_| ObjectName::Timeline(timeline));
+        let epochs = self.archive(timeline).epochs.keys().map(move |epoch| ObjectName::Epoch(timeline, *epoch));
+        let bases = self.bases_on(timeline).map(|base| ObjectName::Base(base.id));
+        own.into_iter().chain(epochs).chain(bases).filter_map(|name| self.written.get(&name).copied())
     }
 
     /// Returns the highest epoch. Every log object belongs to an epoch with a document.
     #[must_use]
     pub fn highest_epoch(&self) -> Epoch {
-        let documented = self.archives.values().filter_map(|a| a.epochs.keys().next_back().copied());
-        documented.chain(self.bases.iter().map(|b| b.at.epoch)).max().unwrap_or_default()
+        let named = self.written.keys().filter_map(|name| match *name {
+            ObjectName::Epoch(_, epoch) => Some(epoch),
+            _ => None,
+        });
+        named.chain(self.bases.iter().map(|b| b.at.epoch)).max().unwrap_or_default()
     }
 
-    /// Returns the highest LSN at which an epoch began or a base backup was taken, on any timeline.
+    /// Returns the highest LSN at which a timeline or an epoch began, or a base backup was taken.
     pub(crate) fn highest_lsn(&self) -> Lsn {
         let starts = self.archives.values().flat_map(|a| a.epochs.values()).map(|e| e.start_lsn);
+        let starts = starts.chain(self.timelines.values().map(|doc| doc.start_lsn));
         starts.chain(self.bases.iter().map(|b| b.at.lsn)).max().unwrap_or_default()
     }
 }
@@ -387,7 +405,7 @@ mod tests {
     const T: TimelineId = TimelineId(7);
 
     fn archive(epochs: &[(u64, u64)], objects: &[(u64, u64, u64)]) -> TimelineArchive {
-        let name = |&(e, first, last)| (WalName::new(T, Epoch(e), Lsn(first), Lsn(last)), 100);
+        let name = |&(e, first, last)| (WalName::new(T, Epoch(e), Lsn(first), Lsn(last)), 300);
         TimelineArchive {
             epochs: epochs.iter().map(|&(e, s)| (Epoch(e), epoch_doc(T, e, s))).collect(),
             objects: objects.iter().map(name).collect(),

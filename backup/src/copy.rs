@@ -17,12 +17,13 @@ use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::activity::choose_timeline;
+use crate::activity::{Beginning, choose_timeline, rank};
 use crate::archive::archive_end;
 use crate::audit::{Auditor, record_gap};
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, apart};
 use crate::error::{Error, Result};
 use crate::history::{bases, history};
+use crate::log_transfer::fetch_end;
 use crate::plan::{Target, plan};
 use crate::remembered::Remembered;
 use crate::repository::access::Access;
@@ -122,6 +123,8 @@ pub struct Copier {
     target: Access,
     /// The chosen timeline.
     timeline: TimelineDoc,
+    /// What the caller has asked for.
+    scope: Scope,
     progress: CopyProgress,
     documents: Remembered,
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
@@ -166,36 +169,49 @@ impl Copier {
         let copy = Catalog::load(to).await?;
         let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
         let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
-        let this = Self { from, to, source, target, timeline, progress, documents, known, known_at };
+        let this = Self { from, to, source, target, timeline, scope, progress, documents, known, known_at };
         let scope = match scope {
             Scope::Continue if copy.bases.is_empty() => Scope::Latest,
             scope => scope,
         };
-        // An older timeline would look as if it had been written after the newest one began.
-        let newest = copy.timelines.values().max_by_key(|doc| doc.created_us);
-        if let Some(newest) = newest.filter(|doc| doc.timeline != chosen && doc.created_us > this.timeline.created_us) {
-            let what = format!("it has timeline {}, which is newer than timeline {chosen}", newest.timeline);
-            return Err(Error::NoCopy { url: this.to.url().to_owned(), what });
-        }
-        let since = newest.map_or(0, |doc| doc.created_us);
-        let is_wanted =
-            |doc: &&TimelineDoc| scope != Scope::Latest && (since..this.timeline.created_us).contains(&doc.created_us);
-        let mut older: Vec<_> = catalog.timelines.values().filter(is_wanted).collect();
-        older.sort_by_key(|doc| doc.created_us);
-        for doc in older {
+        for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != Scope::Latest) {
             let finished = async {
                 this.begin(&catalog, &copy, doc, scope).await?;
                 this.log_of(doc).await?;
                 this.bases_of(doc).await
             };
             match finished.await {
-                // The source cannot restore the rest of this timeline either.
-                Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. }) => {}
+                // The source cannot restore the rest of this timeline either, or an operator has given up that of the copy.
+                Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. } | Error::Diverged { .. }) => {}
                 Err(e) => return Err(e),
             }
         }
         this.begin(&catalog, &copy, &this.timeline, scope).await?;
         Ok(this)
+    }
+
+    /// Returns the timelines to copy before the chosen one, oldest first. One that is older than the newest in the copy would look
+    /// as if it had been written after that began.
+    fn older_timelines<'a>(&self, source: &'a Catalog, copy: &Catalog) -> Result<Vec<&'a TimelineDoc>> {
+        let (chosen, held) = (self.timeline(), copy.known_timelines());
+        let in_source = rank(source.beginnings());
+        // The order in the copy, if it got all other timelines from now on.
+        let mut all = copy.beginnings();
+        let now = all.iter().map(|b| b.written_us).max().unwrap_or_default();
+        for b in source.beginnings().into_iter().filter(|b| !held.contains(&b.timeline)) {
+            let place = in_source.iter().position(|(_, timeline)| *timeline == b.timeline).unwrap_or_default();
+            all.push(Beginning { written_us: now + 1 + place as u64, ..b });
+        }
+        let ranked = rank(all);
+        let own = ranked.iter().find(|(_, timeline)| *timeline == chosen).map(|(rank, _)| *rank);
+        let newest = ranked.iter().rfind(|(_, timeline)| held.contains(timeline));
+        if let Some((_, newer)) = newest.filter(|(rank, _)| Some(*rank) > own) {
+            let what = format!("it has timeline {newer}, which is newer than timeline {chosen}");
+            return Err(Error::NoCopy { url: self.to.url().to_owned(), what });
+        }
+        let between =
+            ranked.iter().filter(|older| Some(older.0) < own && newest.is_none_or(|n| n == *older || n.0 < older.0));
+        Ok(between.filter_map(|(_, timeline)| source.timelines.get(timeline)).collect())
     }
 
     /// Returns the chosen timeline.
@@ -212,7 +228,8 @@ impl Copier {
         self.log_of(&self.timeline).await
     }
 
-    /// Copies the base backups that are newer than those of the copy, and the restore points.
+    /// Copies the base backups that are newer than those of the copy, and the restore points. With [`Scope::Latest`], copies only the
+    /// restore points whose names stand for another base backup in the copy.
     ///
     /// # Errors
     /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
@@ -272,7 +289,10 @@ impl Copier {
     async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: Scope) -> Result<()> {
         let timeline = doc.timeline;
         let base = bases_of(copy, timeline)?.last().map(|base| Position::from(base.at));
-        let end = archive_end(&self.target, &mut copy.archive(timeline), timeline, Lsn::ZERO).await?;
+        let end = archive_end(&self.target, &mut copy.archive(timeline).clone(), timeline, Lsn::ZERO).await?;
+        if let Some(last) = end.into_iter().chain(base).max_by_key(|at| at.lsn) {
+            self.check_source_has(source, timeline, last).await?;
+        }
         // The log counts only if it continues a base backup.
         let mut log = end.filter(|_| !copy.bases.is_empty());
         if log.is_none() && self.has_fork(doc).await? {
@@ -287,18 +307,50 @@ impl Copier {
             (None, Scope::Latest) => Some(bases.last().ok_or(Error::NoBase { timeline })?),
             (None, _) => Some(bases.first().ok_or(Error::NoBase { timeline })?),
         };
-        match start {
-            Some(base) => self.continue_from(doc, base).await,
-            None => self.state_timeline(doc).await,
+        let Some(base) = start else { return self.state_timeline(doc).await };
+        self.continue_from(doc, base).await?;
+        // The writes before the first base backup of a cluster belong to it, too.
+        if log.is_none() && self.scope != Scope::Latest && bases.first() == Some(base) && doc.start_lsn == Lsn(1) {
+            let mut archive = source.archive(timeline).clone();
+            archive.list(&self.source, timeline, Lsn(1), base.at.lsn).await?;
+            if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
+                self.progress.update(timeline, |has, _| has.log = Some(Position::default()));
+            }
         }
+        Ok(())
+    }
+
+    /// Fails unless the source has the last record of the copy, or has had it \[I14\]. Otherwise, the source was set back to an
+    /// earlier state, and its new records would count as copied.
+    async fn check_source_has(&self, source: &Catalog, timeline: TimelineId, last: Position) -> Result<()> {
+        let mut archive = source.archive(timeline).clone();
+        archive.list(&self.source, timeline, last.lsn, Lsn::MAX).await?;
+        let is_same = match archive.cover(timeline, last.lsn, last.lsn).0.first() {
+            Some(piece) => {
+                apart(fetch_end(&self.source, source.repo.cluster, piece).await)?.map_or(true, |end| end == last)
+            }
+            None => {
+                let is_later = |at: Position| at.lsn > last.lsn || at == last;
+                archive.named().any(|piece| piece.to >= last.lsn)
+                    || source.bases_on(timeline).any(|b| is_later(b.at.into()))
+            }
+        };
+        let what = format!("{} has writes up to there that {} lacks", self.to.url(), self.from.url());
+        if is_same { Ok(()) } else { Err(Error::Diverged { timeline, after: last.lsn, what }) }
     }
 
     /// Whether the copy can restore the record after which a timeline begins.
     async fn has_fork(&self, doc: &TimelineDoc) -> Result<bool> {
-        match plan(&self.to, Target::Lsn(doc.fork_lsn), Some(doc.parent)).await {
-            Err(e @ Error::Store { .. }) => Err(e),
-            planned => Ok(planned.is_ok()),
-        }
+        let plan = match plan(&self.to, Target::Lsn(doc.fork_lsn), Some(doc.parent)).await {
+            Err(e @ Error::Store { .. }) => return Err(e),
+            Err(_) => return Ok(false),
+            Ok(plan) => plan,
+        };
+        let chain = match plan.pieces.last() {
+            Some(piece) => apart(fetch_end(&self.target, doc.cluster, piece).await)?.ok().map(|end| end.chain),
+            None => Some(plan.base.at.chain),
+        };
+        Ok(doc.fork_chain.is_none_or(|expected| chain == Some(expected)))
     }
 
     /// Copies a base backup, and lets the log continue after it.

@@ -10,6 +10,7 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 
 use crate::repository::COPY_VARIABLES;
 use crate::repository::listing::UnknownNames;
+use crate::repository::names::ObjectName;
 use crate::window::{Missing, Window};
 
 /// Result of a repository call.
@@ -228,6 +229,20 @@ pub enum Error {
         /// The missing ranges.
         missing: Vec<Missing>,
     },
+    /// Only an unusable object has records that the restore needs.
+    #[error("{why}; no other object has {missing}")]
+    Lost {
+        /// What is wrong with which object.
+        why: String,
+        /// The records.
+        missing: Missing,
+    },
+    /// The repository knows no such restore point, or no such change.
+    #[error("{0}")]
+    UnknownTarget(String),
+    /// The target stands for several moments. The text names them.
+    #[error("{0}")]
+    SeveralTargets(String),
     /// A base backup is ahead of the archive, and the target lies between them.
     #[error(
         "target {target} is not archived yet: the archive lacks LSN {next} and all later ones, and only a base backup is newer"
@@ -294,7 +309,7 @@ pub enum Error {
     /// A prune has left objects behind.
     #[error("the store refuses to delete some old objects, perhaps because it locks them; prune again later: {0}")]
     Undeleted(Box<Error>),
-    /// A table or a manifest is unusable, and the store does not allow overwriting it.
+    /// An object is unusable, and the store does not allow overwriting it.
     #[error("{object} in {url} {what}, and the store does not allow replacing it; {next}, or use a new URL")]
     CannotReplace {
         /// Name of the object.
@@ -378,6 +393,16 @@ impl Error {
     /// Whether an object is missing, damaged or in cold storage.
     pub(crate) fn is_unusable(&self) -> bool {
         self.is_not_found() || self.is_frozen() || matches!(self, Error::Damaged { .. })
+    }
+
+    /// Returns the object that is missing, damaged or in cold storage.
+    pub(crate) fn unusable_object(&self) -> Option<ObjectName> {
+        match self {
+            Error::Damaged { object, .. } | Error::Store { object, .. } if self.is_unusable() => {
+                ObjectName::parse(object)
+            }
+            _ => None,
+        }
     }
 
     /// Whether the store rejected the credentials.

@@ -40,6 +40,9 @@ const LISTING_AGE_MAX: Duration = Duration::from_secs(5);
 /// # Errors
 /// As [`plan`].
 pub async fn plan_seed(repository: &Repository, mut whole: RestorePlan) -> Result<RestorePlan> {
+    if whole.base.is_empty() {
+        return Err(Error::NoBase { timeline: whole.timeline });
+    }
     let first = whole.pieces.iter().find(|piece| piece.name.timeline == whole.landing_timeline);
     if let Some(first) = first.filter(|_| whole.base.timeline != whole.landing_timeline) {
         return plan(repository, Target::Lsn(first.from), Some(whole.timeline)).await;

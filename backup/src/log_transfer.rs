@@ -5,11 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use mainstay_engine::ClusterId;
+use mainstay_engine::{ClusterId, Position};
 
 use crate::blocking::blocking;
 use crate::catalog::Piece;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StoreKind};
 use crate::in_flight::{InFlight, RANGE_BYTES, ranges};
 use crate::repository::access::{Access, Created};
 use crate::repository::names::{ObjectName, WalName};
@@ -18,17 +18,29 @@ use crate::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, WalObject};
 /// Number of objects that are decompressed ahead of their reader. Each has at most 32 MiB, usually 4 MiB.
 const DECODED_AHEAD: usize = 2;
 
-/// Uploads a log object.
+/// Uploads a log object. It replaces a damaged one with the same name.
 ///
 /// # Errors
-/// An error of the store; `Conflict` if an object of this name exists with other records.
+/// An error of the store; `Conflict` if an object of this name exists with other records; `CannotReplace`.
 pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Result<()> {
     let name = ObjectName::Wal(*name);
-    let Created::Exists(found) = access.create_large(&name, bytes.clone()).await? else { return Ok(()) };
+    let theirs = match access.create_large(&name, bytes.clone()).await {
+        Ok(Created::Done) => return Ok(()),
+        Ok(Created::Exists(found)) => WalObject::decode(&found).ok(),
+        Err(Error::Damaged { .. }) => None,
+        Err(e) => return Err(e),
+    };
     // Another node may have archived the same records before. Its object differs only in node and compression.
     let ours = WalObject::decode(&bytes).map_err(|e| Error::damaged(name, e))?;
-    let theirs = WalObject::decode(&found).map_err(|e| Error::damaged(name, e))?;
-    if ours.same_content(&theirs) { Ok(()) } else { Err(access.conflict(&name)) }
+    if let Some(theirs) = theirs.filter(|theirs| theirs.header.name == ours.header.name) {
+        return if ours.same_content(&theirs) { Ok(()) } else { Err(access.conflict(&name)) };
+    }
+    access.put_content(&name, bytes).await.map_err(|e| match e {
+        Error::Store { url, kind: StoreKind::Denied | StoreKind::AlreadyExists, .. } => {
+            Error::CannotReplace { object: name.to_string(), url, what: "is damaged", next: "delete it" }
+        }
+        e => e,
+    })
 }
 
 /// Downloads and verifies the header of a log object.
@@ -45,6 +57,25 @@ pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &Wal
 /// Downloads and verifies a whole log object.
 pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
     decode(*name, download(access, *name, None).await?).await
+}
+
+/// Returns the positions of the records in a piece.
+pub(crate) async fn fetch_positions(access: &Access, piece: &Piece) -> Result<Vec<Position>> {
+    let mut positions = Vec::new();
+    fetch_object(access, &piece.name).await?.each::<Error>(|record| {
+        positions.extend((piece.from..=piece.to).contains(&record.header.lsn).then(|| record.position()));
+        Ok(())
+    })?;
+    Ok(positions)
+}
+
+/// Returns the position of the last record in a piece.
+pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, piece: &Piece) -> Result<Position> {
+    if piece.to == piece.name.last {
+        return Ok(fetch_header(access, cluster, &piece.name).await?.end());
+    }
+    let end = fetch_positions(access, piece).await?.pop().filter(|end| end.lsn == piece.to);
+    end.ok_or_else(|| Error::damaged(piece.name, format!("record {} is missing", piece.to)))
 }
 
 /// Downloads many log objects at once and verifies them. Returns one result for each piece, in order: an error does

@@ -1,7 +1,7 @@
 //! Executes a [`RestorePlan`]: downloads the base backup, replays the log and starts a new timeline \[I11\].
 //!
 //! [`crate::destination`] makes sure that no node opens a partial restore.
-//! This module follows the plan and never chooses another base, object or target.
+//! This module never chooses a base, an object or a target. If an object is unusable, it asks for another plan.
 
 mod resume;
 mod space;
@@ -22,7 +22,7 @@ use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, T
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::{MANIFEST_BYTES_MAX, table_path};
+use crate::base::{fetch_manifest, table_path};
 use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::destination::{Destination, remove_manifest, with_suffix};
@@ -35,7 +35,7 @@ use crate::remote;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{TableId, TableRef};
-use crate::repository::names::{ContentHash, ObjectName};
+use crate::repository::names::ObjectName;
 use crate::table_copy::download_table;
 use crate::wal_object::WalObject;
 use resume::Start;
@@ -133,6 +133,28 @@ pub struct Restored {
     pub finish: Duration,
 }
 
+/// As [`execute`], but does without the objects that turn out to be unusable, if others have the same data. Returns the plan that
+/// succeeded, which warns about them.
+///
+/// # Errors
+/// As [`execute`]; `Lost` if no other object has the data.
+pub async fn restore(
+    repository: &Repository,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+) -> Result<(RestorePlan, Restored)> {
+    let (mut plan, mut unusable) = (plan.clone(), Vec::new());
+    loop {
+        let error = match execute(repository, &plan, dir, options).await {
+            Ok(restored) => return Ok((plan, restored)),
+            Err(e) if options.stop.is_cancelled() => return Err(e),
+            Err(e) => remote::naming_table(e, &plan.base.tables),
+        };
+        plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+    }
+}
+
 /// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
 ///
 /// After an error, no node can open `dir`. The next attempt continues with the tables that were verified, and with the
@@ -157,7 +179,7 @@ pub async fn execute(
     if let Some(Err(e)) = &pin {
         tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
     }
-    let restored = Box::pin(restore(repository, &access, plan, dir, options)).await;
+    let restored = Box::pin(build(repository, &access, plan, dir, options)).await;
     if let Some(Ok(pin)) = pin {
         let patience = async {
             options.stop.cancelled().await;
@@ -178,7 +200,7 @@ async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Futu
     })
 }
 
-async fn restore(
+async fn build(
     repository: &Repository,
     access: &Access,
     plan: &RestorePlan,
@@ -196,7 +218,8 @@ async fn restore(
     let work = destination.work.clone();
     let reused = destination.reused.clone();
     let restore = Restore { repository, access, env, plan, dir, work: &work, reused: &reused, options };
-    let point = options.instant.then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
+    let point =
+        (options.instant && !plan.base.is_empty()).then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
     let (store_env, start) = unless_stopped(options, dir, prepare).await?;
     let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();
@@ -267,7 +290,9 @@ impl Restore<'_> {
             Some(point) => self.list_tables(point).await?,
             None => self.env.clone(),
         };
-        let mut start = Start::at_base(self.plan, self.fetch_manifest().await?);
+        let base = &self.plan.base;
+        let manifest = if base.is_empty() { None } else { Some(fetch_manifest(self.access, base).await?.to_vec()) };
+        let mut start = Start::at_base(self.plan, manifest);
         if has_replay {
             start = self.resume(&env).await?.unwrap_or(start);
         }
@@ -304,17 +329,6 @@ impl Restore<'_> {
         let fs = Arc::clone(&self.env.fs);
         let dir = self.work.join("tables");
         blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
-    }
-
-    /// Downloads and verifies the manifest.
-    async fn fetch_manifest(&self) -> Result<Vec<u8>> {
-        let expected = &self.plan.base.manifest;
-        let name = ObjectName::Manifest(expected.blake3);
-        let manifest = self.access.get(&name, MANIFEST_BYTES_MAX).await?;
-        if manifest.len() as u64 != expected.bytes || ContentHash::of(&manifest) != expected.blake3 {
-            return Err(Error::damaged(name, "its size or hash differs from the base backup's document"));
-        }
-        Ok(manifest.to_vec())
     }
 
     /// Starts the new timeline, unless this is a standby, and completes the directory. Returns the positions of the last
@@ -372,7 +386,7 @@ impl Restore<'_> {
             if records > 0 {
                 remove_manifest(&*env.fs, &work)?;
             }
-            let store = Builder::create(env, &work, &options.engine, Some(&manifest))?;
+            let store = Builder::create(env, &work, &options.engine, manifest.as_deref())?;
             Replayer { plan: &plan, last, store, records, progress: &*options.progress }.run(position, queue)
         });
         let mut objects = fetch_ahead(self.access.clone(), pieces);

@@ -16,7 +16,8 @@ use crate::catalog::Catalog;
 use crate::duration;
 use crate::error::Result;
 use crate::history::{TimelineRange, bases, history};
-use crate::repository::documents::PointDoc;
+use crate::repository::documents::{BaseDoc, PointDoc};
+use crate::repository::names::ObjectName;
 use crate::timers::scaled;
 
 /// Added to the time in which any moment can be restored. So a restore with credentials that only allow reading, which
@@ -173,21 +174,32 @@ pub(crate) fn decide(
 ) -> Result<Kept> {
     let mut kept = Kept::default();
     let cutoff = before(now, policy.any_moment.saturating_add(scaled(GRACE)));
+    let newest = catalog.newest_timelines();
     for timeline in catalog.known_timelines() {
-        if !used.contains(&timeline) && !is_in_use(catalog, timeline, policy.used_since(now)) {
+        if !used.contains(&timeline)
+            && !newest.contains(&timeline)
+            && !is_in_use(catalog, timeline, policy.used_since(now))
+        {
             continue;
         }
         let history = history(catalog, timeline)?;
         let bases = bases(catalog, &history);
-        let oldest = bases.iter().rposition(|b| b.at.ts <= cutoff).unwrap_or(0);
-        let recent = bases.get(oldest..).unwrap_or_default();
+        // The time of the cluster may have been late.
+        let is_old = |b: &&BaseDoc| {
+            b.at.ts <= cutoff && catalog.written.get(&ObjectName::Base(b.id)).is_none_or(|us| *us <= cutoff.0)
+        };
+        let oldest = bases.iter().take_while(is_old).count().checked_sub(1);
+        let recent = bases.get(oldest.unwrap_or(0)..).unwrap_or_default();
         for base in recent {
             kept.base(base.id, "any moment");
         }
         if let Some(newest) = recent.last() {
             kept.base(newest.id, "newest");
         }
-        kept.log(&history, recent.first().map_or(Lsn::ZERO, |b| b.at.lsn));
+        // The writes before the first base backup of a cluster can be restored from the log alone.
+        let first_epoch = history.first().and_then(|range| catalog.archive(range.timeline).epochs.values().next());
+        let is_whole = oldest.is_none() && first_epoch.is_some_and(|epoch| epoch.start_lsn == Lsn(1));
+        kept.log(&history, recent.first().filter(|_| !is_whole).map_or(Lsn::ZERO, |b| b.at.lsn));
         for (number, period, name) in &policy.rules {
             let mut periods = BTreeSet::new();
             for base in bases.iter().rev() {
@@ -209,15 +221,16 @@ pub(crate) fn decide(
     Ok(kept)
 }
 
-/// Whether a timeline had a running cluster after `since`, as far as the documents show. The newest timeline always
-/// counts as in use, and so does one without any documents.
+/// Whether a timeline had a running cluster after `since`, by its documents or by the clock of the store. One without any
+/// documents counts as in use.
 fn is_in_use(catalog: &Catalog, timeline: TimelineId, since: CommitTs) -> bool {
-    let newest = catalog.timelines.values().max_by_key(|d| d.created_us).map(|d| d.timeline);
     // A timeline was in use when another one started to continue it.
     let started = catalog.timelines.values().filter(|d| d.timeline == timeline || d.parent == timeline);
-    let backed_up = catalog.bases.iter().filter(|b| b.timeline == timeline);
-    let last = started.map(|d| d.created_us).chain(backed_up.map(|b| b.created_us)).max();
-    newest == Some(timeline) || last.is_none_or(|last| last >= since.0)
+    let started = started.map(|d| (ObjectName::Timeline(d.timeline), d.created_us));
+    let backed_up = catalog.bases_on(timeline).map(|b| (ObjectName::Base(b.id), b.created_us));
+    let times =
+        started.chain(backed_up).map(|(name, us)| catalog.written.get(&name).map_or(us, |stored| us.max(*stored)));
+    times.max().is_none_or(|last| last >= since.0)
 }
 
 #[cfg(test)]
@@ -225,7 +238,7 @@ mod tests {
     use mainstay_engine::{Chain, ClusterId, Epoch};
 
     use super::*;
-    use crate::repository::documents::{BaseDoc, BlobRef, Cause, FORMAT, PositionDoc, RepoDoc, TimelineDoc};
+    use crate::repository::documents::{BlobRef, Cause, FORMAT, PositionDoc, RepoDoc, TimelineDoc};
     use crate::repository::names::ContentHash;
 
     const DAY_US: u64 = 24 * 3600 * 1_000_000;

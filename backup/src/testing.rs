@@ -281,6 +281,7 @@ pub(crate) struct FaultStore {
     written: Arc<Mutex<BTreeMap<ObjectPath, Duration>>>,
     /// How far the store's clock was advanced. It starts one second after 1970.
     clock: Mutex<Duration>,
+    ticks: AtomicBool,
     /// Number of changes until the store no longer accepts any request, as if the process had been killed.
     changes_left: Arc<AtomicUsize>,
     rng: SeededRng,
@@ -300,6 +301,7 @@ impl FaultStore {
             faults: Mutex::new(Faults::default()),
             written: Arc::default(),
             clock: Mutex::default(),
+            ticks: AtomicBool::new(false),
             changes_left: Arc::new(AtomicUsize::new(usize::MAX)),
             rng: SeededRng::new(seed),
             retries: AtomicUsize::new(40),
@@ -317,6 +319,11 @@ impl FaultStore {
         *self.clock.lock().unwrap() += by;
     }
 
+    /// Lets a microsecond pass with each object that is written from now on.
+    pub(crate) fn tick(&self) {
+        self.ticks.store(true, Ordering::Relaxed);
+    }
+
     /// Rejects all requests after this number of puts and deletes.
     pub(crate) fn die_after(&self, changes: usize) {
         self.changes_left.store(changes, Ordering::Relaxed);
@@ -327,6 +334,7 @@ impl FaultStore {
     }
 
     fn record_time(&self, at: &ObjectPath) {
+        self.advance(Duration::from_micros(self.ticks.load(Ordering::Relaxed).into()));
         self.written.lock().unwrap().insert(at.clone(), *self.clock.lock().unwrap());
     }
 

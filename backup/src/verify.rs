@@ -23,7 +23,7 @@ use crate::repository::names::{ContentHash, Listing, ObjectName, WalName};
 use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, read_document};
 use crate::table_copy::{check_size, read_content};
-use crate::wal_object::WalObject;
+use crate::wal_object::{WalObject, is_possible_size};
 use crate::window::Missing;
 
 /// Maximum number of further listings while the findings change.
@@ -209,6 +209,9 @@ impl Verifier {
         for timeline in named.into_iter().chain(timelines.keys().copied()).collect::<BTreeSet<_>>() {
             let (listed, unknown) = self.access.list(Listing::Log(timeline)).await?;
             self.report_unknown(&unknown);
+            for l in listed.iter().filter(|l| !is_possible_size(l.bytes)) {
+                self.report(l.name, format!("is damaged: no log object has {} bytes", l.bytes));
+            }
             archives.entry(timeline).or_default().objects = listed.iter().filter_map(wal_object).collect();
         }
         let is_pruning = has_unfinished_prune(&self.access).await?;

@@ -42,6 +42,11 @@ const SUM_BYTES: usize = 32;
 
 const _: () = assert!(RECORD_BYTES_MAX <= RAW_BYTES_MAX);
 
+/// Whether a log object can have this size. A crash of a file server can leave one empty.
+pub(crate) const fn is_possible_size(bytes: u64) -> bool {
+    bytes > (HEADER_BYTES + SUM_BYTES) as u64 && bytes <= OBJECT_BYTES_MAX as u64
+}
+
 /// Identifies a node that writes into a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterId {

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 
-/// A record that the repository knows. The document of an epoch names its first record without a hash.
+/// A record that the repository knows. The document of an epoch and the name of a damaged object have no hash for it.
 #[derive(Clone, Copy, Debug)]
 struct Known {
     epoch: Epoch,
@@ -57,7 +57,8 @@ pub(super) async fn compare(
     // Readers ignore a base backup that a newer epoch has cut off.
     let base = newest_base(access, timeline).await?.filter(|at| at.lsn < archive.epoch_end(at.epoch));
     let newest = archive.epochs.values().next_back().map(|e| Known { epoch: e.epoch, lsn: e.start_lsn, chain: None });
-    let known: Vec<Known> = end.into_iter().chain(base).map(Known::from).chain(newest).collect();
+    let named = archive.named().max_by_key(|p| p.to).map(|p| Known { epoch: p.name.epoch, lsn: p.to, chain: None });
+    let known: Vec<Known> = end.into_iter().chain(base).map(Known::from).chain(newest).chain(named).collect();
     let Some(last) = known.iter().copied().max_by_key(|k| k.lsn) else { return Ok(()) };
     blocking(move || {
         for record in known {

@@ -12,6 +12,9 @@ use crate::repository::names::{Listing, ObjectName};
 use crate::repository::{Repository, read_document};
 use crate::wal_object::{HEADER_BYTES, WalHeader};
 
+/// Maximum number of damaged objects to skip at the end of an archive. More than that are hardly an accident.
+const DAMAGED_MAX: usize = 16;
+
 /// Returns the LSN at which the archive of a timeline ends, or `None` if the timeline has no archive. `known` is an LSN
 /// that is known to be archived, or zero. It makes the search faster.
 ///
@@ -94,7 +97,27 @@ async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineI
 ///
 /// This lists only the objects after `known`, or after the newest base backup. The archive may end before that base
 /// backup. Then this goes back from one base backup to the one before, so that it never lists a large archive.
+///
+/// Damaged objects at the end do not count, so that the archiver writes their records again.
 pub(crate) async fn archive_end(
+    access: &Access,
+    archive: &mut TimelineArchive,
+    timeline: TimelineId,
+    known: Lsn,
+) -> Result<Option<Position>> {
+    loop {
+        let error = match end_of_usable(access, archive, timeline, known).await {
+            Err(e @ Error::Damaged { .. }) => e,
+            end => return end,
+        };
+        match error.unusable_object() {
+            Some(ObjectName::Wal(name)) if archive.unusable.len() < DAMAGED_MAX && archive.unusable.insert(name) => {}
+            _ => return Err(error),
+        }
+    }
+}
+
+async fn end_of_usable(
     access: &Access,
     archive: &mut TimelineArchive,
     timeline: TimelineId,

@@ -2,43 +2,55 @@
 
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{Copier, bases_of};
-use crate::base::{MANIFEST_BYTES_MAX, ensure_content, ensure_manifest};
-use crate::catalog::Catalog;
+use super::{Copier, Scope, bases_of};
+use crate::base::{ensure_content, ensure_manifest, fetch_manifest};
+use crate::catalog::{Catalog, apart};
 use crate::error::{Error, Result};
 use crate::pin::Pin;
 use crate::repository::create_document;
 use crate::repository::documents::{BaseDoc, TableRef, TimelineDoc};
-use crate::repository::names::{ContentHash, ObjectName};
+use crate::repository::names::ObjectName;
 use crate::restore::INSTANT_POINT;
-use crate::restore_point::read_points;
+use crate::restore_point::{bases_named, namesake, read_each_point};
 use crate::table_upload::{parallel_tables, transfer_table};
 
 impl Copier {
     pub(super) async fn bases_of(&self, doc: &TimelineDoc) -> Result<()> {
-        let mut points = read_points(&self.source, doc.cluster).await?;
+        let mut result = Ok(());
+        let mut skip = |what: String, e: Error| result = Err(Error::Uncopied { what, why: e.to_string() });
+        let no_point = |url: &str| format!("cannot read a restore point in {url}");
+        let points = read_each_point(&self.source, doc.cluster).await?.into_iter();
+        let mut points: Vec<_> =
+            points.filter_map(|p| p.map_err(|e| skip(no_point(self.from.url()), e)).ok()).collect();
         // Nobody would remove those of instant restores from the copy.
         points.retain(|point| !point.name.to_string().starts_with(INSTANT_POINT));
+        if self.scope == Scope::Latest {
+            let held = self.to.restore_points().await?;
+            points.retain(|point| held.contains_key(&point.name.to_string()));
+        }
         let newest = self.progress.base(doc.timeline).map(|at| at.lsn);
-        let mut result = Ok(());
         for base in bases_of(&Catalog::load(&self.from).await?, doc.timeline)? {
             let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
-            let is_wanted = newest.is_none_or(|lsn| base.at.lsn >= lsn) || !own.is_empty();
+            let is_wanted =
+                (self.scope != Scope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();
             if is_wanted && self.target.size(&ObjectName::Base(base.id)).await?.is_none() {
                 match self.copy_base(doc, &base).await {
                     Err(e) if e.is_unusable() => {
                         let point =
                             own.first().map(|point| format!(" (restore point {})", point.name)).unwrap_or_default();
-                        let what = format!("cannot copy base backup {}{point} from {}", base.id, self.from.url());
-                        result = Err(Error::Uncopied { what, why: e.to_string() });
+                        skip(format!("cannot copy base backup {}{point} from {}", base.id, self.from.url()), e);
                         continue;
                     }
                     copied => copied?,
                 }
             }
             for point in own {
-                if self.target.size(&ObjectName::Point(point.name)).await?.is_none() {
-                    self.to.create_restore_point(&point.name.to_string(), base.id).await?;
+                let name = point.name.to_string();
+                match apart(bases_named(&self.target, doc.cluster, &name).await)? {
+                    Ok(held) if held.contains(&base.id) => {}
+                    Ok(held) if held.is_empty() => self.to.create_restore_point(&name, base.id).await?,
+                    Ok(_) => self.to.create_restore_point(&namesake(&name, base.id), base.id).await?,
+                    Err(e) => skip(no_point(self.to.url()), e),
                 }
             }
         }
@@ -57,12 +69,7 @@ impl Copier {
         self.to.state_format_of(&self.from).await?;
         let copies: Vec<_> = base.tables.iter().map(|table| self.copy_table(doc, table)).collect();
         stream::iter(copies).buffer_unordered(parallel_tables(&self.target)).try_collect::<()>().await?;
-        let name = ObjectName::Manifest(base.manifest.blake3);
-        let manifest = self.source.get(&name, MANIFEST_BYTES_MAX).await?;
-        if ContentHash::of(&manifest) != base.manifest.blake3 {
-            return Err(Error::damaged(name, "its content does not match the hash in its name"));
-        }
-        ensure_manifest(&self.to, doc.cluster, manifest).await?;
+        ensure_manifest(&self.to, doc.cluster, fetch_manifest(&self.source, base).await?).await?;
         pin.check()?;
         self.state_timeline(doc).await?;
         let name = ObjectName::Base(base.id);

@@ -3,12 +3,10 @@
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
-use super::{Planner, cover};
+use super::Planner;
 use crate::activity::choose_timeline;
 use crate::base::BaseInfo;
-use crate::catalog::Catalog;
 use crate::error::Result;
-use crate::history::{bases, history};
 use crate::repository::Repository;
 use crate::repository::spelling::number;
 
@@ -40,15 +38,14 @@ pub struct Gap {
     pub to: CommitTs,
 }
 
-/// Returns the commit timestamp of the oldest base backup in the history of `timeline`. No earlier moment can be restored.
-/// Returns `None` if there is no base backup.
+/// Returns the earliest moment that can be restored in the history of `timeline`, if there is any.
 ///
 /// # Errors
-/// Those of [`Catalog::load`].
+/// `NoRepository`, `Damaged`, or an error of the store.
 pub async fn oldest_moment(repository: &Repository, timeline: TimelineId) -> Result<Option<CommitTs>> {
-    let catalog = Catalog::load(repository).await?;
-    let history = history(&catalog, timeline)?;
-    Ok(bases(&catalog, &history).first().map(|b| b.at.ts))
+    let mut planner = Planner::new(repository).await?;
+    let history = planner.history(timeline)?;
+    Ok(planner.first_usable(&history).await?.map(|(_, ts)| ts))
 }
 
 /// Returns what can be restored from the newest timeline. See [`coverage_of`].
@@ -63,32 +60,34 @@ pub async fn coverage(repository: &Repository, since: CommitTs) -> Result<Covera
 /// listing all log objects may take long.
 ///
 /// # Errors
-/// Those of [`Catalog::load`], `UnknownTimeline`, and errors of the store.
+/// `NoRepository`, `UnknownTimeline`, and errors of the store.
 pub async fn coverage_of(repository: &Repository, timeline: Option<TimelineId>, since: CommitTs) -> Result<Coverage> {
-    let catalog = Catalog::load(repository).await?;
-    let access = repository.access().await?;
-    let timeline = choose_timeline(&access, &catalog, timeline).await?;
-    let history = history(&catalog, timeline)?;
-    let all = bases(&catalog, &history);
-    let (Some(oldest), Some(newest)) = (all.first(), all.last()) else { return Ok(Coverage::default()) };
+    let mut planner = Planner::new(repository).await?;
+    let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
+    loop {
+        match cover(&mut planner, timeline, since).await {
+            Err(e) if planner.avoid(&e) => {}
+            coverage => return coverage,
+        }
+    }
+}
+
+async fn cover(planner: &mut Planner, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {
+    let history = planner.history(timeline)?;
+    let all = &history.bases;
+    let Some(oldest) = all.first() else { return Ok(Coverage::default()) };
     let start = all.iter().rfind(|b| b.at.ts <= since).unwrap_or(oldest).at;
-    let mut planner = Planner { catalog, access };
-    planner.list_log(&history, start.lsn, Lsn::MAX).await?;
-    let window = planner.window(&history, oldest, newest).await?;
-    let path = cover(&planner.catalog, &history, start.lsn, Lsn::MAX);
+    let path = planner.path(&history, start.lsn, Lsn::MAX).await?;
+    let (_, last_ts) = planner.last_usable(&history).await?;
     let mut gaps = Vec::new();
     for missing in path.missing {
         // The records after the last base backup are not missing, but not archived yet.
         let Some(next) = all.iter().find(|b| b.at.lsn >= missing.last) else { continue };
         let from = match path.pieces.iter().rfind(|p| p.to < missing.first) {
-            Some(piece) => planner.end(piece).await?.ts,
+            Some(piece) => planner.end_of(piece).await?.ts,
             None => start.ts,
         };
         gaps.push(Gap { first: missing.first, last: missing.last, from, to: next.at.ts });
     }
-    Ok(Coverage {
-        bases: all.iter().map(BaseInfo::from).collect(),
-        window_us: Some((window.from.1.0, window.to.1.0)),
-        gaps,
-    })
+    Ok(Coverage { bases: all.iter().map(BaseInfo::from).collect(), window_us: Some((oldest.at.ts.0, last_ts.0)), gaps })
 }

@@ -27,6 +27,20 @@ pub struct Estimate {
 }
 
 impl RestorePlan {
+    /// As [`RestorePlan::estimate`], but does without the objects that turn out to be unusable, as a restore would.
+    ///
+    /// # Errors
+    /// `Lost`, or an error of the store.
+    pub async fn rehearse(mut self, repository: &Repository) -> Result<(Self, Estimate)> {
+        let mut unusable = Vec::new();
+        loop {
+            match self.estimate(repository).await {
+                Ok(estimate) => return Ok((self, estimate)),
+                Err(e) => self = self.avoiding(repository, e, &mut unusable).await?,
+            }
+        }
+    }
+
     /// Downloads up to 80 MiB of the largest objects, as many at once as a restore does, and predicts how long all downloads
     /// will take. Replaying the log is not included.
     ///

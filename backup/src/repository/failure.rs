@@ -86,6 +86,8 @@ fn kind_of_answer(text: &str) -> StoreKind {
     let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
     match status {
         Some(416) => StoreKind::OutOfRange,
+        // The client says this itself if a store answers with the whole object.
+        None if text.contains("Wanted range starting at") => StoreKind::OutOfRange,
         Some(401 | 403) => StoreKind::Denied,
         None if text.contains("AccessDenied") => StoreKind::Denied,
         Some(408 | 429) => StoreKind::Transient,

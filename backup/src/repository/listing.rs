@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt;
-use mainstay_engine::{Lsn, TimelineId};
+use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::ObjectStore;
 use object_store::path::Path;
 
 use super::access::{Access, with_timeout};
 use super::documents::EpochDoc;
-use super::names::{Listing, ObjectName, WalName};
+use super::names::{Listing, ObjectName, WalName, hex_bytes};
 use super::spelling::TextForm;
 use crate::error::{Error, Result};
 
@@ -236,6 +236,14 @@ impl Access {
         listed.objects.iter().for_each(|object| unknown.insert(object.location.as_ref()));
         Ok((found, unknown))
     }
+
+    /// Returns the epochs of a timeline that have log objects, also those without a document.
+    pub(crate) async fn list_epochs_with_log(&self, timeline: TimelineId) -> Result<Vec<Epoch>> {
+        let prefix = Listing::Log(timeline).path();
+        let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
+        let epochs = listed.common_prefixes.iter().filter_map(|directory| hex_bytes(directory.filename()?));
+        Ok(epochs.map(|bytes| Epoch(u64::from_be_bytes(bytes))).collect())
+    }
 }
 
 /// Removes all log objects but the `max` ones with the lowest last records.
@@ -254,7 +262,6 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use mainstay_engine::Epoch;
     use object_store::{ObjectStoreExt, PutPayload};
 
     use super::super::access::RetryPolicy;

@@ -27,24 +27,23 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_engine::{ClusterId, Env, TimelineId};
+use mainstay_engine::{ClusterId, Env};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use crate::activity::COPIED_AFTER_US;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
 use crate::pace::Pace;
 use access::{Access, Created, RetryPolicy};
 pub use data_format::NEWEST_DATA_FORMAT;
 use directory::Directory;
-use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc, TimelineDoc};
+use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc};
 pub use encryption::Key;
 pub(crate) use failure::is_full;
 use failure::{full_text, kind_of, kind_of_local};
-use names::{Listing, ObjectName};
+use names::ObjectName;
 use patience::Patience;
 pub use probe::Rights;
 pub(crate) use probe::new_ulid;
@@ -238,30 +237,6 @@ impl Repository {
             (Err(e), _) => return Err(e),
         };
         Ok(self.inner.access.get_or_init(|| async { access }).await.clone())
-    }
-
-    /// Lists the timelines in the order in which the store received their documents. This needs no key. With one, a document that
-    /// was copied or written again has its original place.
-    ///
-    /// # Errors
-    /// An error of the store.
-    pub async fn timelines_by_age(&self) -> Result<Vec<TimelineId>> {
-        let (listed, _) = self.stored(false).await?.list(Listing::Timelines).await?;
-        let mut began = Vec::new();
-        for l in &listed {
-            let ObjectName::Timeline(timeline) = l.name else { continue };
-            let doc: Option<TimelineDoc> = match self.inner.access.get().filter(|_| listed.len() > 1) {
-                Some(access) => match read_document(access, &l.name).await {
-                    Err(e) if e.is_transient() => return Err(e),
-                    read => read.ok(),
-                },
-                None => None,
-            };
-            let created = doc.map(|doc| doc.created_us).filter(|us| l.written_us > us.saturating_add(COPIED_AFTER_US));
-            began.push((created.unwrap_or(l.written_us), timeline));
-        }
-        began.sort_by_key(|(us, _)| *us);
-        Ok(began.into_iter().map(|(_, timeline)| timeline).collect())
     }
 
     /// Returns access to the objects as they are stored.

@@ -67,7 +67,7 @@ fn hex_u64(text: &str) -> Option<u64> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PointName([u8; POINT_NAME_MAX]);
 
-const POINT_NAME_MAX: usize = 40;
+pub(crate) const POINT_NAME_MAX: usize = 40;
 
 impl PointName {
     /// Parses a name. Returns `None` if it is not allowed.

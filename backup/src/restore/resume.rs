@@ -14,14 +14,14 @@ use crate::base::table_path;
 use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::destination::{has_hash, remove_manifest, remove_replayed};
-use crate::error::{Error, Result};
-use crate::log_transfer::fetch_object;
+use crate::error::Result;
+use crate::log_transfer::fetch_positions;
 use crate::plan::RestorePlan;
 
 /// Where a replay starts.
 pub(super) struct Start {
-    /// The engine's manifest.
-    pub(super) manifest: Vec<u8>,
+    /// The engine's manifest. `None` for an empty store.
+    pub(super) manifest: Option<Vec<u8>>,
     /// The last record in its tables.
     pub(super) position: Position,
     /// Number of the plan's records up to there.
@@ -31,7 +31,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    pub(super) fn at_base(plan: &RestorePlan, manifest: Vec<u8>) -> Self {
+    pub(super) fn at_base(plan: &RestorePlan, manifest: Option<Vec<u8>>) -> Self {
         Self { manifest, position: plan.base.at.into(), records: 0, pieces: plan.pieces.clone() }
     }
 
@@ -40,7 +40,7 @@ impl Start {
         let records = done.map(|p| p.to.min(position.lsn).0 - p.from.0 + 1).sum();
         let left = plan.pieces.iter().filter(|p| p.to > position.lsn);
         let pieces = left.map(|p| Piece { from: p.from.max(position.lsn.next()), ..*p }).collect();
-        Self { manifest, position, records, pieces }
+        Self { manifest: Some(manifest), position, records, pieces }
     }
 }
 
@@ -79,11 +79,6 @@ impl Restore<'_> {
         let Some(piece) = self.plan.pieces.iter().find(|p| (p.from..=p.to).contains(&position.lsn)) else {
             return Ok(false);
         };
-        let mut is_found = false;
-        fetch_object(self.access, &piece.name).await?.each::<Error>(|record| {
-            is_found |= record.position() == position;
-            Ok(())
-        })?;
-        Ok(is_found)
+        Ok(fetch_positions(self.access, piece).await?.contains(&position))
     }
 }

@@ -14,8 +14,8 @@ use crate::follow::ArchiveTail;
 use crate::repository::NEWEST_DATA_FORMAT;
 use crate::repository::documents::Cause;
 use crate::testing::{
-    CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, range_of, remove, repository, ts_of,
-    whole_catalog,
+    CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, range_of, remove, replace, repository,
+    ts_of, whole_catalog,
 };
 use crate::window::Missing;
 
@@ -291,7 +291,7 @@ async fn a_gap_stops_the_archiver_until_it_is_accepted() {
             assert_eq!((r.archived.get(), status.state), (Lsn(10), ArchiverState::AtGap));
         }
     }
-    let archive = whole_catalog(&store).await.archive(T1);
+    let archive = whole_catalog(&store).await.archive(T1).clone();
     assert_eq!(archive.cover(T1, Lsn(1), Lsn(30)).1, [Missing { timeline: T1, first: Lsn(11), last: Lsn(20) }]);
 }
 
@@ -364,15 +364,25 @@ async fn records_of_a_newer_epoch_are_not_archived_by_an_older_writer() {
 }
 
 #[tokio::test]
-async fn a_damaged_last_object_stops_the_archiver() {
-    let store = FaultStore::new(1);
-    let history = History::new().epoch(1, 30);
-    archive_all(&store, &history.cut(10), WRITER, 1 << 20).await;
-    let name = names(&store, "wal").await.remove(0);
-    damage(&store, &name, 100).await;
-    let log = MemoryLog::new(&history);
-    let mut r = archiver(&store, &log, WRITER, Lsn(30), options(1 << 20));
-    assert!(matches!(r.archiver.step().await, Err(Error::Damaged { .. })));
+async fn the_records_of_a_damaged_last_object_are_archived_again() {
+    for is_empty in [false, true] {
+        let store = FaultStore::new(1);
+        let history = History::new().epoch(1, 10).epoch(2, 10);
+        archive_all(&store, &history.cut(10), WRITER, 300).await;
+        let name = names(&store, "wal").await.pop().unwrap();
+        if is_empty {
+            replace(&store, &name, b"").await
+        } else {
+            damage(&store, &name, 100).await
+        }
+        // Its name still shows that a log without these records was set back.
+        let behind = MemoryLog::new(&history.cut(9));
+        let refused = archiver(&store, &behind, WRITER, Lsn(9), options(300)).archiver.step().await;
+        assert!(matches!(refused, Err(Error::LogBehind { .. })), "{refused:?}");
+        archive_all(&store, &history, primary(2), 300).await;
+        assert_eq!(crate::verify(&repository(&store), 1.0, |_, _| ()).await.unwrap().findings, []);
+        assert_eq!(super::restore_latest(&repository(&store)).await.unwrap(), 20);
+    }
 }
 
 #[tokio::test]

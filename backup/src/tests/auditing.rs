@@ -77,6 +77,25 @@ async fn a_rule_that_deletes_by_age_is_survived_but_an_unmounted_disk_is_left_al
 }
 
 #[tokio::test]
+async fn an_emptied_log_object_is_noticed_without_reading_it() {
+    for released in [0, 30] {
+        let store = FaultStore::new(1);
+        let node = repository(&store);
+        let (mut auditor, _) = audited(&node, released).await;
+        let name = names(&store, "wal").await.into_iter().find(|name| range_of(name).contains(&25)).unwrap();
+        crate::testing::replace(&store, &name, b"").await;
+        let findings = verify(&node, 0.0, |_, _| ()).await.unwrap().findings;
+        assert!(
+            matches!(&findings[..], [one] if one.object == name && one.problem.contains("0 bytes")),
+            "{findings:?}"
+        );
+        let audit = auditor.run(END, &[]).await.unwrap();
+        assert_eq!((audit.repaired.len(), audit.damage.is_some()), if released == 0 { (1, false) } else { (0, true) });
+        assert_eq!(restore_latest(&node).await.is_ok(), released == 0);
+    }
+}
+
+#[tokio::test]
 async fn a_lost_end_is_found_and_becomes_a_gap() {
     let store = FaultStore::new(1);
     let node = repository(&store);
@@ -131,7 +150,11 @@ async fn frozen_objects_are_named_and_replaced_if_that_is_allowed() {
         freeze(prefix);
         let damage = auditor.run(END, &[]).await.unwrap().damage.unwrap();
         assert!(damage.what.contains("thaw it") && damage.needs_base == needs_base, "{prefix}: {damage:?}");
-        assert!(restore_latest(&node).await.unwrap_err().is_frozen(), "{prefix}");
+        match restore_latest(&node).await {
+            // The log objects can take the place of these documents.
+            Ok(lsn) => assert!(lsn == END.0 && prefix == "p/fence"),
+            Err(e) => assert!(e.to_string().contains("thaw it") && prefix != "p/fence", "{prefix}: {e}"),
+        }
     }
     for share in [0.0, 1.0] {
         assert!(verify(&node, share, |_, _| ()).await.unwrap().findings[0].problem.contains("cold storage"));

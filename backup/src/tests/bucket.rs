@@ -203,7 +203,8 @@ async fn a_repository_is_tested_pruned_and_restored_in_any_store() {
     let rights = repository.test().await.unwrap();
     assert!(rights.delete && rights.overwrite, "{rights:?}");
     let history = History::new().epoch(1, 40);
-    archive_into(&repository, &history, WRITER).await;
+    // Without the first record, nothing needs the log before the base backup.
+    archive_into(&repository, &history.from(1), WRITER).await;
     base(&repository, &history, 30, WRITER).await;
     super::parts::a_large_object_is_not_overwritten(&repository).await;
     assert!(repository.store_time_us().await.unwrap() > 0);

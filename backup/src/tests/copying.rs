@@ -59,6 +59,7 @@ async fn a_copy_can_be_restored_wherever_it_is_interrupted_and_then_continues() 
         assert_intact(&to).await;
         if is_done {
             assert_eq!(copy(&from, &to, Scope::All).await.unwrap(), Copied::default());
+            assert_eq!(plan(&repository(&to), Target::Lsn(Lsn(2)), None).await.unwrap().landing_lsn, Lsn(2));
             break;
         }
     }
@@ -149,4 +150,62 @@ async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
     archive_into(&repository(&to), &restored, WriterId { timeline: T2, ..primary(3) }).await;
     let refused = copy(&other, &to, Scope::All).await.unwrap_err();
     assert!(refused.to_string().contains("which is newer"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_copy_refuses_a_source_that_was_set_back() {
+    let (from, history) = source().await;
+    let (set_back, to) = (FaultStore::new(1), FaultStore::new(1));
+    copy(&from, &to, Scope::All).await.unwrap();
+    let had = contents(&to).await;
+    // It has fewer records than the copy, then other ones, and then more.
+    for log in [history.cut(32), history.cut(32).epoch(3, 8), history.cut(32).epoch(3, 12)] {
+        archive_into(&repository(&set_back), &log, primary(3)).await;
+        base(&repository(&set_back), &log, 32, primary(3)).await;
+        assert!(matches!(copy(&set_back, &to, Scope::Continue).await, Err(Error::Diverged { .. })));
+        assert_eq!(contents(&to).await, had);
+    }
+    // An operator accepts the loss. The new timeline does not continue the records of the copy.
+    let promoted = history.cut(32).epoch(3, 12).timeline(4, T2, T1, 1 << 33).epoch(4, 2);
+    let writer = WriterId { timeline: T2, ..primary(4) };
+    archive_into(&repository(&set_back), &promoted.from(44), writer).await;
+    base(&repository(&set_back), &promoted, 1 << 33, writer).await;
+    copy(&set_back, &to, Scope::Continue).await.unwrap();
+    assert_eq!(restore_latest(&repository(&to)).await.unwrap(), promoted.end().lsn.0);
+}
+
+#[tokio::test]
+async fn a_copy_keeps_both_restore_points_if_a_name_is_used_again() {
+    let (from, _) = source().await;
+    let (source, to) = (repository(&from), FaultStore::new(1));
+    for (base, scope) in source.bases().await.unwrap().into_iter().zip([Scope::All, Scope::Latest]) {
+        source.create_restore_point("deploy", base.id).await.unwrap();
+        copy(&from, &to, scope).await.unwrap();
+        assert_eq!(copy(&from, &to, scope).await.unwrap(), Copied::default());
+        source.remove_restore_point("deploy").await.unwrap();
+    }
+    let copy = repository(&to);
+    let both = plan(&copy, Target::Point("deploy"), None).await.unwrap_err().to_string();
+    assert!(both.contains("--to-lsn 10 ") && both.contains("--to-lsn 30 "), "{both}");
+    assert_eq!(copy.restore_points().await.unwrap().len(), 2);
+    copy.remove_restore_point("deploy").await.unwrap();
+    assert_eq!(plan(&copy, Target::Point("deploy"), None).await.unwrap().landing_lsn, Lsn(30));
+}
+
+#[tokio::test]
+async fn a_damaged_restore_point_hides_no_other_and_stops_no_base_backup() {
+    for side in 0..2 {
+        let (from, history) = source().await;
+        let (source, to) = (repository(&from), FaultStore::new(1));
+        for (name, base) in ["bad", "good"].into_iter().zip(source.bases().await.unwrap()) {
+            source.create_restore_point(name, base.id).await.unwrap();
+        }
+        copy(&from, &to, Scope::All).await.unwrap();
+        let store = [&from, &to][side];
+        damage(store, "point/bad.json", 30).await;
+        base(&source, &history, 40, primary(2)).await;
+        assert!(copy(&from, &to, Scope::All).await.unwrap_err().to_string().contains("point/bad.json"));
+        assert_eq!(names(&to, "base").await.len(), 3);
+        assert_eq!(repository(store).restore_points().await.unwrap().into_keys().collect::<Vec<_>>(), ["good"]);
+    }
 }

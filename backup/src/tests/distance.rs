@@ -138,7 +138,7 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
             size = 1 + rng.below(100);
         }
         let name = WalName::new(T1, Epoch(1), Lsn(first), Lsn(first + size - 1));
-        store.objects.put(&ObjectName::Wal(name).path(), "x".into()).await.unwrap();
+        store.objects.put(&ObjectName::Wal(name).path(), vec![0; 300].into()).await.unwrap();
         all.push(name);
         first += size;
     }

@@ -56,7 +56,7 @@ pub(super) async fn archive(repository: &Repository, store: &Store, epoch: Epoch
     assert_eq!(archived.get(), committed.get());
 }
 
-async fn restore(bucket: &Arc<FaultStore>, target: Target, dir: &Path) -> crate::Restored {
+async fn restore(bucket: &Arc<FaultStore>, target: Target<'_>, dir: &Path) -> crate::Restored {
     let p = plan(&repository(bucket), target, None).await.unwrap();
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     execute(&repository(bucket), &p, dir, &options).await.unwrap()

@@ -78,6 +78,7 @@ async fn log_objects_of_the_first_release_are_verified_merged_and_pruned() {
     let latest = plan(&repository(&store), Target::Latest, None).await.unwrap();
     assert_eq!(latest.landing_lsn, Lsn(65));
     let policy = "1 daily".parse().unwrap();
+    store.advance(std::time::Duration::from_secs(2 * 24 * 3600));
     prune(&repository(&store), None, &policy, false).await.unwrap();
     let left = names(&store, "wal").await;
     assert!(left.iter().all(|name| *range_of(name).end() >= 40), "{left:?}");

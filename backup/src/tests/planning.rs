@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::plan::{Answer, RestorePlan, Target, plan};
 use crate::testing::{FaultStore, History, T1, WRITER, names, range_of, remove, repository, ts_of};
 
-async fn plan_for(store: &Arc<FaultStore>, target: Target) -> crate::Result<RestorePlan> {
+async fn plan_for(store: &Arc<FaultStore>, target: Target<'_>) -> crate::Result<RestorePlan> {
     plan(&repository(store), target, None).await
 }
 
@@ -50,6 +50,11 @@ async fn a_target_outside_the_window_is_rejected_with_the_window() {
         let error = plan_for(&store, target).await.unwrap_err();
         assert!(matches!(error, Error::AfterArchive { .. }) && error.to_string().contains("LSN 60"), "{error}");
     }
+    // The log alone restores the moments before the first base backup, as long as it has the first record.
+    assert!(plan_for(&store, Target::Lsn(Lsn(9))).await.unwrap().base.is_empty());
+    let error = plan_for(&store, Target::Time(CommitTs(ts_of(1).0 - 1))).await.unwrap_err();
+    assert!(matches!(error, Error::BeforeWindow { .. }) && error.to_string().contains("LSN 1 "), "{error}");
+    remove(&store, &names(&store, "wal").await[0]).await;
     for target in [Target::Time(CommitTs(ts_of(10).0 - 1)), Target::Lsn(Lsn(9))] {
         let error = plan_for(&store, target).await.unwrap_err();
         assert!(matches!(error, Error::BeforeWindow { .. }) && error.to_string().contains("LSN 10"), "{error}");
@@ -158,6 +163,7 @@ async fn four_timelines() -> (Arc<FaultStore>, Vec<(TimelineId, History)>) {
     archive_all(&store, &t1, WRITER, 400).await;
     let logs = [(T2, &t2, 40, 2), (T3, &t3, 50 + JUMP, 3), (T4, &t4, 20, 4)];
     for (timeline, history, fork, e) in logs {
+        store.advance(std::time::Duration::from_secs(1));
         archive_all(&store, &history.from(fork), WriterId { timeline, ..primary(e) }, 400).await;
     }
     (store, vec![(T1, t1), (T2, t2), (T3, t3), (T4, t4)])
@@ -241,21 +247,26 @@ async fn a_timeline_that_continues_other_records_than_the_archive_cannot_be_rest
 
 #[tokio::test]
 async fn the_newest_timeline_is_not_guessed() {
-    let (store, _) = four_timelines().await;
+    let (store, histories) = four_timelines().await;
     let mut catalog = Catalog::load(&repository(&store)).await.unwrap();
-    catalog.timelines.values_mut().for_each(|d| d.created_us = 5);
+    catalog.timelines.values_mut().for_each(|d| d.created_us = u64::MAX - d.timeline.0);
     let access = repository(&store).access().await.unwrap();
-    assert!(matches!(choose_timeline(&access, &catalog, None).await, Err(Error::Ambiguous(_))));
-    assert_eq!(choose_timeline(&access, &catalog, Some(T2)).await.unwrap(), T2);
-    catalog.timelines.remove(&T3);
-    let undated = choose_timeline(&access, &catalog, None).await.unwrap_err().to_string();
-    assert!(undated.contains(&T3.to_string()), "{undated}");
+    assert_eq!(choose_timeline(&access, &catalog, None).await.unwrap(), T4);
+    assert_eq!(repository(&store).timelines_by_age().await.unwrap(), [T1, T2, T3, T4]);
+    // Another restore was prepared before T4 began.
+    let twin = TimelineId(0x75);
+    store.advance(std::time::Duration::from_secs(1));
+    let history = histories[0].1.cut(25).timeline(4, twin, T1, 25 + JUMP);
+    archive_all(&store, &history.from(25), WriterId { timeline: twin, ..primary(4) }, 400).await;
+    let tie = plan_for(&store, Target::Latest).await.unwrap_err();
+    assert!(tie.to_string().contains(&format!("--timeline {T4} or --timeline {twin}")), "{tie}");
+    assert_eq!(plan(&repository(&store), Target::Latest, Some(T2)).await.unwrap().timeline, T2);
 }
 
 #[tokio::test]
-async fn without_a_base_there_is_no_plan() {
+async fn without_a_base_or_the_first_record_there_is_no_plan() {
     let store = FaultStore::new(1);
-    archive_all(&store, &History::new().epoch(1, 5), WRITER, 400).await;
+    archive_all(&store, &History::new().epoch(1, 5).from(1), WRITER, 400).await;
     assert!(matches!(plan_for(&store, Target::Latest).await, Err(Error::NoBase { .. })));
 }
 

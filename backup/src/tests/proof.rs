@@ -11,16 +11,16 @@ use mainstay_engine::fs::sim::{FaultKind, SimFs};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Env, Lsn, Options, Position, TimelineId};
+use mainstay_engine::{CommitTs, Env, Lsn, Options, TimelineId};
 
 use super::{archive_all, base, primary};
 use crate::WriterId;
 use crate::error::{Error, Result};
-use crate::plan::{RestorePlan, Target, last_change, plan};
+use crate::plan::{RestorePlan, Target, plan};
 use crate::restore::{RestoreOptions, Restored, execute};
 use crate::testing::{FaultStore, Faults, History, T1, repository, repository_with};
 
-const DIR: &str = "/here/data";
+pub(super) const DIR: &str = "/here/data";
 
 fn memory(fs: &Arc<SimFs>, seed: u64) -> Env {
     Env::sim(Arc::clone(fs), SimClock::new(CommitTs(1)), seed).0
@@ -59,7 +59,6 @@ struct World {
     store: Arc<FaultStore>,
     rng: SeededRng,
     timelines: Vec<(TimelineId, History)>,
-    bases: Vec<Position>,
     epoch: u64,
 }
 
@@ -68,7 +67,7 @@ impl World {
         let store = FaultStore::new(seed);
         let rng = SeededRng::new(seed);
         store.set(Faults { unavailable: 5, lost_reply: 5, phantom_conflict: 5, ..Faults::default() });
-        let mut world = Self { store, rng, timelines: vec![(T1, History::new())], bases: Vec::new(), epoch: 0 };
+        let mut world = Self { store, rng, timelines: vec![(T1, History::new())], epoch: 0 };
         world.grow(0, Lsn::ZERO).await;
         for n in 1..4 {
             // A restore, or a failover that loses writes: the new timeline continues an older one from any record on.
@@ -92,18 +91,17 @@ impl World {
             history = history.epoch(self.epoch, 5 + self.rng.below(15));
             let writer = WriterId { timeline: id, ..primary(self.epoch) };
             archive_all(&self.store, &history.from(fork.0), writer, 200 + self.rng.below(600) as usize).await;
-            if self.bases.is_empty() || self.rng.below(2) == 0 {
+            if self.rng.below(2) == 0 {
                 let new: Vec<u64> = history.lsns().into_iter().filter(|l| *l > fork.0).collect();
                 let lsn = new[self.rng.below(new.len() as u64) as usize];
                 base(&repository(&self.store), &history, lsn, writer).await;
-                self.bases.push(history.position(lsn));
             }
         }
         self.timelines[timeline].1 = history;
     }
 
-    /// Restores to a random record of a random timeline. Returns false if no base backup is old enough.
-    async fn restore(&mut self, seed: u64) -> bool {
+    /// Restores to a random record of a random timeline.
+    async fn restore(&mut self, seed: u64) {
         let (timeline, history) = self.timelines[self.rng.below(4) as usize].clone();
         let lsns = history.lsns();
         let at = history.position(lsns[self.rng.below(lsns.len() as u64) as usize]);
@@ -114,31 +112,20 @@ impl World {
             _ if at.lsn < history.end().lsn => Target::Time(CommitTs(at.ts.0 + self.rng.below(10))),
             _ => Target::Latest,
         };
-        let can_restore = self.bases.iter().any(|b| b.lsn <= at.lsn && history.position(b.lsn.0) == *b);
         let plan = plan(&repository(&self.store), target, Some(timeline)).await;
-        if !can_restore {
-            let refused = matches!(plan, Err(Error::BeforeWindow { .. } | Error::NoBase { .. }));
-            assert!(refused, "seed {seed}, {target} on timeline {timeline}: {plan:?}");
-            return false;
-        }
         let plan = plan.unwrap_or_else(|e| panic!("seed {seed}, {target} on timeline {timeline}: {e}"));
         let (env, restored) = restore_in_memory(&self.store, &plan, seed).await.unwrap();
         assert_eq!(restored.lsn, at.lsn, "seed {seed}, {target} on timeline {timeline}");
         assert_eq!(content(&env), history.content(at.lsn), "seed {seed}, {target} on timeline {timeline}");
-        true
     }
 }
 
 #[tokio::test]
 async fn restores_to_200_random_moments_equal_the_model() {
-    let mut restored = 0;
-    for seed in 0.. {
+    for seed in 0..8 {
         let mut world = World::new(seed).await;
         for _ in 0..25 {
-            restored += usize::from(world.restore(seed).await);
-        }
-        if restored >= 200 {
-            return;
+            world.restore(seed).await;
         }
     }
 }
@@ -207,14 +194,20 @@ async fn the_last_change_of_a_key_is_found_in_the_archive() {
     base(&repository(&store), &history, 40, primary(3)).await;
     let find = |key: &'static str| {
         let repository = repository(&store);
-        async move { last_change(&repository, key.as_bytes(), None).await.unwrap().map(|c| (c.lsn.0, c.is_delete)) }
+        async move { plan(&repository, Target::Before(key), None).await.map(|p| (p.landing_lsn.0, p.target)) }
     };
-    assert_eq!(find("key").await, Some((32, true)));
-    assert_eq!(find("15").await, Some((15, false)));
-    assert_eq!(find("41").await, Some((41, false)));
-    // Before the oldest base backup, and never written.
-    assert_eq!(find("4").await, None);
-    assert_eq!(find("other").await, None);
+    for (key, landing, says) in [
+        ("key", 31, "before the delete of key at LSN 32"),
+        ("k", 31, "before the delete of keys under k at LSN 32"),
+        ("15", 14, "before the change of 15 at LSN 15"),
+        ("41", 40, "before the change of 41 at LSN 41"),
+        // Before the oldest base backup.
+        ("4", 3, "before the change of 4 at LSN 4"),
+    ] {
+        let (lsn, target) = find(key).await.unwrap();
+        assert!(lsn == landing && target.starts_with(says), "{key}: {lsn}, {target}");
+    }
+    assert!(matches!(find("other").await, Err(Error::UnknownTarget(_))));
     let plan = plan(&repository(&store), Target::Lsn(Lsn(31)), None).await.unwrap();
     let (env, _) = restore_in_memory(&store, &plan, 1).await.unwrap();
     assert_eq!(content(&env)["key"], "good");

@@ -429,8 +429,9 @@ async fn without_a_pin_a_prune_needs_a_full_store_and_respects_pins_and_the_cloc
 
         fill(&store, bytes, NO_SPACE);
         world.clock.set_wall(CommitTs(1000 * DAY_US));
-        world.prune("30d").await.unwrap();
-        assert_eq!(world.repository.bases().await.unwrap().len(), 6);
+        // Nothing is old, so there is still no room for the pin.
+        assert!(crate::repository::is_full(&world.prune("30d").await.unwrap_err()));
+        assert_eq!(names(&world.store, "").await, before);
     }
 }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_engine::clock::SimClock;
 use mainstay_engine::{CommitTs, Env, Lsn, TimelineId};
 
-use super::{archive_all, opaque_base, primary};
+use super::{archive_all, archive_into, opaque_base, primary};
 use crate::error::Error;
 use crate::follow::ArchiveTail;
-use crate::plan::{Target, coverage, coverage_of, last_change, plan};
-use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, repository};
+use crate::plan::{Target, coverage, coverage_of, plan};
+use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, repository, repository_with};
 use crate::{Result, WriterId};
 
 const TRIAL: TimelineId = TimelineId(0x72);
@@ -53,7 +54,7 @@ async fn a_restore_asks_if_an_older_timeline_was_still_written() {
 
     let repository = repository(&store);
     assert_asks(chosen(&store).await);
-    assert_asks(last_change(&repository, b"44", None).await);
+    assert_asks(plan(&repository, Target::Before("44"), None).await);
     assert_asks(coverage(&repository, CommitTs(0)).await);
     for (timeline, last) in [(T1, 45), (TRIAL, 39 + JUMP + 1)] {
         let p = plan(&repository, Target::Latest, Some(timeline)).await.unwrap();
@@ -92,6 +93,25 @@ async fn the_times_of_a_copy_do_not_count() {
     // The content of this document says that production went on.
     archive_all(&store, &production.epoch(2, 1), primary(2), 400).await;
     assert!(matches!(chosen(&store).await, Err(Error::Ambiguous(_))));
+}
+
+#[tokio::test]
+async fn a_copy_that_is_made_at_once_is_recognized_too() {
+    let (store, clock) = (FaultStore::new(1), SimClock::new(CommitTs(1_000_000)));
+    let node = repository_with(&store, Env { clock: Arc::clone(&clock) as _, ..Env::real() });
+    let pass = |time| (store.advance(time), clock.advance(time));
+    let old = History::new().epoch(1, 10);
+    archive_into(&node, &old, WRITER).await;
+    pass(MINUTE);
+    let old = old.pause(MINUTE).epoch(1, 10);
+    archive_into(&node, &old, WRITER).await;
+    pass(MINUTE);
+    let new = old.cut(15).pause(2 * MINUTE).timeline(2, LATER, T1, 15 + JUMP);
+    archive_into(&node, &new.from(15), WriterId { timeline: LATER, ..primary(2) }).await;
+    pass(MINUTE);
+    store.tick();
+    crate::testing::names(&store, "").await.iter().for_each(|name| crate::testing::touch(&store, name));
+    assert_eq!(chosen(&store).await.unwrap(), LATER);
 }
 
 #[tokio::test]

@@ -2,12 +2,16 @@
 //! are only in the log are not visible.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use super::{Tree, TreeStats, View};
+use super::manifest::whole_state;
+use super::memtable::Memtable;
+use super::{Tree, TreeStats, View, open_tables, tables_dir};
 use crate::env::Env;
 use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn, Position};
+use crate::table::cache::BlockCache;
 
 /// A tree that is opened for reading only. Do not open the directory of a running store, because that store removes
 /// table files. Open a checkpoint instead.
@@ -21,6 +25,19 @@ impl ReadOnly {
     /// As [`Tree::open`].
     pub fn open(env: Env, dir: &Path, options: &Options) -> Result<Self> {
         Tree::open_unchanged(env, dir, options).map(Self)
+    }
+
+    /// Returns a view of a checkpoint whose tables are in `dir`, and whose manifest has this content. Unlike
+    /// [`ReadOnly::open`], it needs no other file.
+    ///
+    /// # Errors
+    /// `Corruption` if the manifest or a table is damaged, `Format`, `Io`.
+    pub fn view_of(env: &Env, dir: &Path, options: &Options, manifest: &[u8]) -> Result<View> {
+        let state = whole_state(manifest)?;
+        let cache = Arc::new(BlockCache::of(options));
+        let active = Memtable::new(options.memtable_bytes, &Memtable::pool(options.memtable_bytes));
+        let version = open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &state, active)?;
+        Ok(View::new(Arc::new(version), state.flushed.lsn, state.flushed.ts))
     }
 
     /// Returns the position of the last record in the tree.

@@ -3248,7 +3248,7 @@ pub struct ArchiveStatus {
     /// The last test restore, if there was one.
     #[prost(message, optional, tag = "15")]
     pub test_restore: ::core::option::Option<TestRestore>,
-    /// Commit timestamp of the oldest base backup, or 0 if it is not known. No earlier moment can be restored.
+    /// The earliest moment that can be restored, or 0 if it is not known.
     #[prost(uint64, tag = "16")]
     pub oldest_restorable_us: u64,
     /// Commit timestamp of the last archived record, or 0 if it is not known.

@@ -264,8 +264,8 @@ impl Archive {
                 Some(newest) => Bases::Newest(newest),
                 // After a restore, the plan starts from a base backup of the restored timeline. It finds any gap.
                 None => match plan(repository, Target::Latest, Some(own.timeline)).await {
-                    Ok(plan) => Bases::Inherited(BaseInfo::from(&plan.base)),
-                    Err(_) => Bases::None,
+                    Ok(plan) if !plan.base.is_empty() => Bases::Inherited(BaseInfo::from(&plan.base)),
+                    _ => Bases::None,
                 },
             },
             // The first base backup creates the repository.

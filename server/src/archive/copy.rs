@@ -31,8 +31,8 @@ const BASES_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time between two looks at the timelines of the copy, and the same after a failure.
 const TIMELINES_INTERVAL: Duration = Duration::from_secs(300);
 const TIMELINES_RETRY_PAUSE: Duration = Duration::from_secs(30);
-/// Maximum time that a starting node waits for them.
-const TIMELINES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time that a starting node waits for the copy.
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of the copy.
 #[derive(Clone, Debug, Default)]
@@ -102,7 +102,7 @@ impl Copying {
 
 impl Archive {
     /// The second repository, if there is one.
-    pub(super) fn copy(&self) -> Option<Repository> {
+    pub(crate) fn copy(&self) -> Option<Repository> {
         self.inner.active.borrow().copy.clone()
     }
 
@@ -252,13 +252,11 @@ impl Archive {
             return;
         };
         let give_up = async {
-            sleep(TIMELINES_TIMEOUT).await;
+            sleep(COPY_TIMEOUT).await;
             listed.send_modify(|timelines| _ = timelines.get_or_insert_default());
         };
         let listing = async {
             loop {
-                // Without the right key, the names still tell.
-                let _ = copy.access().await;
                 let timelines = copy.timelines_by_age().await;
                 let pause = scaled(if timelines.is_ok() { TIMELINES_INTERVAL } else { TIMELINES_RETRY_PAUSE });
                 listed.send_modify(|known| *known = timelines.ok().or(known.take()).or(Some(Vec::new())));
@@ -268,11 +266,9 @@ impl Archive {
         tokio::join!(give_up, listing);
     }
 
-    /// Waits for the first look at the copy, if this node may be the first one of a returning cluster.
-    pub(super) async fn until_copy_is_listed(&self, driver: &Driver, store: &Store) {
-        if !driver.has_seen_primary() && store.log().last().lsn > Lsn::ZERO {
-            let _ = self.inner.copy_timelines.subscribe().wait_for(Option::is_some).await;
-        }
+    /// Waits for the first look at the timelines of the copy.
+    pub(super) async fn until_copy_is_listed(&self) {
+        let _ = self.inner.copy_timelines.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Returns the newest timeline of the copy, if it began after `own`.

@@ -46,7 +46,7 @@ use crate::net::Channels;
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 use audit::Audits;
 pub use audit::Checked;
-use copy::Copying;
+use copy::{COPY_TIMEOUT, Copying};
 pub(crate) use known_repository::IDLE_MAX;
 use known_repository::{Known, recall, remember, show_life_when_idle};
 pub use settings::Stored as StoredSettings;

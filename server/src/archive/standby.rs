@@ -17,7 +17,7 @@ use anyhow::{Context, anyhow, bail};
 use mainstay_backup::destination::is_unfinished;
 use mainstay_backup::follow::{ArchiveTail, STANDBY, plan_seed};
 use mainstay_backup::restore::Phase;
-use mainstay_backup::{Repository, RestoreOptions, Target, execute, plan};
+use mainstay_backup::{Repository, RestoreOptions, Target, plan, restore};
 use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::limits::{TIMELINE_LSN_JUMP, first_lsn_of_timeline, records_between};
 use mainstay_engine::record::TimelineStart;
@@ -423,7 +423,7 @@ async fn seed(config: &Config, repository: &Repository, step: &watch::Sender<Str
     });
     let engine = config.engine_options();
     let options = RestoreOptions { instant: true, standby: true, engine, progress, ..RestoreOptions::default() };
-    let restored = execute(repository, &plan, &config.data, &options).await?;
+    let (_, restored) = restore(repository, &plan, &config.data, &options).await?;
     tracing::info!(lsn = restored.lsn.0, "created a standby");
     Ok(archive_end)
 }

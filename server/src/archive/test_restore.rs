@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use mainstay_backup::plan::AVOIDED;
 use mainstay_backup::repository::copy_variables;
 use mainstay_backup::{Target, plan};
 use mainstay_engine::batch::{Batch, Keyspace};
@@ -220,11 +221,12 @@ impl TestRestore {
         }
         let _stays_open = child.stdin.take();
         let output = child.wait_with_output().await?;
-        // Exit code 3: done, but something unimportant in the repository was ignored.
-        if output.status.success() || output.status.code() == Some(3) {
-            return Ok(());
-        }
         let text = [output.stderr, output.stdout].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
+        // Exit code 3: done, but something in the repository was ignored. That matters if the restore had planned to use it.
+        if output.status.success() || output.status.code() == Some(3) {
+            let avoided = text.lines().find_map(|line| line.trim().strip_prefix("warning")?.strip_suffix(AVOIDED));
+            return avoided.map_or(Ok(()), |why| Err(anyhow::anyhow!("{}", why.trim())));
+        }
         let reason = text.lines().find_map(|line| line.strip_prefix("error: "));
         let damaged =
             || text.lines().find(|line| [" is damaged", " is missing", " is in cold"].iter().any(|s| line.contains(s)));

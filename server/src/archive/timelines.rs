@@ -1,4 +1,4 @@
-//! Compares the log of this node with the repository, to notice that another cluster continues the same data, or that the disk was
+//! Compares the log of this node with the repository and its copy, to notice that another cluster continues the same data, or that the disk was
 //! set back to an earlier state \[I14\].
 //!
 //! There are two clusters when a lost region returns after its standby was promoted, or when production is restored on a test machine.
@@ -19,9 +19,10 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::core::{Claim, LogEnd};
 use mainstay_replication::driver::{Driver, RoleName, RoleView};
+use tokio::join;
 
-use super::Archive;
 use super::known_repository::{Known, recall, show_life};
+use super::{Archive, COPY_TIMEOUT};
 use crate::directory::identity_written_us;
 use crate::service::{Class, Code, Failure, RoleChecks};
 
@@ -135,6 +136,8 @@ struct Comparison {
     /// By how much the clock of the object store is ahead of that of this machine.
     store_ahead_us: Option<i64>,
     documents: Remembered,
+    /// The timeline that was compared with the copy, and what its log lacked.
+    with_copy: Option<(TimelineId, Option<String>)>,
 }
 
 impl Comparison {
@@ -257,18 +260,34 @@ impl Comparison {
         if !must_check || matches!(relation, Relation::Replaced(_)) && !self.was_newest {
             return Ok(relation);
         }
-        let log = Arc::new(LogSource::new(Arc::clone(store.log())));
-        match compare_log(repository, own.cluster, own.timeline, log).await {
-            Ok(()) => self.checked = term.filter(|_| leads),
-            Err(e @ Error::LogBehind { epoch, archived, .. }) => {
-                driver.set_archived(LogEnd { epoch, lsn: archived });
-                return Ok(Relation::Behind(e.to_string()));
-            }
+        match lacking(driver, store, repository).await {
+            Ok(None) => self.checked = term.filter(|_| leads),
+            Ok(Some(what)) => return Ok(Relation::Behind(what)),
             Err(e @ Error::Store { .. }) => return Err(e),
             // The archiver compares again, and reports what is damaged.
             Err(_) => {}
         }
         Ok(relation)
+    }
+
+    /// Returns what the copy has and the log lacks. A copy that does not answer in time is asked again only if it had more before:
+    /// it must not delay anything, and a primary compares it before it copies.
+    async fn lacking_of_copy(
+        &mut self,
+        driver: &Arc<Driver>,
+        store: &Store,
+        copy: Option<Repository>,
+    ) -> Option<String> {
+        let (own, copy) = (store.identity(), copy?);
+        let before = self.with_copy.take().filter(|(timeline, _)| *timeline == own.timeline).map(|(_, lacked)| lacked);
+        let lacks = match before {
+            Some(None) => None,
+            before => match tokio::time::timeout(COPY_TIMEOUT, lacking(driver, store, &copy)).await {
+                Ok(Ok(lacks)) => lacks.map(|what| format!("in the copy {}, {what}", copy.url())),
+                _ => before.flatten(),
+            },
+        };
+        self.with_copy.insert((own.timeline, lacks)).1.clone()
     }
 
     async fn relate_to_parent(
@@ -302,6 +321,18 @@ impl Comparison {
             false if quiet < scaled(QUIET_TIME) => Relation::ParentMayBeIdle(start.parent),
             false => Relation::Newest,
         })
+    }
+}
+
+/// Says what a repository has archived and the log lacks, and keeps the driver from electing a node without it.
+async fn lacking(driver: &Arc<Driver>, store: &Store, repository: &Repository) -> Result<Option<String>, Error> {
+    let (own, log) = (store.identity(), Arc::new(LogSource::new(Arc::clone(store.log()))));
+    match compare_log(repository, own.cluster, own.timeline, log).await {
+        Err(e @ Error::LogBehind { epoch, archived, .. }) => {
+            driver.set_archived(LogEnd { epoch, lsn: archived });
+            Ok(Some(e.to_string()))
+        }
+        compared => compared.map(|()| None),
     }
 }
 
@@ -368,10 +399,17 @@ impl Archive {
             let compared = async {
                 // The new primary must have applied what the old one remembered.
                 let _ = store.applied().reached(role.epoch_start).await;
-                self.until_copy_is_listed(driver, store).await;
-                match self.newer_in_copy(own) {
-                    Some(newer) => Ok(Relation::Replaced(newer)),
-                    None => comparison.relate(driver, store, repository, &role).await,
+                // This node may be the first one of a returning cluster.
+                let lacks = match !driver.has_seen_primary() && store.log().last().lsn > Lsn::ZERO {
+                    true => {
+                        join!(self.until_copy_is_listed(), comparison.lacking_of_copy(driver, store, self.copy())).1
+                    }
+                    false => None,
+                };
+                match (self.newer_in_copy(own), lacks) {
+                    (Some(newer), _) => Ok(Relation::Replaced(newer)),
+                    (None, Some(what)) => Ok(Relation::Behind(what)),
+                    (None, None) => comparison.relate(driver, store, repository, &role).await,
                 }
             };
             let related = tokio::select! {
@@ -474,7 +512,7 @@ impl Archive {
     }
 
     /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
-    /// the repository says that in time.
+    /// the repositories say that in time.
     pub(crate) async fn prepare_promotion(&self, timeline: TimelineId) -> Lsn {
         self.inner.standing.send_modify(|s| {
             s.decided_after = Some(timeline);
@@ -483,9 +521,11 @@ impl Archive {
                 s.obstacle = None;
             }
         });
-        let Some(repository) = self.repository() else { return Lsn::ZERO };
-        let used = tokio::time::timeout(PROMOTION_TIMEOUT, repository.used_lsn()).await;
-        used.ok().and_then(Result::ok).unwrap_or_default()
+        let used = async |repository: Option<Repository>| {
+            tokio::time::timeout(PROMOTION_TIMEOUT, repository?.used_lsn()).await.ok()?.ok()
+        };
+        let (in_first, in_copy) = join!(used(self.repository()), used(self.copy()));
+        in_first.max(in_copy).unwrap_or_default()
     }
 
     /// Whether the archive has writes that the log of this primary lacks.

@@ -112,6 +112,10 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
         E::Gap { .. } => {
             "choose a target before the gap, or at or after the next base; `mainstay backup list` shows the bases"
         }
+        E::Lost { .. } => {
+            "choose a target before these records, or restore from a copy of the repository; `mainstay backup verify` names all \
+             damaged objects"
+        }
         E::AfterArchive { .. } | E::NotArchived { .. } => {
             "--to-latest restores the newest data in the repository; if the cluster is running, `mainstay status` shows whether \
              it has writes that are not archived yet"

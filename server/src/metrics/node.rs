@@ -173,7 +173,7 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
         |us: u64| (us > 0 && archive.base_ts_us > 0 && !archive.gone && !archive.diverged).then_some(us as f64 / 1e6);
     m.gauge(
         "oldest_restorable_timestamp_seconds",
-        "Commit time of the oldest base backup, before which nothing can be restored, as Unix time",
+        "Earliest moment that can be restored, as Unix time",
         moment(archive.oldest_restorable_us),
     );
     m.gauge(

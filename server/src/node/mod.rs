@@ -188,8 +188,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     check_owner(config, &driver)?;
     check_part(config, &driver);
     let addresses = data_check.addresses(listeners.peer_addr);
-    let repository = archive.repository();
-    let new_cluster = NewCluster::prepare(config, &driver, repository.as_ref(), identity.is_some());
+    let new_cluster = NewCluster::prepare(config, &driver, &archive, identity.is_some());
     if identity.is_some() {
         archive.hold_back(&driver, std::env::var_os(signs::RESTARTED).is_some_and(|why| why == PROMOTED));
     }

@@ -1,7 +1,7 @@
 //! Keeps an empty node from creating a second cluster.
 //!
-//! A node is also empty if its disk was replaced, or if `--data` names the wrong directory. Then its repository belongs to a
-//! cluster, or other nodes still send messages for its old disk.
+//! A node is also empty if its disk was replaced, or if `--data` names the wrong directory. Then its repository or the copy
+//! belongs to a cluster, or other nodes still send messages for its old disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use mainstay_backup::{Error, Repository};
 use mainstay_replication::core::{Claim, Times};
 use mainstay_replication::driver::{Driver, ExitReason};
 
+use crate::archive::Archive;
 use crate::config::Config;
 use crate::format::text::shell_word;
 
@@ -23,7 +24,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct NewCluster<'a> {
     config: &'a Config,
     driver: &'a Arc<Driver>,
-    repository: Option<&'a Repository>,
+    repository: Option<Repository>,
+    copy: Option<Repository>,
 }
 
 impl<'a> NewCluster<'a> {
@@ -32,14 +34,14 @@ impl<'a> NewCluster<'a> {
     pub(super) fn prepare(
         config: &'a Config,
         driver: &'a Arc<Driver>,
-        repository: Option<&'a Repository>,
+        archive: &Archive,
         has_data: bool,
     ) -> Option<Self> {
         if has_data || config.standby || !config.join.is_empty() || driver.cluster().configuration.is_some() {
             return None;
         }
         driver.set_claim(Claim::Denied("looking for a cluster that this node belongs to".to_owned()));
-        Some(Self { config, driver, repository })
+        Some(Self { config, driver, repository: archive.repository(), copy: archive.copy() })
     }
 
     /// Allows the node to create a cluster if nothing shows that it belongs to one. Never returns then.
@@ -65,12 +67,17 @@ impl<'a> NewCluster<'a> {
 
     async fn check_empty(&self) -> anyhow::Result<ExitReason> {
         let listened = tokio::time::sleep(LISTEN_TIME);
-        let is_owned = match self.repository {
-            Some(repository) => self.is_owned(repository).await,
-            None => false,
+        let first = async {
+            let repository = self.repository.as_ref()?;
+            self.until_answered(repository).await.then_some(repository)
         };
-        listened.await;
-        let Some(why) = self.reason(is_owned) else {
+        // A copy that does not answer must not keep a cluster from starting.
+        let copy = async {
+            let copy = self.copy.as_ref()?;
+            tokio::time::timeout(LISTEN_TIME, is_owned(copy)).await.ok()?.ok()?.then_some(copy)
+        };
+        let (first, copy, ()) = tokio::join!(first, copy, listened);
+        let Some(why) = self.reason(first.or(copy)) else {
             self.driver.set_claim(Claim::Undisputed);
             return std::future::pending().await;
         };
@@ -88,16 +95,12 @@ impl<'a> NewCluster<'a> {
     }
 
     /// Whether the repository belongs to a cluster. Waits until it has answered.
-    async fn is_owned(&self, repository: &Repository) -> bool {
+    async fn until_answered(&self, repository: &Repository) -> bool {
         let mut is_reported = false;
         loop {
-            let error = match repository.verify_owner(None).await {
-                Err(Error::NoRepository(_)) => return false,
-                // A bucket that does not exist is an answer, too.
-                Err(error) if error.is_not_found() => return false,
-                Err(error @ Error::Store { .. }) => error,
-                // Even a repository that this node cannot read belongs to a cluster.
-                _ => return true,
+            let error = match is_owned(repository).await {
+                Ok(is_owned) => return is_owned,
+                Err(error) => error,
             };
             let why = format!(
                 "this node is empty, and creates a cluster only after {} has answered, which may belong to one: {error}",
@@ -111,7 +114,7 @@ impl<'a> NewCluster<'a> {
         }
     }
 
-    fn reason(&self, is_owned: bool) -> Option<String> {
+    fn reason(&self, owned: Option<&Repository>) -> Option<String> {
         let data = self.config.data.display();
         let has_files = self.config.data.join("manifest").exists();
         let state = if has_files { "has files of a store without their IDENTITY" } else { "is empty" };
@@ -123,12 +126,24 @@ impl<'a> NewCluster<'a> {
                  another port with --peer-listen"
             ));
         }
-        let repository = self.repository.filter(|_| is_owned)?;
+        let repository = owned?;
         let (url, address) = (repository.url(), shell_word(repository.address()));
         Some(format!(
             "{data} {state}, but {url} belongs to a cluster. If nodes of that cluster are running, start this one with --join \
              HOST:PORT. If not, run `mainstay restore --repository {address} --data {target} --to-latest` first. For a new cluster, \
              choose another repository"
         ))
+    }
+}
+
+/// Whether a repository belongs to a cluster.
+async fn is_owned(repository: &Repository) -> Result<bool, Error> {
+    match repository.verify_owner(None).await {
+        Err(Error::NoRepository(_)) => Ok(false),
+        // A bucket that does not exist is an answer, too.
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error @ Error::Store { .. }) => Err(error),
+        // Even a repository that this node cannot read belongs to a cluster.
+        _ => Ok(true),
     }
 }

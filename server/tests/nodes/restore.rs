@@ -212,6 +212,38 @@ async fn damage_in_the_repository_is_found_by_verify_and_by_the_test_restore() {
     let _ = until("the scratch directory to disappear", || async { scratch.exists() }, |exists| !exists).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_warns_if_it_uses_an_older_timeline_or_does_without_an_object() {
+    let scratch = Scratch::new();
+    let mut node = started(&scratch, &[]);
+    let early = put(&node.client, "key", "early").to_string();
+    put(&node.client, "key", "right");
+    let right = json(&["backup", "create", "--endpoints", &node.client], &[0])["commit_time"].clone();
+    put(&node.client, "key", "wrong");
+    node.stop();
+    let (bucket, data) = (scratch.bucket(), scratch.join("scratch").display().to_string());
+    let mut second = Node::new(&scratch, 2, &["--repository", &bucket, "--take-over"]);
+    succeed(&["restore", "--repository", &bucket, "--data", second.data.to_str().unwrap(), "--to-lsn", &early]);
+    second.start();
+    put(&second.client, "other", "1");
+    succeed(&["backup", "create", "--endpoints", &second.client]);
+    second.stop();
+    let check = |target: &[&str], value: &str, says: &str| {
+        let out =
+            mainstay(&[&["restore", "--repository", &bucket, "--data", &data, "--prefix", "key"], target].concat());
+        assert!(out.status.code() == Some(3) && String::from_utf8_lossy(&out.stderr).contains(says), "{out:?}");
+        assert_eq!(read_jsonl(&String::from_utf8_lossy(&out.stdout)), [("key".to_owned(), value.to_owned())].into());
+    };
+    check(&["--to-time", right.as_str().unwrap()], "right", "so this restores --timeline ");
+    for manifest in std::fs::read_dir(scratch.join("bucket/manifest")).unwrap() {
+        std::fs::write(manifest.unwrap().path(), "damaged").unwrap();
+    }
+    check(&["--to-time", right.as_str().unwrap()], "right", "the restore does without it");
+    std::fs::remove_dir_all(scratch.join("bucket/sst")).unwrap();
+    let planned = json(&["restore", "--repository", &bucket, "--data", &data, "--to-latest", "--dry-run"], &[3]);
+    assert_eq!(planned["plan"]["base"]["at"]["lsn"], 0, "{planned:#}");
+}
+
 /// Before the new timeline has a base backup, a restore starts from one of the old timeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_restored_counts_as_archived_before_the_next_base_backup() {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::stores::{Gate, S3};
-use crate::support::{Cluster, Node, Scratch, free_port, mainstay, succeed, until, web};
+use crate::support::{Cluster, Node, Scratch, free_port, json, mainstay, refused, succeed, until, web};
 
 /// Kills the node, and copies its data.
 fn disk_image(node: &mut Node) -> PathBuf {
@@ -57,6 +57,38 @@ async fn a_node_behind_its_archive_leads_only_after_an_operator_has_decided() {
     let latest = restored(&scratch, &bucket, &[]);
     assert!(latest.contains("new") && latest.contains("old") && !latest.contains("archived"), "{latest}");
     assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_behind_the_copy_or_empty_does_not_lead() {
+    let scratch = Scratch::new();
+    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let flags = ["--repository", &bucket, "--copy-to", &copy, "--archive-interval-ms", "50"];
+    let mut node = Node::new(&scratch, 1, &flags);
+    let copied = async |node: &Node, key| {
+        node.archived(key).await;
+        let status = async || json(&["status", "--endpoints", &node.client], &[0, 3]);
+        until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
+    };
+    node.start();
+    copied(&node, "old").await;
+    // The first repository is on the same machine.
+    let (image, first) = (disk_image(&mut node), scratch.join("bucket"));
+    assert!(Command::new("cp").arg("-a").args([&first, &scratch.join("image")]).status().unwrap().success());
+    node.start();
+    copied(&node, "copied").await;
+    set_back(&mut node, &image);
+    std::fs::remove_dir_all(&first).unwrap();
+    refused(&Node::new(&scratch, 2, &flags), "an empty node", &[&format!("{copy} belongs to a cluster")]);
+    std::fs::rename(scratch.join("image"), &first).unwrap();
+    node.start();
+    node.attention(&["in the copy", "does not lead"]).await;
+    assert!(restored(&scratch, &copy, &[]).contains("copied"));
+
+    node.promote("--accept-loss");
+    copied(&node, "new").await;
+    let latest = restored(&scratch, &copy, &[]);
+    assert!(latest.contains("new") && latest.contains("old") && !latest.contains("copied"), "{latest}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

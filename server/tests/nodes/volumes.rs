@@ -58,8 +58,11 @@ async fn no_node_opens_an_unfinished_restore_but_a_standby_continues_it() {
     for manifest in fs::read_dir(scratch.join("bucket/manifest")).unwrap() {
         flip(&manifest.unwrap().path());
     }
+    // The log could replace the base backup.
+    fs::rename(scratch.join("bucket/wal"), scratch.join("wal")).unwrap();
     assert!(!restore(&scratch, &node.data, &[]).status.success());
     refused(&node, "an unfinished restore", &["unfinished restore"]);
+    fs::rename(scratch.join("wal"), scratch.join("bucket/wal")).unwrap();
     for manifest in fs::read_dir(scratch.join("bucket/manifest")).unwrap() {
         flip(&manifest.unwrap().path());
     }

@@ -68,9 +68,7 @@ pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit>
         let scope = if args.latest { Scope::Latest } else { Scope::All };
         let copier = Copier::start(&from, &to, args.timeline, scope, state.clone()).await?;
         copier.copy_log().await?;
-        if !args.latest {
-            copier.copy_bases().await?;
-        }
+        copier.copy_bases().await?;
         copier.check().await?;
         anyhow::Ok(copier.timeline())
     };

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
+use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
 use mainstay_backup::archive::time_offset;
+use mainstay_backup::plan::is_wrong_time;
 use mainstay_backup::restore::Phase;
-use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, execute, last_change, plan};
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan};
 use mainstay_client::Metadata;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
@@ -32,11 +34,8 @@ use crate::cli::progress::Progress;
 use crate::codes::Exit;
 use crate::config::parse_timeline;
 use crate::format::{size, text, time};
-use crate::overview::time::TIME_DIFFERS_MS;
 use crate::service::metadata::Portable;
 
-/// An upload that comes this long after its last write is unusual.
-const LATE_UPLOAD_MS: i64 = 60_000;
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
 
@@ -82,7 +81,7 @@ pub struct RestoreArgs {
     /// Restore to this restore point, as shown by `backup list`
     #[arg(long, value_name = "NAME", conflicts_with = "timeline")]
     to_restore_point: Option<String>,
-    /// Restore to the moment before the last change of this key in the archive
+    /// Restore to the moment before the last change of this key, or before the last range delete under this prefix
     #[arg(long, value_name = "KEY")]
     before: Option<String>,
     /// Print the keys with this prefix as JSON Lines for `mainstay import`, then remove the restored data
@@ -111,12 +110,11 @@ pub struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    fn target(&self) -> Target {
-        match (self.to_time, self.to_lsn) {
-            (Some(us), _) => Target::Time(CommitTs(us)),
-            (None, Some(lsn)) => Target::Lsn(Lsn(lsn)),
-            (None, None) => Target::Latest,
-        }
+    fn target(&self) -> Target<'_> {
+        let time = self.to_time.map(|us| Target::Time(CommitTs(us)));
+        let lsn = self.to_lsn.map(|lsn| Target::Lsn(Lsn(lsn)));
+        let named = self.to_restore_point.as_deref().map(Target::Point).or(self.before.as_deref().map(Target::Before));
+        time.or(lsn).or(named).unwrap_or(Target::Latest)
     }
 
     /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
@@ -163,52 +161,24 @@ impl RestoreArgs {
             }
         };
         let planned = tokio::select! {
-            planned = Box::pin(self.find_plan(repository)) => planned,
+            planned = Box::pin(plan(repository, self.target(), self.timeline)) => planned,
             never = show => never,
         };
         progress.inspect(Progress::clear);
-        planned
-    }
-
-    async fn find_plan(&self, repository: &Repository) -> anyhow::Result<RestorePlan> {
-        if let Some(name) = &self.to_restore_point {
-            return plan_restore_point(repository, name).await;
-        }
-        let Some(key) = &self.before else { return Ok(plan(repository, self.target(), self.timeline).await?) };
-        let Some(change) = last_change(repository, key.as_bytes(), self.timeline).await? else {
-            return Err(Hint {
-                what: format!("key {key} has not changed since the oldest base backup"),
-                next: "check the spelling of the key; `mainstay backup list` shows the base backups".to_owned(),
-                exit: Exit::NotFound,
+        planned.map_err(|e| match e {
+            UnknownTarget(what) => {
+                let listed = if self.before.is_some() { "base backups" } else { "restore points" };
+                let next = format!("check the spelling; `mainstay backup list` shows the {listed}");
+                Hint { what, next, exit: Exit::NotFound }.into()
             }
-            .into());
-        };
-        let mut plan = plan(repository, Target::Lsn(change.lsn.prev()), self.timeline).await?;
-        let what = if change.is_delete { "delete" } else { "change" };
-        plan.target = format!("before the {what} of {key} at LSN {} ({})", change.lsn, time::utc(change.ts.0));
-        Ok(plan)
+            e => e.into(),
+        })
     }
 }
 
 /// Whether planning failed because the target lies after the end of the archive.
 fn is_not_archived(planned: &anyhow::Result<RestorePlan>) -> bool {
-    use mainstay_backup::Error::{AfterArchive, NotArchived};
     planned.as_ref().is_err_and(|e| matches!(e.downcast_ref(), Some(AfterArchive { .. } | NotArchived { .. })))
-}
-
-async fn plan_restore_point(repository: &Repository, name: &str) -> anyhow::Result<RestorePlan> {
-    let id = repository.restore_points().await?.get(name).copied();
-    let Some(base) = repository.bases().await?.into_iter().find(|b| Some(b.id) == id) else {
-        return Err(Hint {
-            what: format!("there is no restore point {name}"),
-            next: "check the spelling; `mainstay backup list` shows the restore points".to_owned(),
-            exit: Exit::NotFound,
-        }
-        .into());
-    };
-    let mut plan = plan(repository, Target::Lsn(base.lsn), Some(base.timeline)).await?;
-    plan.target = format!("restore point {name}");
-    Ok(plan)
 }
 
 #[derive(Serialize)]
@@ -272,11 +242,11 @@ pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::R
     }
 }
 
-/// Prints the plan and its predicted time.
-async fn dry_run(format: Format, repository: &Repository, plan: &RestorePlan) -> anyhow::Result<()> {
-    let estimate = plan.estimate(repository).await?;
+/// Prints the plan and its predicted time. Returns the plan, which changes if an object is unusable.
+async fn dry_run(format: Format, repository: &Repository, plan: RestorePlan) -> anyhow::Result<RestorePlan> {
+    let (plan, estimate) = plan.rehearse(repository).await?;
     let outcome = RestoreReport {
-        plan,
+        plan: &plan,
         estimated_download_seconds: Some(estimate.seconds),
         restored: None,
         time_offset_us: None,
@@ -290,7 +260,7 @@ async fn dry_run(format: Format, repository: &Repository, plan: &RestorePlan) ->
              nothing was restored (dry run)"
         )
     })?;
-    Ok(())
+    Ok(plan)
 }
 
 async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -> anyhow::Result<Exit> {
@@ -306,16 +276,12 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         if args.to_time.is_some() {
             warn_about_time(&repository, &planned, args.timeline).await;
         }
-        let plan = planned?;
-        if args.dry_run {
-            dry_run(global.output, &repository, &plan).await?;
-        }
-        anyhow::Ok(plan)
+        if args.dry_run { dry_run(global.output, &repository, planned?).await } else { planned }
     };
     let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
-    let exit = if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
+    let exit = |plan: &RestorePlan| if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
     if args.dry_run {
-        return Ok(exit);
+        return Ok(exit(&plan));
     }
     if global.output == Format::Table {
         output::eprint(plan.to_string());
@@ -333,8 +299,15 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         ..RestoreOptions::default()
     };
     let existed = args.data.is_dir();
-    let restored = execute(&repository, &plan, &args.data, &options).await?;
+    let (followed, restored) = mainstay_backup::restore(&repository, &plan, &args.data, &options).await?;
+    if followed != plan && global.output == Format::Table {
+        output::eprint(format!("the plan has changed: {followed}"));
+    }
+    let (exit, plan) = (exit(&followed), followed);
     if let Some(prefix) = args.prefix {
+        if global.output == Format::Json {
+            plan.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
+        }
         let keys = print_and_remove(args.data, prefix, existed, stop.clone()).await?;
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
@@ -360,30 +333,25 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
     Ok(exit)
 }
 
-/// Warns if the last commit timestamp in the archive does not fit the moment at which the store received it.
+/// Warns if the time of the cluster was wrong at the target. If that was not found, a wrong time may be the reason.
 async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<RestorePlan>, timeline: Option<TimelineId>) {
-    let (cluster, timeline) = match planned {
-        Ok(plan) => (plan.cluster, plan.timeline),
-        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. })) => return,
-        // A wrong time may be the reason why the moment was not found.
-        Err(_) => match plan(repository, Target::Latest, timeline).await {
-            Ok(latest) => (latest.cluster, latest.timeline),
-            Err(_) => return,
-        },
+    let at_end = async {
+        let latest = plan(repository, Target::Latest, timeline).await.ok()?;
+        time_offset(repository, latest.cluster, latest.timeline).await.ok()?.filter(|us| is_wrong_time(*us))
     };
-    let Ok(Some(offset_us)) = time_offset(repository, cluster, timeline).await else { return };
+    let (place, offset_us) = match planned {
+        Ok(plan) => ("there", plan.time_offset_us),
+        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. })) => return,
+        Err(_) => ("at the end of the archive", at_end.await),
+    };
+    let Some(offset_us) = offset_us else { return };
     let difference = size::millis(offset_us.unsigned_abs() / 1000);
-    let what = match offset_us / 1000 {
-        ms if ms > TIME_DIFFERS_MS.cast_signed() => format!("{difference} ahead of the clock of the repository"),
-        ms if ms < -LATE_UPLOAD_MS => {
-            format!(
-                "{difference} behind the clock of the repository, unless the last writes were archived or copied that late"
-            )
-        }
-        _ => return,
+    let what = match offset_us > 0 {
+        true => "ahead of the clock of the repository",
+        false => "behind the clock of the repository, unless those writes were archived or copied that late",
     };
     output::eprint(format!(
-        "warning: this may be another moment than you mean: at the end of the archive, the time of the cluster was {what}"
+        "warning: this may be another moment than you mean: {place}, the time of the cluster was {difference} {what}"
     ));
 }
 
@@ -534,17 +502,23 @@ mod tests {
         args: RestoreArgs,
     }
 
-    fn parse(more: &[&str]) -> Result<Target, clap::Error> {
+    fn parse(more: &[&str]) -> Result<String, clap::Error> {
         let all = [&["x", "--repository", "file:///r", "--data", "d"], more].concat();
-        TestCli::try_parse_from(all).map(|j| j.args.target())
+        TestCli::try_parse_from(all).map(|j| format!("{:?}", j.args.target()))
     }
 
     #[test]
     fn exactly_one_target_is_required() {
-        assert_eq!(parse(&["--to-latest"]).unwrap(), Target::Latest);
-        assert_eq!(parse(&["--to-lsn", "7"]).unwrap(), Target::Lsn(Lsn(7)));
-        assert_eq!(parse(&["--to-time", "@7"]).unwrap(), Target::Time(CommitTs(7)));
-        assert!(matches!(parse(&["--to-time", "-15m"]).unwrap(), Target::Time(_)));
+        for (flags, target) in [
+            (&["--to-latest"][..], Target::Latest),
+            (&["--to-lsn", "7"], Target::Lsn(Lsn(7))),
+            (&["--to-time", "@7"], Target::Time(CommitTs(7))),
+            (&["--to-restore-point", "p"], Target::Point("p")),
+            (&["--before", "k"], Target::Before("k")),
+        ] {
+            assert_eq!(parse(flags).unwrap(), format!("{target:?}"));
+        }
+        assert!(parse(&["--to-time", "-15m"]).unwrap().starts_with("Time("));
         assert!(parse(&[]).is_err());
         assert!(parse(&["--to-latest", "--to-lsn", "7"]).is_err());
         assert!(parse(&["--to-time", "2026-11-23T10:00:00"]).unwrap_err().to_string().contains("append Z"));

@@ -1,0 +1,151 @@
+//! Rebuilds lost documents of timelines and epochs from the log objects, for a restore.
+//!
+//! Without the document of an epoch, readers ignore its log objects, so the archive would seem to end before them. But the first
+//! log object of an epoch says all that a restore needs of that document, and the first record of a timeline does the same.
+
+use futures::{StreamExt, TryStreamExt, stream, try_join};
+use mainstay_engine::record::{Kind, TimelineStart};
+use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
+
+use super::{Catalog, PARALLEL_READS, apart, wal_object};
+use crate::error::{Error, Result};
+use crate::log_transfer::{fetch_header, fetch_object};
+use crate::remembered::Remembered;
+use crate::repository::access::Access;
+use crate::repository::documents::{Cause, EpochDoc, FORMAT, TimelineDoc};
+use crate::repository::names::{Listing, ObjectName};
+use crate::repository::{Repository, read_document};
+use crate::timeline::read_timeline;
+
+impl Catalog {
+    /// As [`Catalog::load`], but does without the documents that are lost or damaged, and names them in `problems`.
+    ///
+    /// # Errors
+    /// `NoRepository`; `Damaged` for `repo.json` or the data keys, which nothing can replace; or an error of the store.
+    pub(crate) async fn salvage(repository: &Repository) -> Result<Self> {
+        let stored = repository.stored(false).await?;
+        match Self::salvage_owned(repository).await {
+            Err(Error::NoRepository(_))
+                if stored.list(Listing::Timelines).await.is_ok_and(|(all, _)| !all.is_empty()) =>
+            {
+                let what = "it is missing; bring it back from an older version in the bucket, or from a copy";
+                Err(Error::damaged(ObjectName::Repo, what))
+            }
+            salvaged => salvaged,
+        }
+    }
+
+    async fn salvage_owned(repository: &Repository) -> Result<Self> {
+        let access = repository.access().await?;
+        let documents = Remembered::default();
+        // The errors of `read` say more.
+        let logged = async { Ok(logged_epochs(&access).await) };
+        let ((mut catalog, unusable), logged) = try_join!(Self::read(repository, &documents), logged)?;
+        catalog.problems.extend(unusable.iter().map(|e| format!("{e}; it is ignored")));
+        for (timeline, epoch) in logged? {
+            if !catalog.archive(timeline).epochs.contains_key(&epoch) {
+                catalog.rebuild_epoch(&access, timeline, epoch).await?;
+            }
+        }
+        for timeline in catalog.known_timelines() {
+            if !catalog.timelines.contains_key(&timeline) {
+                catalog.rebuild_timeline(&access, timeline).await?;
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// Notes that a document stands for one that the store had received by `written_us`, and that is now damaged or missing.
+    fn replace(&mut self, name: ObjectName, written_us: u64, is_there: bool) {
+        if self.written.insert(name, written_us).is_none() && !is_there {
+            self.problems.push(format!("{name} is missing; the log objects take its place"));
+        }
+    }
+
+    async fn rebuild_epoch(&mut self, access: &Access, timeline: TimelineId, epoch: Epoch) -> Result<()> {
+        let (listed, _) = access.list(Listing::Wal(timeline, epoch)).await?;
+        let Some((first, _)) = listed.iter().filter_map(wal_object).min_by_key(|(name, _)| name.first) else {
+            return Ok(());
+        };
+        let (name, cluster) = (ObjectName::Epoch(timeline, epoch), self.repo.cluster);
+        // The epoch may have begun after its documents were listed.
+        let found = apart(read_document::<EpochDoc>(access, &name).await)?.ok();
+        let found = found.filter(|doc| (doc.cluster, doc.timeline, doc.epoch) == (cluster, timeline, epoch));
+        self.replace(name, listed.iter().map(|l| l.written_us).min().unwrap_or_default(), found.is_some());
+        let header = apart(fetch_header(access, cluster, &first).await)?.ok();
+        let (lsn, chain) = header.map_or((first.first.prev(), Default::default()), |h| (h.prev_lsn, h.prev_chain));
+        let doc = found.unwrap_or(EpochDoc {
+            // The names of the objects may be those of the first release.
+            format: 1,
+            cluster,
+            timeline,
+            epoch,
+            start_lsn: first.first,
+            prev: Position { lsn, chain, ..Position::default() }.into(),
+            node: 0,
+            incarnation: 0,
+            created_us: header.map_or(0, |header| header.min_ts.0),
+        });
+        self.archives.entry(timeline).or_default().epochs.insert(epoch, doc);
+        Ok(())
+    }
+
+    async fn rebuild_timeline(&mut self, access: &Access, timeline: TimelineId) -> Result<()> {
+        let epoch = self.archive(timeline).epochs.values().next().cloned();
+        let base = self.bases_on(timeline).map(|base| (base.at.lsn, base.created_us)).min();
+        let Some((start_lsn, created_us)) =
+            epoch.as_ref().map(|e| (e.start_lsn, e.created_us)).into_iter().chain(base).min()
+        else {
+            return Ok(());
+        };
+        let found = apart(read_timeline(access, self.repo.cluster, timeline).await)?.ok();
+        let began_us = self.written_on(timeline).min().unwrap_or_default();
+        // The first base backup may be there before the archiver has written anything.
+        self.replace(ObjectName::Timeline(timeline), began_us, found.is_some() || epoch.is_none());
+        let mut doc = TimelineDoc {
+            format: FORMAT,
+            cluster: self.repo.cluster,
+            timeline,
+            parent: TimelineId(0),
+            fork_lsn: Lsn::ZERO,
+            fork_chain: None,
+            start_lsn,
+            created_us,
+            cause: Cause::Attached,
+        };
+        if found.is_none() {
+            self.find_fork(access, &mut doc).await?;
+        }
+        self.timelines.insert(timeline, found.unwrap_or(doc));
+        Ok(())
+    }
+
+    /// Completes the document of a timeline, if its first record can be read.
+    async fn find_fork(&mut self, access: &Access, doc: &mut TimelineDoc) -> Result<()> {
+        self.list_log(access, doc.timeline, doc.start_lsn, doc.start_lsn).await?;
+        let firsts: Vec<_> = self.archive(doc.timeline).named().filter(|p| p.name.first == doc.start_lsn).collect();
+        for piece in firsts {
+            let Ok(object) = apart(fetch_object(access, &piece.name).await)? else { continue };
+            return object.each::<Error>(|record| {
+                if record.header.kind == Kind::TimelineStart {
+                    let start = TimelineStart::decode(record.body).map_err(|e| Error::damaged(piece.name, e))?;
+                    (doc.parent, doc.fork_lsn) = (start.parent, start.fork);
+                    doc.fork_chain = Some(object.header.prev_chain);
+                }
+                Ok(())
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the epochs that have log objects.
+async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
+    let listings: Vec<_> =
+        access.list_logs().await?.0.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
+    stream::iter(listings).buffered(PARALLEL_READS).try_concat().await
+}
+
+async fn epochs_of(access: &Access, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
+    Ok(access.list_epochs_with_log(timeline).await?.into_iter().map(|epoch| (timeline, epoch)).collect())
+}
