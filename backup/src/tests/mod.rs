@@ -15,6 +15,7 @@ mod instant;
 mod locked;
 mod measuring;
 mod merging;
+mod model;
 mod old_names;
 mod parts;
 mod patience;
