@@ -55,8 +55,10 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Notes that a document stands for one that the store had received by `written_us`, and that is now damaged or missing.
-    fn replace(&mut self, name: ObjectName, written_us: u64, is_there: bool) {
+    /// Notes that a document is about to be replaced. It counts as old as the oldest object of its timeline, because a damaged one
+    /// has the time of its damage. `logged_us` is the time of the oldest log object that the caller has seen.
+    fn replace(&mut self, name: ObjectName, timeline: TimelineId, logged_us: Option<u64>, is_there: bool) {
+        let written_us = self.written_on(timeline).chain(logged_us).min().unwrap_or_default();
         if self.written.insert(name, written_us).is_none() && !is_there {
             self.problems.push(format!("{name} is missing; the log objects take its place"));
         }
@@ -71,7 +73,7 @@ impl Catalog {
         // The epoch may have begun after its documents were listed.
         let found = apart(read_document::<EpochDoc>(access, &name).await)?.ok();
         let found = found.filter(|doc| (doc.cluster, doc.timeline, doc.epoch) == (cluster, timeline, epoch));
-        self.replace(name, listed.iter().map(|l| l.written_us).min().unwrap_or_default(), found.is_some());
+        self.replace(name, timeline, listed.iter().map(|l| l.written_us).min(), found.is_some());
         let header = apart(fetch_header(access, cluster, &first).await)?.ok();
         let (lsn, chain) = header.map_or((first.first.prev(), Default::default()), |h| (h.prev_lsn, h.prev_chain));
         let doc = found.unwrap_or(EpochDoc {
@@ -99,9 +101,8 @@ impl Catalog {
             return Ok(());
         };
         let found = apart(read_timeline(access, self.repo.cluster, timeline).await)?.ok();
-        let began_us = self.written_on(timeline).min().unwrap_or_default();
         // The first base backup may be there before the archiver has written anything.
-        self.replace(ObjectName::Timeline(timeline), began_us, found.is_some() || epoch.is_none());
+        self.replace(ObjectName::Timeline(timeline), timeline, None, found.is_some() || epoch.is_none());
         let mut doc = TimelineDoc {
             format: FORMAT,
             cluster: self.repo.cluster,

@@ -52,6 +52,7 @@ impl Planner {
         let mut offsets: Vec<_> = own.into_iter().chain(of_base.map(|us| offset(base.at.ts, us))).collect();
         if offsets.iter().all(|us| *us < LATE_US)
             && let Some(doc) = self.catalog.archive(timeline).epochs.get(&epoch)
+            && doc.start_lsn <= plan.landing_lsn
             && let Some(written_us) = written(ObjectName::Epoch(timeline, epoch))
             && let Some((name, _)) = self.first_upload(timeline, doc.start_lsn).await?
             && !self.catalog.archive(timeline).unusable.contains(&name)
