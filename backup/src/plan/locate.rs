@@ -1,5 +1,7 @@
 //! Finds the record of one history that an LSN, a time or "the latest" stands for.
 
+use std::collections::BTreeSet;
+
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::{History, Landing, Planner};
@@ -59,11 +61,13 @@ impl Planner {
         let (lsn, ts) = self.last_usable(history).await?;
         let epochs = self.catalog.archive(timeline).epochs.values().map(|epoch| epoch.start_lsn);
         let forks = self.catalog.timelines.values().filter(|doc| doc.parent == timeline).map(|doc| doc.fork_lsn);
-        let first = history.ranges.last().map(|own| own.from);
-        let written = epochs.chain(forks).chain(first).chain(gaps.iter().filter_map(|gap| match gap.name {
+        let gaps = gaps.iter().filter_map(|gap| match gap.name {
             ObjectName::Gap(own, _, last) if own == timeline => Some(last),
             _ => None,
-        }));
+        });
+        // A gap that ends at a fork is no news: an operator has left it with a forced promotion.
+        let (forks, gaps): (BTreeSet<_>, BTreeSet<_>) = (forks.collect(), gaps.collect());
+        let written = epochs.chain(&forks ^ &gaps).chain(history.ranges.last().map(|own| own.from));
         let lacking = written.max().filter(|written| *written > lsn);
         let warning = |written| {
             format!("the archive ends at LSN {lsn}, but the cluster had written at least up to LSN {written}")
