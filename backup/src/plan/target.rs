@@ -7,7 +7,7 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::{History, Landing, Planner};
 use super::{RestorePlan, Target};
-use crate::activity::{choices, choose_timeline};
+use crate::activity::{choices, choose_timeline, rank};
 use crate::error::{Error, Result};
 use crate::history::TimelineRange;
 use crate::log_transfer::fetch_header;
@@ -130,7 +130,8 @@ impl Planner {
             Moment::Lsn(lsn) => (lsn.0, false),
         };
         let mut spans = Vec::new();
-        for timeline in self.catalog.known_timelines() {
+        // Clocks that are late can give two timelines the same last timestamp. The newer one then counts.
+        for (_, timeline) in rank(self.catalog.beginnings()) {
             spans.extend(self.span(timeline, is_time).await?.filter(|span| span.first <= at));
         }
         let written: Vec<_> = spans.iter().filter(|span| at <= span.last).map(|span| span.timeline).collect();
