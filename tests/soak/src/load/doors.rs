@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mainstay_client::{Cache, Client, ErrorClass, Tls, Write};
+use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -65,20 +66,22 @@ impl Doors {
         self.cache.get_or_try_init(|| self.native.cache(super::PREFIX)).await.ok()
     }
 
-    /// Prepares a request to any member.
-    fn request(&self, method: reqwest::Method, port: u16, path: &str) -> reqwest::RequestBuilder {
-        let node = fastrand::usize(..self.ips.len());
+    fn any_member(&self) -> usize {
+        fastrand::usize(..self.ips.len())
+    }
+
+    fn request(&self, node: usize, method: Method, port: u16, path: &str) -> reqwest::RequestBuilder {
         let (scheme, host) = if self.uses_tls { ("https", Tls::NODE_NAME) } else { ("http", &self.ips[node][..]) };
-        let request = self.web[node].request(method, format!("{scheme}://{host}:{port}{path}"));
-        match &self.user {
-            Some(User { name, password: Some(password), .. }) => request.basic_auth(name, Some(password)),
-            Some(user) => request.bearer_auth(&user.token),
-            None => request,
-        }
+        self.web[node].request(method, format!("{scheme}://{host}:{port}{path}"))
     }
 
     pub(super) async fn http_put(&self, key: &str, value: &str) -> Outcome {
-        let request = self.request(reqwest::Method::PUT, HTTP_PORT, &format!("/v1/kv/{key}"));
+        let request = self.request(self.any_member(), Method::PUT, HTTP_PORT, &format!("/v1/kv/{key}"));
+        let request = match &self.user {
+            Some(User { name, password: Some(password), .. }) => request.basic_auth(name, Some(password)),
+            Some(user) => request.bearer_auth(&user.token),
+            None => request,
+        };
         let Ok(response) = request.body(value.to_owned()).send().await else { return Outcome::Unknown };
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         match response.status().as_u16() {
@@ -94,11 +97,24 @@ impl Doors {
         let puts: Vec<_> =
             keys.iter().map(|key| json!({"request_put": {"key": encode(key), "value": encode(value)}})).collect();
         let absent = json!({"key": encode(&keys[0]), "target": "CREATE", "result": "EQUAL", "create_revision": "0"});
-        let body = json!({"compare": [absent], "success": puts}).to_string();
-        let answer = async {
-            self.request(reqwest::Method::POST, ETCD_PORT, "/v3/kv/txn").body(body).send().await?.text().await
+        let token = match &self.user {
+            Some(User { name, password: Some(password), .. }) => {
+                let login = json!({"name": name, "password": password});
+                let answer = self.etcd_call("/v3/auth/authenticate", None, &login).await;
+                let Some(token) = answer["token"].as_str() else { return Outcome::Refused };
+                Some(token.to_owned())
+            }
+            user => user.as_ref().map(|user| user.token.clone()),
         };
-        let answer: Value = answer.await.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        let answer = self.etcd_call("/v3/kv/txn", token, &json!({"compare": [absent], "success": puts})).await;
         if answer["succeeded"] == true { Outcome::acked("committed", 0) } else { Outcome::Unknown }
+    }
+
+    /// Returns null if there is no answer.
+    async fn etcd_call(&self, path: &str, token: Option<String>, body: &Value) -> Value {
+        let request = self.request(self.any_member(), Method::POST, ETCD_PORT, path).body(body.to_string());
+        let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);
+        let answer = async { request.send().await?.text().await };
+        answer.await.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 }
