@@ -5,6 +5,8 @@
 //!
 //! A setting that deletes is never inherited. The retention policies are stored only so that nodes and restores can name them.
 
+mod successor;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,9 @@ pub struct Stored {
     /// The keys of the retention policies in `values` that the primary lacks, and so does not apply.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     unapplied: BTreeSet<String>,
+    /// The arguments of `cluster mode` that give the mode of the cluster. It is stored only so that a restore can name it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    mode: String,
 }
 
 impl Stored {
@@ -59,25 +64,6 @@ impl Stored {
     #[must_use]
     pub fn restored(data: &Builder) -> Option<Self> {
         Self::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??)
-    }
-
-    /// The flags that give these settings to a node with the repository `url`, except for the repositories and their keys.
-    ///
-    /// A retention policy stays with the repository that it has pruned. So a repository that the cluster did not use gets none.
-    #[must_use]
-    pub fn flags(&self, url: &str) -> String {
-        let roles = (self.is_at(REPOSITORY, url), self.is_at(COPY, url));
-        let flag = |(path, text): (&String, &String)| {
-            let path = match (path.as_str(), roles) {
-                _ if self.unapplied.contains(path) => return None,
-                (KEEP | COPY_KEEP, (true, false)) => path,
-                (COPY_KEEP, (false, true)) => KEEP,
-                (KEEP | COPY_KEEP | REPOSITORY | COPY, _) => return None,
-                _ => path,
-            };
-            Some(format!(" --set '{path}={text}'"))
-        };
-        self.values.iter().filter_map(flag).collect()
     }
 
     /// Whether the setting `path` names the same repository as `url`.
@@ -367,7 +353,8 @@ impl Archive {
         let copy_key_id = self.inner.own.copy_key.as_ref().map(Key::id).or(known);
         let copy_key_id = copy_key_id.filter(|_| values.contains_key(COPY)).unwrap_or_default();
         let unapplied = values.keys().filter(|path| self.inner.own.lacks_policy(path)).cloned().collect();
-        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, copy_key_id, values, unapplied };
+        let mode = cluster.configuration.as_ref().map(|c| successor::mode_arguments(&c.rule)).unwrap_or_default();
+        let new = Stored { timeline: store.identity().timeline.0, disks, key_id, copy_key_id, values, unapplied, mode };
         if Some(&new) == kept || write(driver, store, epoch, &new).await.is_err() {
             return;
         }
@@ -406,33 +393,9 @@ impl Archive {
 mod tests {
     use super::*;
 
-    const FIRST: &str = "s3://b/p?endpoint=http://first&region=eu";
-    const SECOND: &str = "s3://b/p?endpoint=http://second";
-
-    fn stored(values: &[(&str, &str)]) -> Stored {
+    pub(super) fn stored(values: &[(&str, &str)]) -> Stored {
         let values = values.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
         Stored { values, ..Stored::default() }
-    }
-
-    #[test]
-    fn a_retention_policy_stays_with_its_repository() {
-        let rto = " --set 'recovery.rto=15m'";
-        let mut both =
-            stored(&[(REPOSITORY, FIRST), (COPY, SECOND), (KEEP, "1d"), (COPY_KEEP, "9d"), ("recovery.rto", "15m")]);
-        for (url, policies) in [
-            (FIRST, " --set 'backup.keep=1d' --set 'copy.keep=9d'"),
-            ("s3://b/p/?endpoint=http://first/", " --set 'backup.keep=1d' --set 'copy.keep=9d'"),
-            (SECOND, " --set 'backup.keep=9d'"),
-            ("s3://b/p", ""),
-            ("file:///offline", ""),
-        ] {
-            assert_eq!(both.flags(url), format!("{policies}{rto}"), "{url}");
-        }
-        both.unapplied.insert(COPY_KEEP.to_owned());
-        assert_eq!(both.flags(SECOND), rto);
-        assert_eq!(stored(&[(REPOSITORY, FIRST), (COPY, SECOND), (KEEP, "1d")]).flags(SECOND), "");
-        // The environment can give two equal URLs different endpoints.
-        assert_eq!(stored(&[(REPOSITORY, FIRST), (COPY, FIRST), (KEEP, "1d"), (COPY_KEEP, "9d")]).flags(FIRST), "");
     }
 
     #[test]

@@ -75,6 +75,7 @@ mod single_node;
 mod spares;
 mod stale_reads;
 mod standby;
+mod succession;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;

@@ -38,6 +38,12 @@ use crate::service::metadata::Portable;
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
+/// What the operator must know before starting a node that replaces its cluster.
+const SUCCESSOR_ADVICE: [&str; 3] = [
+    "this node replaces the old cluster; if that stopped less than a minute ago, add --take-over, so that it archives at once",
+    "for a trial, or if the old cluster is still running, do not start this node; restore with --new-cluster instead",
+    "if it has links, newer values return from there; `mainstay undo` repairs all linked clusters",
+];
 
 /// Restore a data directory from a repository, as of a point in time
 #[derive(Debug, Args)]
@@ -197,6 +203,10 @@ struct RestoreReport<'a> {
 struct Summary {
     data: String,
     start_command: String,
+    /// Where that command differs from what the old cluster had.
+    start_note: Option<String>,
+    /// The mode of the old cluster, as arguments for `cluster mode`.
+    mode: Option<String>,
     lsn: u64,
     commit_ts_us: u64,
     commit_time: String,
@@ -312,19 +322,11 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
-    let restored = summarize(&args, &repository, locate, &restored, settings.lock().as_ref());
+    let settings = settings.lock().take();
+    let restored = summarize(&args, &repository, locate, &restored, settings.as_ref());
     let time_offset_us =
         if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
-    let mut text = text(&restored);
-    if args.new_cluster {
-        text.push_str("\nit takes no backups until it gets a --repository of its own");
-    } else {
-        text.push_str(
-            "\nif the old cluster is still running, do not start this node; restore with --new-cluster instead",
-        );
-        text.push_str("\nif it stopped less than a minute ago, add --take-over, so that the node archives at once");
-        text.push_str("\nif it has links, newer values return from there; `mainstay undo` repairs all linked clusters");
-    }
+    let text = text(&restored, args.new_cluster);
     output::print(
         global.output,
         &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored), time_offset_us },
@@ -356,13 +358,16 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
 }
 
 /// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
+///
+/// The command lacks `--take-over`. That flag matters only if the old cluster wrote within the last minute, and so may be running.
 fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&StoredSettings>) -> String {
-    let mut command = format!("mainstay server --data {}", args.data.display());
+    let word = |path: &Path| text::shell_word(&path.to_string_lossy());
+    let mut command = format!("mainstay server --data {}", word(&args.data));
     if !args.new_cluster {
         command += &format!(" --repository {}", text::shell_word(repository.address()));
     }
     if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
-        command += &format!(" --key-file {}", file.display());
+        command += &format!(" --key-file {}", word(file));
     }
     command + &settings.filter(|_| !args.new_cluster).map(|s| s.flags(repository.address())).unwrap_or_default()
 }
@@ -443,6 +448,8 @@ fn summarize(
     let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
     Summary {
         start_command: start_command(args, repository, settings),
+        start_note: settings.filter(|_| !args.new_cluster).and_then(|s| s.omissions(repository.address())),
+        mode: settings.and_then(StoredSettings::mode).map(str::to_owned),
         rpo_objective_s: objective("recovery.rpo"),
         rto_objective_s: objective("recovery.rto"),
         data: args.data.display().to_string(),
@@ -466,28 +473,39 @@ fn summarize(
     }
 }
 
-fn text(l: &Summary) -> String {
+fn text(l: &Summary, is_trial: bool) -> String {
     let Phases { locate, fetch, replay, open } = l.phases;
-    let remote = if l.remote_bytes == 0 {
-        String::new()
+    let mut lines = vec![
+        format!(
+            "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
+             (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})",
+            l.data,
+            l.lsn,
+            l.commit_time,
+            l.records,
+            size::bytes(l.bytes),
+            l.seconds,
+        ),
+        format!("new timeline {} begins at LSN {}; run it with `{}`", l.timeline, l.first_lsn, l.start_command),
+    ];
+    if is_trial {
+        lines
+            .push("it is a trial: it takes no backups and runs no hook until it gets a --repository of its own".into());
     } else {
-        format!("\n{} are still in the repository; the node fetches them while it runs", size::bytes(l.remote_bytes))
-    };
-    format!(
-        "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
-         (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})\n\
-         new timeline {} begins at LSN {}; run it with `{}`{remote}\n\
-         if the cluster has users, they are suspended until you run `mainstay user confirm`",
-        l.data,
-        l.lsn,
-        l.commit_time,
-        l.records,
-        size::bytes(l.bytes),
-        l.seconds,
-        l.timeline,
-        l.first_lsn,
-        l.start_command
-    )
+        lines.extend(l.start_note.clone());
+        lines.push(match l.mode.as_deref() {
+            Some("quorum") => "the old cluster had mode quorum, as this one has".to_owned(),
+            Some(mode) => format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"),
+            None => "the mode is quorum; the backup does not say which one the old cluster had".to_owned(),
+        });
+        lines.extend(SUCCESSOR_ADVICE.map(str::to_owned));
+    }
+    if l.remote_bytes > 0 {
+        let bytes = size::bytes(l.remote_bytes);
+        lines.push(format!("{bytes} are still in the repository; the node fetches them while it runs"));
+    }
+    lines.push("if the cluster has users, they are suspended until you run `mainstay user confirm`".to_owned());
+    lines.join("\n")
 }
 
 #[cfg(test)]

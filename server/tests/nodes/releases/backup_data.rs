@@ -96,8 +96,8 @@ async fn a_restore_names_the_settings_that_bd2be677_has_stored() {
     }
     node.start();
     let all = SETTINGS.map(|setting| format!("--set '{setting}'")).join(" ");
-    let all = format!("--repository 'file:///var/backups/mainstay' {all}");
-    until("an event with all settings", async || node.log(), |log| log.contains(&all)).await;
+    let has_all = |log: &String| log.contains("--repository 'file:///var/backups/mainstay'") && log.contains(&all);
+    until("an event with all settings", async || node.log(), has_all).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
