@@ -81,12 +81,6 @@ impl std::fmt::Debug for Auditor {
     }
 }
 
-/// Returns the objects that a message names.
-#[must_use]
-pub fn objects_in(message: &str) -> Vec<ObjectName> {
-    message.split([' ', ':', ';', ',']).filter_map(ObjectName::parse).collect()
-}
-
 impl Auditor {
     /// Creates an auditor. It can write documents again only if an earlier run has seen them.
     #[must_use]

@@ -232,7 +232,9 @@ pub enum Error {
     /// Only an unusable object has records that the restore needs.
     #[error("{why}; no other object has {missing}")]
     Lost {
-        /// What is wrong with which object.
+        /// The object.
+        object: ObjectName,
+        /// What is wrong with it.
         why: String,
         /// The records.
         missing: Missing,
@@ -403,6 +405,12 @@ impl Error {
             }
             _ => None,
         }
+    }
+
+    /// The same, also if a restore has failed because no other object has its data.
+    #[must_use]
+    pub fn object(&self) -> Option<ObjectName> {
+        if let Error::Lost { object, .. } = self { Some(*object) } else { self.unusable_object() }
     }
 
     /// Whether the store rejected the credentials.

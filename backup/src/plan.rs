@@ -20,6 +20,7 @@ mod locate;
 mod planner;
 mod target;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
@@ -36,9 +37,6 @@ use planner::{Landing, Planner};
 pub use clock::is_wrong_time;
 pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
 pub use estimate::Estimate;
-
-/// The end of a warning about an object that a restore has found to be unusable.
-pub const AVOIDED: &str = "; the restore does without it";
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +124,9 @@ pub struct RestorePlan {
     pub newer_timeline: Option<TimelineId>,
     /// Why this may not be what the user wants, and what was ignored in the repository. Written for users.
     pub problems: Vec<String>,
+    /// The objects that the restore does without, and what is wrong with each.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable: BTreeMap<String, String>,
     /// By how much the time of the cluster was ahead of the store's clock at a target time, if it [was wrong](is_wrong_time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_offset_us: Option<i64>,
@@ -230,7 +231,11 @@ impl RestorePlan {
         loop {
             match planner.route(&landing).await {
                 Err(e) if planner.avoid(&e) => {}
-                planned => return planned.map(|plan| Self { time_offset_us: self.time_offset_us, ..plan }),
+                Err(e) => return Err(e),
+                Ok(mut plan) => {
+                    plan.unusable.extend(self.unusable.clone());
+                    return Ok(Self { time_offset_us: self.time_offset_us, ..plan });
+                }
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 
-use super::{AVOIDED, Answer, RestorePlan};
+use super::{Answer, RestorePlan};
 use crate::catalog::{Catalog, Piece};
 use crate::error::{Error, Result};
 use crate::history::{TimelineRange, bases, history};
@@ -82,10 +82,9 @@ impl Planner {
         self.unusable.insert(object, error.to_string()).is_none()
     }
 
-    /// Says why a base backup is unusable, if that is known.
-    pub(super) fn fault_of(&self, base: &BaseDoc) -> Option<String> {
-        let why = base.objects().find_map(|object| self.unusable.get(&object))?;
-        Some(format!("base backup {} is unusable, because {why}", base.id))
+    /// Returns the object that makes a base backup unusable, and why, if one is known.
+    pub(super) fn fault_of(&self, base: &BaseDoc) -> Option<(&ObjectName, &String)> {
+        base.objects().find_map(|object| self.unusable.get_key_value(&object))
     }
 
     pub(super) fn history(&self, timeline: TimelineId) -> Result<History> {
@@ -125,8 +124,9 @@ impl Planner {
             let mut named = self.catalog.archive(gap.timeline).named();
             let Piece { name, bytes, .. } = named.find(|piece| piece.from <= gap.last && gap.first <= piece.to)?;
             let wrong_size = || format!("{name} is damaged: no log object has {bytes} bytes");
-            let why = self.unusable.get(&ObjectName::Wal(name)).cloned().unwrap_or_else(wrong_size);
-            Some(Error::Lost { why, missing: gap })
+            let object = ObjectName::Wal(name);
+            let why = self.unusable.get(&object).cloned().unwrap_or_else(wrong_size);
+            Some(Error::Lost { object, why, missing: gap })
         });
         lost.unwrap_or(Error::Gap { missing })
     }
@@ -170,7 +170,7 @@ impl Planner {
         self.check_forks(&history.ranges, &base, &pieces).await?;
         let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
         let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
-        let avoided = self.unusable.values().map(|why| format!("{why}{AVOIDED}"));
+        let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
         let mut problems = landing.warnings.clone();
         for problem in self.catalog.problems.iter().cloned().chain(unknown).chain(avoided) {
             if !problems.contains(&problem) {
@@ -193,6 +193,7 @@ impl Planner {
             used_lsn: self.catalog.highest_lsn(),
             newer_timeline: self.catalog.newest_timelines().pop().filter(|newest| *newest != timeline),
             problems,
+            unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
             time_offset_us: None,
         })
     }
@@ -214,7 +215,8 @@ impl Planner {
     /// Returns the error for an unusable base backup that nothing can replace.
     pub(super) fn lost_with(&self, base: &BaseDoc) -> Option<Error> {
         let missing = Missing { timeline: base.timeline, first: base.at.lsn, last: base.at.lsn };
-        Some(Error::Lost { why: self.fault_of(base)?, missing })
+        let (&object, why) = self.fault_of(base)?;
+        Some(Error::Lost { object, why: format!("base backup {} is unusable, because {why}", base.id), missing })
     }
 
     /// Checks that each timeline continues the records that the archive has at its fork. After a forced failover, the

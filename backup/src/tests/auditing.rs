@@ -6,7 +6,7 @@ use mainstay_bucket::{Behavior, Bucket};
 use mainstay_engine::Lsn;
 
 use super::{archive_into, base, in_bucket, primary, restore_latest};
-use crate::audit::{Audit, Auditor, objects_in};
+use crate::audit::{Audit, Auditor};
 use crate::error::Error;
 use crate::repository::{Key, Repository};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, damage, names, range_of, remove, repository};
@@ -125,7 +125,7 @@ async fn what_a_restore_finds_damaged_is_replaced() {
     back_up().await.unwrap();
     let mut auditor = Auditor::new(node.clone(), writer, None);
     damage(&store, &names(&store, "sst").await[0], 9).await;
-    let suspects = objects_in(&restore_latest(&node).await.unwrap_err().to_string());
+    let suspects = [restore_latest(&node).await.unwrap_err().object().unwrap()];
     assert!(auditor.run(END, &suspects).await.unwrap().damage.unwrap().what.contains("is damaged"));
     back_up().await.unwrap();
     assert_eq!(auditor.run(END, &suspects).await.unwrap(), Audit::default());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::archive::ArchiverState;
-use mainstay_backup::audit::{Audit, Auditor, Damage, objects_in};
+use mainstay_backup::audit::{Audit, Auditor, Damage};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Error, RecordSource, Repository, WriterId};
 use mainstay_engine::{CommitTs, Env, Lsn};
@@ -94,7 +94,7 @@ impl Audits {
             return;
         }
         let mut auditor = self.auditor.lock().await;
-        let suspects = self.tested.lock().as_ref().map(|test| objects_in(&test.error)).unwrap_or_default();
+        let suspects = self.tested.lock().as_ref().map(Tested::suspects).unwrap_or_default();
         match auditor.run(archived, &suspects).await {
             Ok(audit) => self.report(audit),
             // The archiver says that, and another node is the primary.

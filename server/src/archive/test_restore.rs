@@ -4,20 +4,21 @@
 //! this node. A repository that is too large for a whole restore is verified by sample instead. With a copy, the two
 //! repositories take turns.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay_backup::plan::AVOIDED;
 use mainstay_backup::repository::copy_variables;
+use mainstay_backup::repository::names::ObjectName;
 use mainstay_backup::{Target, plan};
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Error, Lsn, TimelineId};
 use mainstay_replication::driver::SCRATCH_DIR;
 use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,7 @@ use super::Archive;
 use super::audit::Audits;
 use super::backups::CHECK_INTERVAL;
 use super::copy::Copying;
+use crate::config::Place;
 use crate::events::{Kind, emit};
 use crate::service::system_keys::SystemKey;
 
@@ -41,6 +43,8 @@ const BYTES_MAX: u64 = 4 << 30;
 const SPACE_FACTOR: u64 = 4;
 /// Maximum download rate in bytes per second, as an argument.
 const MAX_RATE: &str = "32MiB";
+/// Maximum number of unusable objects that a result names.
+const SUSPECTS_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The result of a test.
@@ -54,6 +58,56 @@ pub struct Tested {
     pub percent: u64,
     /// Why the backup cannot be restored, or empty.
     pub error: String,
+    /// The objects that were found to be unusable.
+    #[serde(default)]
+    objects: Vec<String>,
+    /// What was tested: the URL of the repository with its options, and the timeline. Older releases leave them out.
+    #[serde(default)]
+    repository: String,
+    #[serde(default)]
+    timeline: String,
+}
+
+impl Tested {
+    /// The objects that an audit should read completely.
+    pub(super) fn suspects(&self) -> Vec<ObjectName> {
+        self.objects.iter().filter_map(|name| ObjectName::parse(name)).collect()
+    }
+
+    /// Whether this result says anything about a timeline in a repository \[I13\].
+    fn is_about(&self, repository: &str, timeline: TimelineId) -> bool {
+        Place::of(&self.repository) == Place::of(repository) && self.timeline == timeline.to_string()
+    }
+}
+
+/// The objects that a command has found to be unusable, and what is wrong with the first one.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+struct Faults {
+    why: String,
+    objects: Vec<String>,
+}
+
+/// The parts of the JSON of `restore`, `backup verify` and errors that name faults.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Printed {
+    plan: PrintedPlan,
+    findings: Vec<PrintedFinding>,
+    error: Option<String>,
+    object: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PrintedPlan {
+    unusable: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct PrintedFinding {
+    object: String,
+    problem: String,
 }
 
 /// The tests of one repository.
@@ -87,7 +141,9 @@ impl Archive {
         let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
         for test in &tests {
             let (store, key) = (Arc::clone(&store), test.key());
-            *test.audits.tested.lock() = tokio::task::spawn_blocking(move || recall(&store, key)).await.ok().flatten();
+            let last = tokio::task::spawn_blocking(move || recall(&store, key)).await.ok().flatten();
+            let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
+            *test.audits.tested.lock() = last.filter(|last| last.is_about(repository, timeline));
         }
         let interval = self.inner.test_interval / tests.len() as u32;
         while !interval.is_zero() {
@@ -144,12 +200,14 @@ impl TestRestore {
             Ok(result) => result,
             Err(_) => Err(anyhow::anyhow!("it takes longer than an hour")),
         };
-        let (percent, error) = match result {
-            Ok(percent) => (percent, String::new()),
-            Err(e) => (100, format!("{e:#}")),
+        let (percent, error, objects) = match result {
+            Ok(percent) => (percent, String::new(), Vec::new()),
+            Err(e) => (100, format!("{e:#}"), unusable_objects(e)),
         };
         let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
-        let tested = Tested { at_us: clock.wall().0, ms, percent, error };
+        let (repository, timeline) =
+            (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
+        let tested = Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline };
         let (store, epoch, key, new) = (Arc::clone(&self.store), self.epoch, self.key(), tested.clone());
         if let Ok(Err(e)) = tokio::task::spawn_blocking(move || remember(&store, epoch, key, &new)).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
@@ -160,7 +218,7 @@ impl TestRestore {
             tracing::info!(ms, percent, "the test restore{from} succeeded");
         } else {
             emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
-            // This reads the objects that the error names.
+            // This reads the objects that the test has found to be unusable.
             self.audits.run(self.end()).await;
         }
     }
@@ -205,7 +263,8 @@ impl TestRestore {
         }
         let mut child = command
             .args(arguments)
-            .args(["--end-with-stdin", "--max-rate", MAX_RATE, "--repository", self.audits.repository.address()])
+            .args(["--end-with-stdin", "--max-rate", MAX_RATE, "--output", "json"])
+            .args(["--repository", self.audits.repository.address()])
             .args(key_file.iter().flat_map(|file| [OsStr::new("--key-file"), file.as_os_str()]))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -220,18 +279,27 @@ impl TestRestore {
             tracing::debug!(error = %e, "cannot lower the priority of the test restore");
         }
         let _stays_open = child.stdin.take();
-        let output = child.wait_with_output().await?;
-        let text = [output.stderr, output.stdout].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
-        // Exit code 3: done, but something in the repository was ignored. That matters if the restore had planned to use it.
-        if output.status.success() || output.status.code() == Some(3) {
-            let avoided = text.lines().find_map(|line| line.trim().strip_prefix("warning")?.strip_suffix(AVOIDED));
-            return avoided.map_or(Ok(()), |why| Err(anyhow::anyhow!("{}", why.trim())));
-        }
-        let reason = text.lines().find_map(|line| line.strip_prefix("error: "));
-        let damaged =
-            || text.lines().find(|line| [" is damaged", " is missing", " is in cold"].iter().any(|s| line.contains(s)));
-        bail!("{}", reason.or_else(damaged).unwrap_or("the process ended unexpectedly"))
+        Ok(check_output(&child.wait_with_output().await?)?)
     }
+}
+
+/// Fails unless a command has ended well, and has not had to do without an object.
+fn check_output(output: &Output) -> Result<(), Faults> {
+    // An error is the last line of stderr.
+    let error = || serde_json::from_slice(output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?).ok();
+    let Some(printed): Option<Printed> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
+        return Err(Faults { why: "the process ended unexpectedly".to_owned(), objects: Vec::new() });
+    };
+    let findings = printed.findings.into_iter().map(|f| (f.object.clone(), format!("{} {}", f.object, f.problem)));
+    let (objects, reasons): (Vec<_>, Vec<_>) = printed.plan.unusable.into_iter().chain(findings).unzip();
+    let objects = objects.into_iter().chain(printed.object).take(SUSPECTS_MAX).collect();
+    printed.error.or(reasons.into_iter().next()).map_or(Ok(()), |why| Err(Faults { why, objects }))
+}
+
+/// Returns the objects that have made a test fail.
+fn unusable_objects(error: anyhow::Error) -> Vec<String> {
+    let planned = error.downcast_ref().and_then(mainstay_backup::Error::object).map(|object| object.to_string());
+    error.downcast().map_or(Vec::from_iter(planned), |faults: Faults| faults.objects)
 }
 
 /// Gives a command the credentials of the copy in place of those for the same kind of store.
@@ -265,4 +333,35 @@ fn remember(store: &Store, epoch: Epoch, key: &[u8], tested: &Tested) -> mainsta
     let mut batch = Batch::new();
     batch.put_with(Keyspace::SYSTEM, key, &Value::plain(&data))?;
     store.append(epoch, &batch, &[]).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_counts_only_for_its_repository_and_timeline() {
+        let (repository, timeline) = ("s3://b/p?endpoint=http://a&region=eu".to_owned(), TimelineId(7));
+        let tested = Tested { repository, timeline: timeline.to_string(), ..Tested::default() };
+        assert!(tested.is_about("s3://b/p?endpoint=http://a&region=us", timeline));
+        assert!(!tested.is_about("s3://b/p?endpoint=http://b&region=eu", timeline));
+        assert!(!tested.is_about(&tested.repository, TimelineId(8)));
+        let of_older_release: Tested = serde_json::from_str(r#"{"at_us":1,"ms":2,"percent":100,"error":""}"#).unwrap();
+        assert!(!of_older_release.is_about(&tested.repository, timeline));
+    }
+
+    #[test]
+    fn the_json_of_a_command_names_the_faults() {
+        let check = |stdout: &str, stderr: &str| {
+            let output = Output { status: Default::default(), stdout: stdout.into(), stderr: stderr.into() };
+            check_output(&output).map_err(|faults| (faults.why, faults.objects.concat()))
+        };
+        let fault = |why: &str, object: &str| Err((why.to_owned(), object.to_owned()));
+        assert_eq!(check(r#"{"plan":{"problems":["an unknown name"]}}"#, "fetch: 5 %\n"), Ok(()));
+        assert_eq!(check(r#"{"findings":[]}"#, ""), Ok(()));
+        assert_eq!(check(r#"{"plan":{"unusable":{"a":"a is empty"}}}"#, ""), fault("a is empty", "a"));
+        assert_eq!(check(r#"{"findings":[{"object":"b","problem":"is missing"}]}"#, ""), fault("b is missing", "b"));
+        assert_eq!(check("", "fetch: 5 %\n{\"error\":\"lost\",\"object\":\"c\"}\n"), fault("lost", "c"));
+        assert_eq!(check("", "fetch: 5 %\n"), fault("the process ended unexpectedly", ""));
+    }
 }

@@ -154,6 +154,9 @@ struct Document<'a> {
     because: Vec<String>,
     next: Option<String>,
     exit: u8,
+    /// The object of a repository that is missing, damaged or in cold storage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    object: Option<String>,
 }
 
 /// Returns the causes of an error, without those that the message before already contains.
@@ -179,7 +182,9 @@ pub(super) fn report(e: &anyhow::Error, format: Format) -> ExitCode {
         let error = e.to_string();
         let code = code(e, exit);
         let because = causes(e);
-        let _ = json_line(&mut std::io::stderr(), &Document { error, code, because, next, exit: exit.code() });
+        let object =
+            e.chain().find_map(|cause| Some(cause.downcast_ref::<mainstay_backup::Error>()?.object()?.to_string()));
+        let _ = json_line(&mut std::io::stderr(), &Document { error, code, because, next, exit: exit.code(), object });
         return ExitCode::from(exit.code());
     }
     let color = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
