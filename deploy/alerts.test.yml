@@ -95,7 +95,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="MainstayNoPrimary", job="db"}', value: 1 }
 
-  - name: Standbys fall behind, die, never catch up, or are promoted
+  - name: Standbys fall behind, die, never catch up, follow an archive that has ended, or are promoted
     interval: 1m
     input_series:
       - { series: 'mainstay_role{job="far", instance="slow", role="standby"}', values: 1x30 }
@@ -103,6 +103,9 @@ tests:
       - { series: 'mainstay_role{job="far", instance="dead", role="standby"}', values: 1x10 stale }
       - { series: 'mainstay_standby_lag_seconds{job="far", instance="dead"}', values: 1x10 stale }
       - { series: 'mainstay_role{job="far", instance="new", role="standby"}', values: 1x30 }
+      - { series: 'mainstay_role{job="far", instance="left", role="standby"}', values: 1x30 }
+      - { series: 'mainstay_standby_lag_seconds{job="far", instance="left"}', values: 1x30 }
+      - { series: 'mainstay_findings{job="far", instance="left", kind="archive_ended", level="warning"}', values: 1x30 }
       - { series: 'mainstay_role{job="far", instance="promoted", role="standby"}', values: 1x10 0x20 }
       - { series: 'mainstay_role{job="far", instance="promoted", role="primary"}', values: 0x10 1x20 }
       - { series: 'mainstay_standby_lag_seconds{job="far", instance="promoted"}', values: 1x10 stale }
@@ -113,6 +116,7 @@ tests:
           - { labels: '{alertname="MainstayStandbyBehind", instance="slow"}', value: 1 }
           - { labels: '{alertname="MainstayStandbyBehind", instance="dead"}', value: 1 }
           - { labels: '{alertname="MainstayStandbyBehind", instance="new"}', value: 1 }
+          - { labels: '{alertname="MainstayStandbyBehind", instance="left"}', value: 1 }
 
   - name: Links are healthy, down, behind, unconfirmed, have a wrong clock, or have conflicts
     interval: 1m

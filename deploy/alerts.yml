@@ -80,11 +80,12 @@ groups:
         expr: >-
           max by (job, instance) (last_over_time(mainstay_role{role="standby"}[1d])) == 1
           unless on (job, instance) mainstay_standby_lag_seconds <= 60
+          or on (job, instance) mainstay_findings{kind="archive_ended"} > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: A standby does not follow the archive
-          description: Standby {{ $labels.instance }} is more than a minute behind the archive, or does not answer.
+          description: Standby {{ $labels.instance }} is more than a minute behind the cluster, or does not answer.
           runbook: mainstay runbook standby-behind
 
       - alert: MainstayLinkDown
@@ -144,6 +145,7 @@ groups:
         expr: >-
           mainstay_has_trouble == 1
           unless on (job, instance) (mainstay_damaged_files > 0 or mainstay_writes_refused == 1)
+          or on (job, instance) mainstay_findings{kind="unknown"} > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -28,6 +28,8 @@ use crate::wal_object::WalObject;
 
 /// A file with this name marks the data directory of a standby.
 pub const STANDBY: &str = "STANDBY";
+/// The contents of that file until the standby has had everything that is archived.
+pub const NEW_STANDBY: &[u8] = b"new";
 
 /// Time between two checks whether a new timeline continues the followed one.
 const TIMELINE_INTERVAL: Duration = Duration::from_secs(15);

@@ -27,7 +27,7 @@ use crate::blocking::blocking;
 use crate::catalog::Piece;
 use crate::destination::{Destination, remove_manifest, with_suffix};
 use crate::error::{Error, Result};
-use crate::follow::STANDBY;
+use crate::follow::{NEW_STANDBY, STANDBY};
 use crate::in_flight::TABLES_MAX;
 use crate::log_transfer::fetch_ahead;
 use crate::plan::RestorePlan;
@@ -350,7 +350,7 @@ impl Restore<'_> {
             inspect(&store);
             let ends = if is_standby {
                 let last = store.position();
-                write_atomic(&*fs, &work, STANDBY, b"")?;
+                write_atomic(&*fs, &work, STANDBY, NEW_STANDBY)?;
                 store.finish_seed(identity)?;
                 (last, last)
             } else {

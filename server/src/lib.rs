@@ -18,7 +18,7 @@ pub mod links;
 pub mod metrics;
 pub mod net;
 pub mod node;
-pub mod overview;
 pub mod peers;
 pub mod protocols;
 pub mod service;
+pub mod status;

@@ -17,7 +17,7 @@ const SERVER: [&str; 20] = [
     "config",
     "net",
     "metrics",
-    "overview",
+    "status",
     "limits",
     "events",
     "codes",

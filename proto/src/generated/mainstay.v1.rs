@@ -3028,6 +3028,15 @@ pub struct StatusResponse {
     /// Its settings for callers without a user, such as "access.anonymous_role=monitor". Empty if it has none.
     #[prost(string, tag = "41")]
     pub default_roles: ::prost::alloc::string::String,
+    /// Set by a primary that checks users, unless its release is older.
+    #[prost(message, optional, tag = "42")]
+    pub users: ::core::option::Option<UsersStatus>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsersStatus {
+    /// Number of users that an administrator has to confirm. Absent if they could not be read in time.
+    #[prost(uint64, optional, tag = "1")]
+    pub suspended: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTime {
@@ -3145,6 +3154,12 @@ pub struct StandbyStatus {
     /// Whether this node understands `exercise` in a `PromoteRequest`. Older nodes would take over the cluster.
     #[prost(bool, tag = "4")]
     pub can_exercise: bool,
+    /// For how long the archive has not grown. Absent until this node has caught up.
+    #[prost(uint64, optional, tag = "5")]
+    pub silent_ms: ::core::option::Option<u64>,
+    /// The longest such time while the cluster runs. Absent if its release writes nothing while it is idle.
+    #[prost(uint64, optional, tag = "6")]
+    pub silent_max_ms: ::core::option::Option<u64>,
 }
 /// Tables that the node has not fetched yet. Until then, it needs the repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3203,8 +3218,12 @@ pub struct PeerStatus {
     pub durable_lsn: u64,
     #[prost(uint64, tag = "5")]
     pub lag_records: u64,
+    /// Age of the oldest record that the replica lacks, or 0 if there is none.
     #[prost(uint64, tag = "6")]
     pub lag_ms: u64,
+    /// That record is not known, or could not be read in time.
+    #[prost(bool, tag = "8")]
+    pub lag_unknown: bool,
     /// "streaming", "catching up", "seeding", "disconnected".
     #[prost(string, tag = "7")]
     pub state: ::prost::alloc::string::String,
@@ -3269,6 +3288,12 @@ pub struct ArchiveStatus {
     /// On a primary: facts about its settings that an operator should know, but that need no attention.
     #[prost(string, repeated, tag = "22")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// `lag_ms` could not be measured.
+    #[prost(bool, tag = "23")]
+    pub lag_unknown: bool,
+    /// On a primary: the repository is a directory on the file system of its data.
+    #[prost(bool, tag = "24")]
+    pub on_own_disk: bool,
 }
 /// Whether a repository still has everything that a restore to the newest write needs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3321,6 +3346,9 @@ pub struct CopyStatus {
     pub check: ::core::option::Option<RepositoryCheck>,
     #[prost(message, optional, tag = "9")]
     pub test_restore: ::core::option::Option<TestRestore>,
+    /// It is a directory on the file system of the primary's data.
+    #[prost(bool, tag = "10")]
+    pub on_own_disk: bool,
 }
 /// A restore of the newest backup into a scratch directory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -31,7 +31,7 @@ use meter::Meters;
 pub use pass::{CallKind, Pass, PipelinePass};
 pub use rules::{Action, Keys, Permissions, Role};
 pub(crate) use users::secret;
-pub use users::{Accounts, SUSPENDED, Users};
+pub use users::{Accounts, SUSPENDED, Users, suspended_users};
 
 /// Checks the callers of a node. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::store::Store;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error};
@@ -89,6 +90,18 @@ pub(crate) fn secret() -> Result<String, Failure> {
 
 fn no_user(name: &str) -> Failure {
     Failure::bad(format!("there is no user {name:?}"))
+}
+
+/// Returns the number of users that an administrator has to confirm. Reads from the disk.
+///
+/// # Errors
+/// Reading failed.
+pub fn suspended_users(store: &Store) -> Result<u64, Failure> {
+    let mut suspended = 0;
+    for entry in store.view().scan_prefix(Keyspace::SYSTEM, &[USER], false) {
+        suspended += u64::from(decode::<User>(&entry?.envelope)?.timeline != store.identity().timeline.0);
+    }
+    Ok(suspended)
 }
 
 impl Users {

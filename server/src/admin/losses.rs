@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 use super::max_lag_message;
 use crate::events::{Kind, emit};
 use crate::format::time::now_us;
-use crate::overview::failover_loss_text;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Failure, RoleChecks, blocking};
+use crate::status::failover_loss_text;
 
 const KEY: &[u8] = &[SystemKey::FailoverLosses as u8];
 /// Maximum number of failovers that are kept. The event log has the older ones.

@@ -7,7 +7,7 @@ mod cluster;
 mod losses;
 mod lost;
 mod repair;
-mod status;
+mod report;
 mod time;
 
 use std::collections::HashMap;
@@ -19,6 +19,7 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use tokio::sync::mpsc;
 
+use crate::access::suspended_users;
 use crate::archive::Archive;
 use crate::config::Config;
 use crate::events;
@@ -30,8 +31,8 @@ pub use cluster::{Cluster, Forced};
 pub use losses::Losses;
 pub use lost::Lost;
 pub use repair::Repair;
-pub use status::bounded_loss::{max_lag_message, max_lag_of};
-use status::{DiskQuery, bounded_loss};
+pub use report::bounded_loss::{max_lag_message, max_lag_of};
+use report::{DiskQuery, bounded_loss};
 
 /// A replica has caught up when its data is provably at most this old.
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
@@ -54,6 +55,8 @@ pub struct Node {
     pub losses: Losses,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
+    /// The same for repositories in directories, which may be on a network share.
+    repository_query: DiskQuery,
     /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
     /// writes does not take all replicas out of service.
     has_caught_up: Arc<AtomicBool>,
@@ -90,12 +93,14 @@ impl Node {
         tls: Option<Arc<Tls>>,
         admin_token: Option<AdminToken>,
     ) -> Self {
+        service.refuse_stale_reads(archive.standby().is_some());
         Self {
             links: Arc::new(Links::new(service.clone(), Arc::clone(&driver))),
             service,
             repair: Repair::new(Arc::clone(&driver), archive.clone()),
             archive,
             disk_query: DiskQuery::default(),
+            repository_query: DiskQuery::default(),
             losses: Losses::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
@@ -118,9 +123,13 @@ impl Node {
 
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
-        let mut status = status::report(&self.driver, &self.archive, &self.disk_query).await;
+        let mut status = report::report(self).await;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
+        if let Some(store) = self.driver.store().cloned().filter(|_| status.role == "primary" && self.checks_users) {
+            let suspended = self.disk_query.query(move || suspended_users(&store).ok()).await;
+            status.users = Some(v1::UsersStatus { suspended });
+        }
         if status.role == "primary" && self.links.has_had_links() {
             let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
             status.links = links.ok().and_then(Result::ok);

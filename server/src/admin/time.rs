@@ -9,8 +9,8 @@ use mainstay_replication::driver::Driver;
 
 use super::Node;
 use crate::events::{Kind, emit};
-use crate::overview::time::offset_text;
 use crate::service::{Failure, ReadAt, RoleChecks, Service, blocking};
+use crate::status::offset_text;
 
 /// Maximum number of expiring keys that are counted.
 const COUNT_MAX: usize = 1_000_000;

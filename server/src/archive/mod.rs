@@ -297,7 +297,7 @@ impl Archive {
     /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
     pub async fn run(self, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
         if let Some(standby) = self.standby() {
-            return standby.follow_archive(&driver, stop).await;
+            return standby.follow_archive(&driver, &service, stop).await;
         }
         let started = async {
             let _ = self.inner.is_started.subscribe().wait_for(|is_started| *is_started).await;

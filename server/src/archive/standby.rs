@@ -3,7 +3,7 @@
 //! While its data directory contains the file `STANDBY`, the node takes part in no election and never writes to the log
 //! itself. The promotion starts a new timeline, removes the file and restarts the process as an ordinary node. Until then,
 //! the file names the new timeline, its first LSN and its cluster, so that the next start can finish an interrupted
-//! promotion.
+//! promotion. A new standby answers no reads before it has caught up once; the file says whether it has.
 //!
 //! An exercise gives the new timeline a cluster ID of its own. So it never writes to the repository, which belongs to the
 //! cluster that the standby followed.
@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mainstay_backup::destination::is_unfinished;
-use mainstay_backup::follow::{ArchiveTail, STANDBY, plan_seed};
+use mainstay_backup::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
 use mainstay_backup::restore::Phase;
+use mainstay_backup::timers::scaled;
 use mainstay_backup::{Repository, RestoreOptions, Target, plan, restore};
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::{read_file, write_atomic};
 use mainstay_engine::limits::{TIMELINE_LSN_JUMP, first_lsn_of_timeline, records_between};
 use mainstay_engine::record::TimelineStart;
@@ -30,11 +32,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::known_repository::IDLE_MAX;
 use super::timelines::PROMOTION_TIMEOUT;
 use crate::config::Config;
 use crate::directory;
 use crate::events;
-use crate::service::{Class, Code, Failure, blocking};
+use crate::service::system_keys::SystemKey;
+use crate::service::{Class, Code, Failure, Service, blocking};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,6 +71,8 @@ struct Inner {
     marker: PathBuf,
     /// The timeline that the operator has named.
     named: Option<TimelineId>,
+    /// The longest time in which the archive of a running cluster does not grow.
+    silent_max: Duration,
     /// Held while records are appended, so that none follows the promotion.
     appending: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
@@ -83,6 +89,10 @@ struct Progress {
     archive_end: Lsn,
     /// Number of promotions that wait for the rest of the archive.
     promotions: usize,
+    /// For how long the archive had not grown at `current_at`.
+    silent: Option<Duration>,
+    /// Whether the release of the cluster writes to the archive while it is idle.
+    shows_life: bool,
     error: Option<String>,
 }
 
@@ -138,6 +148,7 @@ impl Standby {
             repository,
             marker,
             named,
+            silent_max: scaled(2 * IDLE_MAX) + Duration::from_millis(config.archive_interval_ms),
             appending,
             progress,
             promoted,
@@ -158,14 +169,14 @@ impl Standby {
     }
 
     /// Appends what the cluster archives, until `stop` is canceled.
-    pub(super) async fn follow_archive(&self, driver: &Driver, stop: CancellationToken) {
+    pub(super) async fn follow_archive(&self, driver: &Driver, service: &Service, stop: CancellationToken) {
         tokio::select! {
-            () = self.follow(driver) => {}
+            () = self.follow(driver, service) => {}
             () = stop.cancelled() => {}
         }
     }
 
-    async fn follow(&self, driver: &Driver) {
+    async fn follow(&self, driver: &Driver, service: &Service) {
         let mut ready = driver.ready();
         let _ = ready.wait_for(|r| *r).await;
         let Some(store) = driver.store() else { return };
@@ -177,14 +188,28 @@ impl Standby {
             }
             return;
         }
+        let mut is_new = self.read_marker().ok().is_none_or(|marker| marker == NEW_STANDBY);
+        if until_applied(store).await.is_err() {
+            return;
+        }
+        service.refuse_stale_reads(is_new);
         let mut tail = self.tail(store);
         let mut pause = LOOK_INTERVAL;
         while !*self.inner.promoted.borrow() {
             let before = store.log().last().lsn;
-            let followed = {
+            let followed = async {
                 let _appending = self.inner.appending.lock().await;
-                self.catch_up(&mut tail, store).await
+                self.catch_up(&mut tail, store).await?;
+                if is_new {
+                    let (this, store) = (self.clone(), Arc::clone(store));
+                    tokio::task::spawn_blocking(move || this.remember_caught_up(&store)).await??;
+                    is_new = false;
+                    service.refuse_stale_reads(false);
+                }
+                self.note_current(store, tail.listed_at(), store.log().last().lsn > before).await;
+                anyhow::Ok(())
             };
+            let followed = followed.await;
             let error = followed.err().map(|e| e.to_string());
             if let Some(error) = &error {
                 tracing::debug!(%error, "cannot follow the archive");
@@ -194,6 +219,38 @@ impl Standby {
             tokio::time::sleep(if is_stuck { pause } else { LOOK_INTERVAL }).await;
             pause = if is_stuck { (pause * 2).min(RETRY_PAUSE_MAX) } else { LOOK_INTERVAL };
         }
+    }
+
+    fn read_marker(&self) -> mainstay_engine::Result<Vec<u8>> {
+        let marker = &self.inner.marker;
+        read_file(&*self.inner.env.fs, marker, MARKER_BYTES_MAX).map_err(|e| Error::io("read", marker, e))
+    }
+
+    /// Makes a restart remember that this standby has caught up, unless a promotion has begun.
+    fn remember_caught_up(&self, store: &Store) -> mainstay_engine::Result<()> {
+        let env = &self.inner.env;
+        store.log().sync_to(store.log().last().lsn)?;
+        if self.read_marker()? == NEW_STANDBY {
+            write_atomic(&*env.fs, store.dir(), STANDBY, b"").map_err(|e| final_if_sync(env, e.into()))?;
+        }
+        Ok(())
+    }
+
+    /// Notes that this node has everything that was archived at `listed_at`.
+    async fn note_current(&self, store: &Arc<Store>, listed_at: Instant, has_grown: bool) {
+        // The release that began to store the settings also began to write while it is idle.
+        let data = Arc::clone(store);
+        let settings =
+            tokio::task::spawn_blocking(move || data.get(Keyspace::SYSTEM, &[SystemKey::BackupSettings as u8]));
+        let shows_life = !matches!(settings.await, Ok(Ok(None)));
+        let mut progress = self.progress();
+        progress.silent = Some(match progress.current_at.zip(progress.silent) {
+            Some(_) if has_grown => Duration::ZERO,
+            Some((at, silent)) => silent + listed_at.duration_since(at),
+            // Only this compares the clocks of two machines, and the next record corrects it.
+            None => Duration::from_micros(self.inner.env.clock.wall().0.saturating_sub(store.log().last().ts.0)),
+        });
+        (progress.current_at, progress.shows_life) = (Some(listed_at), shows_life);
     }
 
     fn tail(&self, store: &Store) -> ArchiveTail {
@@ -214,10 +271,8 @@ impl Standby {
             let records = records?;
             if records.is_empty() {
                 until_applied(store).await?;
-                let mut progress = self.progress();
-                progress.current_at = Some(tail.listed_at());
                 // A new epoch may have cut off records that were listed.
-                progress.archive_end = Lsn::ZERO;
+                self.progress().archive_end = Lsn::ZERO;
                 return Ok(());
             }
             unapplied += records.len();
@@ -328,9 +383,7 @@ impl Standby {
 
     /// Returns the cluster and the timeline with which the log ends, if a promotion has started it and was interrupted.
     fn started_timeline(&self, store: &Store) -> mainstay_engine::Result<Option<Identity>> {
-        let fs = &*self.inner.env.fs;
-        let marker = &self.inner.marker;
-        let bytes = read_file(fs, marker, MARKER_BYTES_MAX).map_err(|e| Error::io("read", marker, e))?;
+        let bytes = self.read_marker()?;
         let last = store.log().last().lsn;
         let text = String::from_utf8_lossy(&bytes);
         let mut words = text.split(' ');
@@ -397,10 +450,12 @@ impl Standby {
     /// Returns the state for `status`.
     pub(crate) fn status(&self) -> v1::StandbyStatus {
         let progress = self.progress().clone();
-        let lag = progress.current_at.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         v1::StandbyStatus {
             repository: self.inner.repository.url().to_owned(),
-            lag_ms: lag,
+            lag_ms: progress.current_at.map(|at| ms(at.elapsed())),
+            silent_ms: progress.silent.map(ms),
+            silent_max_ms: progress.shows_life.then(|| ms(self.inner.silent_max)),
             last_error: progress.error.unwrap_or_default(),
             can_exercise: true,
         }
@@ -465,13 +520,14 @@ mod tests {
             repository: Repository::open(&format!("file://{}", root.path().join("bucket").display())).unwrap(),
             marker: marker.clone(),
             named: None,
+            silent_max: Duration::ZERO,
             appending: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
             promoted: watch::Sender::new(false),
             has_taken_over: false.into(),
         };
         let standby = Standby { inner: Arc::new(inner) };
-        write_atomic(&*env.fs, &data, STANDBY, b"").unwrap();
+        write_atomic(&*env.fs, &data, STANDBY, NEW_STANDBY).unwrap();
         assert_eq!(standby.started_timeline(&store).unwrap(), None);
         standby.begin_timeline(&store, true, Lsn::ZERO).unwrap();
         assert!(!env.fs.exists(&marker).unwrap());

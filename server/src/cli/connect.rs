@@ -17,7 +17,7 @@ use super::failure::usage;
 use super::notation::Notation;
 use crate::format::time::{self, Moment};
 use crate::net::{TlsFiles, read};
-use crate::overview;
+use crate::status;
 
 /// The certificate of a node or a client. The variables for clients are not read by clap, because a node must not use
 /// the certificate of the administrator who starts it.
@@ -114,8 +114,8 @@ pub(super) async fn lsn(client: &Client, moment: Moment) -> anyhow::Result<u64> 
         }
         Moment::Time(us) => {
             // Not every user may see the status.
-            let answers = overview::ask(client).await;
-            if let Some(differs) = overview::primary(&answers).and_then(|(_, s)| overview::time_differs(s)) {
+            let findings = status::Overview::new(&status::ask(client).await).findings;
+            if let Some(differs) = findings.into_iter().find(|f| f.kind == status::Kind::TimeDiffers).map(|f| f.text) {
                 super::output::eprint(format!("warning: this may be another moment than you mean, because {differs}"));
             }
             match client.lsn_at(us).await? {

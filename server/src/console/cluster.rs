@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_proto::v1::admin_client::AdminClient;
-use mainstay_proto::v1::{ArchiveStatus, DiagnoseRequest, DiagnoseResponse, Member, StatusResponse, TestRestore};
+use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -17,8 +17,9 @@ use crate::format::time::now_us;
 use crate::metrics::callers::{Used, used};
 use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::{Channels, Identified};
-use crate::overview::{self, Loss, Overview};
 use crate::service::{Class, Code, Failure};
+use crate::status::facts::{Archive, Facts, Primary, TestRestore};
+use crate::status::{Loss, Overview, primary};
 
 /// Maximum time to wait for another node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -96,8 +97,7 @@ struct MemberView {
     data_bytes: Option<u64>,
     log_bytes: Option<u64>,
     trouble: String,
-    /// Records that the node does not have on its disk yet, and how long the primary has waited for its last answer. `None`
-    /// if the primary does not know.
+    /// Records that the node does not have on its disk yet, and the age of the oldest one. `None` if the primary does not know.
     lag_records: Option<u64>,
     lag_ms: Option<u64>,
     disk_free_bytes: Option<f64>,
@@ -209,8 +209,9 @@ impl View {
         let answers: Vec<_> =
             diagnoses.iter().map(|(addr, d)| (addr.clone(), d.as_ref().map(status).map_err(Clone::clone))).collect();
         let own = answers.iter().find_map(|(_, a)| a.as_ref().ok()).cloned().unwrap_or_default();
-        let lead = overview::primary(&answers).map(|(_, s)| s);
-        let best = lead.unwrap_or(&own);
+        let facts = Facts::new(&answers, now_us());
+        let lead = facts.primary();
+        let best = primary(&answers).map_or(&own, |(_, s)| s);
         let find =
             |m: &Member| diagnoses.iter().find(|(addr, _)| *addr == m.client_addr).and_then(|(_, d)| d.as_ref().ok());
         let mut members: Vec<_> = best.members.iter().map(|m| MemberView::new(m, find(m), lead)).collect();
@@ -223,35 +224,33 @@ impl View {
         members.sort_by_key(|m| m.id);
         Self {
             node: own.node_id,
-            time_us: now_us(),
+            time_us: facts.now_us,
             mode: best.mode.clone(),
             repository: best.archive.as_ref().map(|a| a.repository.clone()).filter(|r| !r.is_empty()),
-            loss: lead.map(|s| [overview::primary_loss(s), overview::site_loss(s)].map(short)),
-            archive: lead.and_then(|s| s.archive.as_ref()).filter(|a| !a.repository.is_empty()).map(ArchiveView::new),
-            link_objective_ms: lead.map(|s| s.link_rpo_ms).filter(|ms| *ms > 0),
+            loss: lead.map(|p| [p.primary_loss(), p.site_loss()].map(short)),
+            archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),
+            link_objective_ms: lead.and_then(|p| p.links.as_ref()).map(|links| links.rpo_ms),
             standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
-            overview: Overview::new(&answers),
+            overview: Overview::of(&facts),
             members,
         }
     }
 }
 
 impl ArchiveView {
-    fn new(a: &ArchiveStatus) -> Self {
-        let known = |n: u64| (n > 0).then_some(n);
-        let is_usable = a.base_ts_us > 0 && !a.gone && !a.diverged;
+    fn new(a: &Archive) -> Self {
         let test = |t: &TestRestore| TestView {
             ended_us: t.ended_us,
             took_ms: t.took_ms,
             percent: t.percent,
-            error: t.error.clone(),
+            error: t.error.clone().unwrap_or_default(),
         };
         Self {
-            rpo_ms: known(a.rpo_ms),
-            rto_ms: known(a.rto_ms),
-            newest_base_us: known(a.base_ts_us),
-            newest_restorable_us: is_usable.then(|| a.archived_ts_us.max(a.base_ts_us)),
-            test_restore: a.test_restore.as_ref().map(test),
+            rpo_ms: a.rpo_ms,
+            rto_ms: a.rto_ms,
+            newest_base_us: a.base_us(),
+            newest_restorable_us: a.window_us().1,
+            test_restore: a.repository.test.as_ref().map(test),
         }
     }
 }
@@ -259,18 +258,18 @@ impl ArchiveView {
 fn short(loss: Loss) -> String {
     match loss {
         Loss::Nothing => "nothing".to_owned(),
-        Loss::Last { records, ms: 0 } => format!("{records} records"),
-        Loss::Last { ms, .. } => format!("the last {}", millis(ms)),
+        Loss::Last { records, ms: None | Some(0) } => format!("{records} records"),
+        Loss::Last { ms: Some(ms), .. } => format!("the last {}", millis(ms)),
         Loss::Everything(_) => "everything".to_owned(),
         Loss::Unknown(_) => "unknown".to_owned(),
     }
 }
 
 impl MemberView {
-    fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&StatusResponse>) -> Self {
-        let peer = lead.and_then(|l| l.peers.iter().find(|p| p.node_id == m.node_id));
+    fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&Primary>) -> Self {
+        let peer = lead.and_then(|l| l.replicas.iter().find(|r| r.id == m.node_id));
         // The primary does not know the log of a node that has never answered it.
-        let peer = peer.filter(|p| p.connected || p.durable_lsn > 0);
+        let peer = peer.filter(|p| p.is_connected || p.durable_lsn > 0);
         let status = diagnosis.and_then(|d| d.status.as_ref());
         let storage = status.and_then(|s| s.storage.as_ref());
         let metrics = diagnosis.map_or("", |d| d.metrics.as_str());
@@ -286,7 +285,7 @@ impl MemberView {
             log_bytes: storage.map(|s| s.log_bytes),
             trouble: status.map(|s| s.trouble.clone()).unwrap_or_default(),
             lag_records: peer.map(|p| p.lag_records),
-            lag_ms: peer.map(|p| p.lag_ms),
+            lag_ms: peer.and_then(|p| p.lag_ms),
             disk_free_bytes: sample(metrics, "mainstay_disk_free_bytes"),
             disk_size_bytes: sample(metrics, "mainstay_disk_size_bytes"),
             writes: Requests::read(metrics, "write"),

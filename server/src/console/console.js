@@ -142,14 +142,14 @@ const ago = (us) => `${duration(Math.max(0, Date.now() - us / 1000))} ago`;
 function showVerdict(view) {
   const [survival, loss] = view.sentences;
   const [sentence, details] = survival.split(/ \((?=mode )/);
-  const failures = (view.bounded_loss ?? view).survives_node_failures;
-  const isDown = failures === null && !view.standby_of;
-  const level = isDown ? "bad" : view.attention.length || failures === 0 ? "warning" : "good";
-  // A standby cannot vouch for the cluster that it follows.
-  $("verdict").className = view.standby_of && level === "good" ? "" : level;
+  const isDown = view.verdict === "down";
+  const level = { ok: "good", warning: "warning", down: "bad" }[view.verdict];
+  // Green would suggest that a single node or a standby survives a failure.
+  $("verdict").className = level === "good" && !(view.bounded_loss ?? view).survives_node_failures ? "" : level;
   setText("survival", sentence.replace(/\.$/, "") + ".");
   setText("state", [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
-  fill($("attention"), view.attention.map((text) => element("li", text)));
+  const notes = view.findings.filter((finding) => finding.level === "note").map((note) => element("li", note.text, "quiet"));
+  fill($("attention"), [...view.attention.map((text) => element("li", text)), ...notes]);
   document.title = { good: "Mainstay", warning: "(!) Mainstay", bad: "(!!) Mainstay" }[level];
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
   $("next").hidden = !isDown;
@@ -195,12 +195,12 @@ function showFacts(view) {
   fact("loss-primary", primary);
   const limit = bound && (bound.max_lag_ms ? span(bound.max_lag_ms) : size(bound.max_lag_bytes));
   setText("bound", limit ? `bound: ${limit}` : "of acknowledged writes");
-  fact("loss-all", all, archive?.rpo_ms && (all === "everything" || view.archive_lag_ms > archive.rpo_ms));
+  fact("loss-all", all, view.rpo_met === false);
   setText("rpo", objective("RPO", archive?.rpo_ms));
   const unpredicted = archive && !archive.rto_ms ? "not measured" : view.loss && !archive ? "–" : "unknown";
   // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
   const prediction = predicted < 1000 ? "about 1 s" : duration(predicted);
-  fact("restore-time", predicted ? prediction : unpredicted, archive?.rto_ms && predicted > archive.rto_ms);
+  fact("restore-time", predicted ? prediction : unpredicted, view.rto_met === false);
   setText("rto", objective("RTO", archive?.rto_ms));
 }
 
@@ -253,7 +253,7 @@ function nodeRow(member) {
 function linkRow(link) {
   const known = (ms) => (ms === null ? "unknown" : duration(ms));
   const note = link.state === "down" ? link.last_error : link.compared_keys === null ? "" : `${count(link.compared_keys, "key")} compared`;
-  const isLate = link.rpo_ms > (state.view.link_objective_ms ?? Infinity);
+  const isLate = state.view.findings.some((finding) => finding.kind === "link_behind" && finding.link === link.name);
   const lacks = link.rpo_records === 0 ? cell("nothing", "number")
     : cell(known(link.rpo_ms), isLate ? "number bad-text" : "number", link.rpo_records ? count(link.rpo_records, "write") : "");
   const conflicts = cell(link.conflicts.toLocaleString(), link.conflicts ? "number warning-text" : "number");

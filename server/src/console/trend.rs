@@ -14,7 +14,7 @@ use axum::response::Response;
 use axum::routing::get;
 use http_body_util::{BodyExt, Limited};
 use mainstay_engine::log::SyncLatency;
-use mainstay_proto::v1::{PeerStatus, StatusResponse};
+use mainstay_proto::v1::StatusResponse;
 use mainstay_replication::rule::MEMBERS_MAX;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -25,9 +25,9 @@ use crate::admin::Node;
 use crate::format::time::now_us;
 use crate::metrics::Request;
 use crate::net::Channels;
-use crate::overview::{Loss, site_loss};
 use crate::protocols::http::query::Query;
 use crate::service::Failure;
+use crate::status::facts::Node as Facts;
 
 /// Time between two samples. All nodes take them at the multiples of this time, which are numbered as *steps*.
 pub(super) const STEP_US: u64 = 5_000_000;
@@ -188,20 +188,16 @@ async fn share(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Fa
 
 impl Sample {
     fn of(s: &StatusResponse) -> Self {
-        let leads = s.role == "primary";
-        // The primary reports 0 for a replica that has never answered it.
-        let lag = |p: &PeerStatus| (p.connected || p.lag_ms > 0).then_some((p.node_id, p.lag_ms));
-        let own_lag = s.standby.as_ref().and_then(|standby| Some((s.node_id, standby.lag_ms?)));
+        let node = Facts::new(s);
+        let primary = node.primary();
+        let lags = primary.iter().flat_map(|p| &p.replicas).filter_map(|r| Some((r.id, r.lag_ms?)));
+        let own_lag = node.standby().and_then(|standby| Some((node.id, standby.lag_ms?)));
         Self {
             node: s.node_id,
-            led: leads.then_some(s.epoch),
-            is_standby: s.standby.is_some(),
-            lags: s.peers.iter().filter_map(lag).chain(own_lag).collect(),
-            archive_lag_ms: match site_loss(s) {
-                Loss::Nothing if leads => Some(0),
-                Loss::Last { ms, .. } if leads => Some(ms),
-                _ => None,
-            },
+            led: primary.map(|_| node.epoch),
+            is_standby: node.standby().is_some(),
+            lags: lags.chain(own_lag).collect(),
+            archive_lag_ms: primary.and_then(|p| p.site_loss().ms()),
             ..Self::default()
         }
     }

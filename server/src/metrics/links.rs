@@ -3,7 +3,7 @@
 use mainstay_proto::v1::{LinkStatus, StatusResponse};
 
 use super::samples::Samples;
-use crate::overview::links::{compared_keys, name};
+use crate::status::links::{compared_keys, name};
 
 pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     let Some(all) = s.links.as_ref().filter(|all| !all.links.is_empty()) else { return };

@@ -1,10 +1,10 @@
 //! Metrics from the node's status: its role, the other nodes, and what a failure would lose.
 
-use mainstay_engine::limits::records_between;
-use mainstay_proto::v1::{ArchiveStatus, PeerStatus, RepositoryCheck, StatusResponse};
+use mainstay_proto::v1::{ArchiveStatus, RepositoryCheck, StatusResponse};
 
 use super::samples::Samples;
-use crate::overview::{Loss, copy_loss, primary_loss, site_loss, spares, survives_zone_loss};
+use crate::status::facts::{Archive, Node, Primary, Replica};
+use crate::status::{Kind, Loss, judge_node, spares};
 
 const ROLES: [&str; 6] = ["primary", "replica", "candidate", "joining", "witness", "standby"];
 
@@ -39,14 +39,23 @@ pub(super) fn add(m: &mut Samples<'_>, s: &StatusResponse) {
     ];
     let lsns = lsns.iter().filter(|_| s.role != "witness").map(|(stage, lsn)| (label("stage", stage), *lsn as f64));
     m.gauges("lsn", "Last record that reached each stage on this node", lsns);
-    if s.role == "primary" {
-        add_primary(m, s);
+    let node = Node::new(s);
+    let findings = judge_node(&node);
+    let of_kind = |kind: &Kind| {
+        let labels = vec![("kind", kind.as_str().to_owned()), ("level", kind.level().as_str().to_owned())];
+        let count = findings.iter().filter(|finding| finding.kind == *kind).count();
+        (count > 0).then_some((labels, count as f64))
+    };
+    let help = "Findings of `mainstay status` that follow from the state of this node alone";
+    m.gauges("findings", help, Kind::ALL.iter().filter_map(of_kind));
+    if let Some(primary) = node.primary() {
+        add_primary(m, s, primary);
         super::links::add(m, s);
     }
 }
 
 /// Adds what only a primary knows.
-fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
+fn add_primary(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary) {
     m.gauge(
         "tolerated_failures",
         "Number of nodes that can fail now without loss and without an operator",
@@ -56,7 +65,7 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
     m.gauge(
         "survives_zone_loss",
         "1 if any one zone can fail now without an operator, and without loss or within max_lag",
-        survives_zone_loss(s).map(f64::from),
+        p.survives_zone_loss().map(f64::from),
     );
     let measured = s.members.iter().filter_map(|member| Some((member.node_id, member.round_trip_us?)));
     m.gauges(
@@ -69,19 +78,14 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "1 if writes have fewer copies than the commit mode intends",
         if s.degraded { 1.0 } else { 0.0 },
     );
-    m.gauge("spares_ready", "Spares that have caught up, and can take a vote", spares::ready(s).len() as f64);
-    let mut peers = |name: &str, help: &str, value: fn(&PeerStatus) -> f64| {
-        m.gauges(name, help, s.peers.iter().map(|p| (vec![("node", p.node_id.to_string())], value(p))));
+    m.gauge("spares_ready", "Spares that have caught up, and can take a vote", spares::ready(p).len() as f64);
+    let mut replicas = |name: &str, help: &str, value: fn(&Replica) -> Option<f64>| {
+        m.gauges(name, help, p.replicas.iter().filter_map(|r| Some((vec![("node", r.id.to_string())], value(r)?))));
     };
-    peers(
-        "replica_connected",
-        "1 if the replica is connected to this primary",
-        |p| if p.connected { 1.0 } else { 0.0 },
-    );
-    peers("replica_lag_records", "Records that the replica does not have on its disk yet", |p| p.lag_records as f64);
-    peers("replica_lag_seconds", "Age of the last message that the replica has acknowledged, if it is behind", |p| {
-        seconds(p.lag_ms)
-    });
+    replicas("replica_connected", "1 if the replica is connected to this primary", |r| Some(r.is_connected.into()));
+    let help = "Records that the replica does not have on its disk yet";
+    replicas("replica_lag_records", help, |r| Some(r.lag_records as f64));
+    replicas("replica_lag_seconds", "Age of the oldest record that the replica lacks", |r| r.lag_ms.map(seconds));
     m.gauge(
         "clock_difference_seconds",
         "Largest difference between the clocks of two nodes",
@@ -92,42 +96,33 @@ fn add_primary(m: &mut Samples<'_>, s: &StatusResponse) {
         "By how much the time of the cluster is ahead of the clocks of its machines; negative if it is behind",
         s.time.map(|time| time.offset_ms as f64 / 1000.0),
     );
-    add_losses(m, s);
-    if let Some(archive) = &s.archive {
-        add_archive(m, s, archive);
+    add_losses(m, p);
+    if let Some((archive, facts)) = s.archive.as_ref().zip(p.archive.as_ref()) {
+        add_archive(m, s, p, facts);
         add_repositories(m, archive);
     }
 }
 
 /// Adds what a failure would lose now.
-fn add_losses(m: &mut Samples<'_>, s: &StatusResponse) {
+fn add_losses(m: &mut Samples<'_>, p: &Primary) {
     let losses = [
-        ("primary", Some(primary_loss(s))),
-        ("all_nodes", Some(site_loss(s))),
-        ("all_nodes_and_repository", copy_loss(s)),
+        ("primary", Some(p.primary_loss())),
+        ("all_nodes", Some(p.site_loss())),
+        ("all_nodes_and_repository", p.copy_loss()),
     ];
     let losses = |value: fn(Loss) -> Option<f64>| {
+        let value = move |loss| if let Loss::Everything(_) = loss { Some(f64::INFINITY) } else { value(loss) };
         losses.into_iter().filter_map(move |(failure, l)| Some((vec![("failure", failure.to_owned())], value(l?)?)))
     };
     m.gauges(
         "rpo_seconds",
         "Age of the oldest acknowledged write that would be lost if these disks failed now; +Inf: everything",
-        losses(|l| match l {
-            Loss::Nothing => Some(0.0),
-            Loss::Last { ms, .. } => Some(seconds(ms)),
-            Loss::Everything(_) => Some(f64::INFINITY),
-            Loss::Unknown(_) => None,
-        }),
+        losses(|loss| loss.ms().map(seconds)),
     );
     m.gauges(
         "rpo_records",
         "Number of records that would be lost if these disks failed now; +Inf: everything",
-        losses(|l| match l {
-            Loss::Nothing => Some(0.0),
-            Loss::Last { records, .. } => Some(records as f64),
-            Loss::Everything(_) => Some(f64::INFINITY),
-            Loss::Unknown(_) => None,
-        }),
+        losses(|loss| loss.records().map(|records| records as f64)),
     );
 }
 
@@ -145,16 +140,14 @@ fn add_bound(m: &mut Samples<'_>, s: &StatusResponse) {
     );
 }
 
-fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus) {
-    m.gauge("archive_lag_seconds", "Age of the oldest committed record that is not archived", seconds(archive.lag_ms));
-    m.gauge(
-        "archive_lag_records",
-        "Committed records that are not archived yet",
-        // Without a position, it is not known how many there are.
-        (s.archived_lsn > 0).then(|| records_between(s.archived_lsn, s.commit_lsn) as f64),
-    );
-    if let Some(test) = &archive.test_restore {
-        let is_ok = if test.error.is_empty() { 1.0 } else { 0.0 };
+fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, p: &Primary, archive: &Archive) {
+    let repository = &archive.repository;
+    let help = "Age of the oldest committed record that is not archived";
+    m.gauge("archive_lag_seconds", help, repository.lag_ms.map(seconds));
+    let help = "Committed records that are not archived yet";
+    m.gauge("archive_lag_records", help, p.unarchived_records().map(|records| records as f64));
+    if let Some(test) = &repository.test {
+        let is_ok = f64::from(test.error.is_none());
         m.gauge("test_restore_ok", "1 if the last test restore succeeded, 0 if it failed", is_ok);
         m.gauge(
             "test_restore_time_seconds",
@@ -166,37 +159,33 @@ fn add_archive(m: &mut Samples<'_>, s: &StatusResponse, archive: &ArchiveStatus)
     m.gauge(
         "backup_age_seconds",
         "Time between the newest base backup and the newest write, whose log a restore has to replay",
-        (archive.base_ts_us > 0).then(|| s.commit_ts_us.saturating_sub(archive.base_ts_us) as f64 / 1e6),
+        archive.base_us().map(|base_us| s.commit_ts_us.saturating_sub(base_us) as f64 / 1e6),
     );
-    let damaged = archive.check.as_ref().filter(|check| !check.damage.is_empty());
-    let moment =
-        |us: u64| (us > 0 && archive.base_ts_us > 0 && !archive.gone && !archive.diverged).then_some(us as f64 / 1e6);
+    let (oldest_us, newest_us) = archive.window_us();
     m.gauge(
         "oldest_restorable_timestamp_seconds",
         "Earliest moment that can be restored, as Unix time",
-        moment(archive.oldest_restorable_us),
+        oldest_us.map(|us| us as f64 / 1e6),
     );
     m.gauge(
         "newest_restorable_timestamp_seconds",
         "Commit time of the newest write that can be restored, as Unix time",
-        moment(damaged.map_or(archive.archived_ts_us.max(archive.base_ts_us), |check| check.restorable_ts_us)),
+        newest_us.map(|us| us as f64 / 1e6),
     );
-    let is_failing = !archive.last_error.is_empty();
-    m.gauge("archive_failing", "1 if the last upload to the repository failed", if is_failing { 1.0 } else { 0.0 });
-    m.gauge("archive_diverged", "1 if the archive has writes that the log lacks", f64::from(archive.diverged));
+    m.gauge("archive_failing", "1 if the last upload to the repository failed", f64::from(repository.error.is_some()));
+    m.gauge("archive_diverged", "1 if the archive has writes that the log lacks", f64::from(archive.is_diverged));
     m.gauge("archive_pending_log_bytes", "Size of the log that is not archived yet", archive.needed_log_bytes as f64);
     m.gauge(
         "archive_pending_log_max_bytes",
         "Size of the unarchived log at which the archive gets a gap",
         archive.needed_log_bytes_max as f64,
     );
-    let known = |ms: u64| (ms > 0).then(|| seconds(ms));
-    m.gauge("rpo_objective_seconds", "The objective recovery.rpo", known(archive.rpo_ms));
-    m.gauge("rto_objective_seconds", "The objective recovery.rto", known(archive.rto_ms));
+    m.gauge("rpo_objective_seconds", "The objective recovery.rpo", archive.rpo_ms.map(seconds));
+    m.gauge("rto_objective_seconds", "The objective recovery.rto", archive.rto_ms.map(seconds));
     m.gauge(
         "predicted_rto_seconds",
         "Predicted time to restore everything from the repository, by the measured speed for a part of it",
-        known(archive.predicted_rto_ms),
+        archive.predicted_restore_ms.map(seconds),
     );
 }
 

@@ -16,7 +16,8 @@ use crate::admin::Node;
 use crate::admin::max_lag_of;
 use crate::events::{Kind, emit, emit_after};
 use crate::metrics::Disk;
-use crate::overview::{clocks_differ, objectives_at_risk, spares, time_differs};
+use crate::status::facts::{self, Primary};
+use crate::status::{self, judge_node, spares};
 
 /// Time between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +27,23 @@ const MISSING_AFTER: Duration = Duration::from_secs(3);
 const ARCHIVE_STUCK_AFTER: Duration = Duration::from_secs(30);
 /// Time after which an objective at risk is reported. A single slow upload is no event.
 const OBJECTIVE_PATIENCE: Duration = Duration::from_secs(2);
+/// The findings of a primary that are events: after which time, as which event, and what is reported when they are over.
+const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 4] = [
+    (
+        status::Kind::ClocksDiffer,
+        MISSING_AFTER,
+        Kind::ClocksDiffer,
+        (Kind::ClocksAgree, "the clocks of the nodes agree again"),
+    ),
+    (
+        status::Kind::TimeDiffers,
+        MISSING_AFTER,
+        Kind::TimeDiffers,
+        (Kind::TimeAgrees, "the time of the cluster agrees with its machines again"),
+    ),
+    (status::Kind::RpoAtRisk, OBJECTIVE_PATIENCE, Kind::RpoAtRisk, (Kind::RpoMet, "the objective is met again")),
+    (status::Kind::RtoAtRisk, OBJECTIVE_PATIENCE, Kind::RtoAtRisk, (Kind::RtoMet, "the objective is met again")),
+];
 /// Used parts of the disk that are reported, in percent.
 const DISK_STEPS: [u64; 3] = [80, 90, 95];
 
@@ -62,12 +80,10 @@ struct Observer {
     refuses_writes: Alarm,
     archive: Alarm,
     other_cluster: Alarm,
-    clocks: Alarm,
-    time: Alarm,
     diverged: Alarm,
     backup_problem: Alarm,
-    /// For the objectives `recovery.rpo` and `recovery.rto`.
-    objectives: [Alarm; 2],
+    /// For each of the [`FINDINGS`].
+    findings: [Alarm; FINDINGS.len()],
     missing: BTreeMap<u64, Alarm>,
     links: links::Links,
     /// Number of [`DISK_STEPS`] that were reported.
@@ -136,12 +152,11 @@ impl Observer {
             self.compare_disk(disk, now, &mut out);
         }
         if s.role == "primary" {
-            self.compare_time(&s, now, &mut out);
+            self.compare_findings(&s, now, &mut out);
             self.compare_cluster(&s, now, &mut out);
         } else {
             // Only the primary reports the state of the cluster.
-            (self.degraded, self.archive, self.objectives, self.missing) = Default::default();
-            (self.clocks, self.time, self.diverged) = Default::default();
+            (self.degraded, self.archive, self.findings, self.missing, self.diverged) = Default::default();
         }
         self.before = s;
         out
@@ -193,20 +208,19 @@ impl Observer {
         }
     }
 
-    fn compare_time(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
-        let clocks = clocks_differ(s);
-        match self.clocks.update(clocks.is_some(), now, MISSING_AFTER) {
-            Some(true) => out.push((Kind::ClocksDiffer, clocks.unwrap_or_default())),
-            Some(false) => out.push((Kind::ClocksAgree, "the clocks of the nodes agree again".to_owned())),
-            None => {}
-        }
-        let time = time_differs(s);
-        match self.time.update(time.is_some(), now, MISSING_AFTER) {
-            Some(true) => out.push((Kind::TimeDiffers, time.unwrap_or_default())),
-            Some(false) => {
-                out.push((Kind::TimeAgrees, "the time of the cluster agrees with its machines again".to_owned()))
+    fn compare_findings(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+        let findings = judge_node(&facts::Node::new(s));
+        let is_lag_unknown = s.archive.as_ref().is_some_and(|archive| archive.lag_unknown);
+        for (alarm, (kind, patience, began, (ended, text))) in self.findings.iter_mut().zip(FINDINGS) {
+            if kind == status::Kind::RpoAtRisk && is_lag_unknown {
+                continue;
             }
-            None => {}
+            let found = findings.iter().find(|finding| finding.kind == kind);
+            match alarm.update(found.is_some(), now, patience) {
+                Some(true) => out.extend(found.map(|finding| (began, finding.text.clone()))),
+                Some(false) => out.push((ended, text.to_owned())),
+                None => {}
+            }
         }
     }
 
@@ -230,7 +244,7 @@ impl Observer {
                 out.push((Kind::ArchiveDiverged, archive.last_error.clone()));
             }
             let behind = Duration::from_millis(archive.lag_ms);
-            let is_stuck = behind >= ARCHIVE_STUCK_AFTER;
+            let is_stuck = if archive.lag_unknown { self.archive.is_reported } else { behind >= ARCHIVE_STUCK_AFTER };
             match self.archive.update(is_stuck, now, Duration::ZERO) {
                 Some(true) => {
                     let why = if archive.last_error.is_empty() { "the upload is slow" } else { &archive.last_error };
@@ -240,18 +254,8 @@ impl Observer {
                 Some(false) => out.push((Kind::ArchiveRecovered, "the archive has caught up".to_owned())),
                 None => {}
             }
-            let kinds = [(Kind::RpoAtRisk, Kind::RpoMet), (Kind::RtoAtRisk, Kind::RtoMet)];
-            for ((alarm, risk), (at_risk, met)) in
-                self.objectives.iter_mut().zip(objectives_at_risk(archive)).zip(kinds)
-            {
-                match alarm.update(risk.is_some(), now, OBJECTIVE_PATIENCE) {
-                    Some(true) => out.push((at_risk, risk.unwrap_or_default())),
-                    Some(false) => out.push((met, "the objective is met again".to_owned())),
-                    None => {}
-                }
-            }
         }
-        out.extend(spares::used(&self.before, s).map(|text| (Kind::SpareUsed, text)));
+        out.extend(spares::used(&Primary::new(&self.before), &Primary::new(s)).map(|text| (Kind::SpareUsed, text)));
         if self.before.role == "primary" {
             out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
         }
@@ -338,8 +342,8 @@ mod tests {
         let mut o = Observer::default();
         let at = Duration::from_secs;
         let with = |lag_ms, predicted_rto_ms| {
-            let archive =
-                ArchiveStatus { lag_ms, predicted_rto_ms, rpo_ms: 10_000, rto_ms: 60_000, ..ArchiveStatus::default() };
+            let (repository, rpo_ms, rto_ms) = ("s3://r".to_owned(), 10_000, 60_000);
+            let archive = ArchiveStatus { repository, lag_ms, predicted_rto_ms, rpo_ms, rto_ms, ..Default::default() };
             StatusResponse { archive: Some(archive), ..primary(true) }
         };
         assert_eq!(kinds(&o.compare(with(0, 0), None, at(0))), [Kind::RoleChanged]);

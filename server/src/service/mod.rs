@@ -18,6 +18,7 @@ pub mod watch;
 mod write;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
@@ -71,6 +72,8 @@ pub struct Service {
     /// Retains the log for watches that start in the past.
     retained: Arc<Mutex<Option<Slot>>>,
     stamps: Arc<stamps::Stamps>,
+    /// Set on a standby that has never had all archived writes.
+    refuses_stale_reads: Arc<AtomicBool>,
     metrics: Metrics,
 }
 
@@ -94,6 +97,7 @@ impl Service {
             feed: Arc::default(),
             retained: Arc::default(),
             stamps: Arc::default(),
+            refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
         }
     }

@@ -57,10 +57,10 @@ async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_pr
         node.args.extend(policies.iter().flat_map(|policy| ["--set", policy]).map(str::to_owned));
         node.start();
         node.archived("key").await;
-        node.attention(&[]).await["repository_sentences"].to_string()
+        node.attention(&[]).await["findings"].to_string()
     };
     let prune = |node: &Node, url: &str| node.run(&["backup", "prune", "--dry-run", "--repository", url, "-o", "json"]);
-    assert!(!restart(&mut node, &["backup.keep=6m", "copy.keep=6 months"]).await.contains("Note"));
+    assert!(!restart(&mut node, &["backup.keep=6m", "copy.keep=6 months"]).await.contains("retention_unapplied"));
     for (url, policy, warns) in [(&bucket, "6m", true), (&copy, "186d", false)] {
         let out = prune(&node, url);
         assert_eq!(serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()["policy"], policy);
@@ -81,7 +81,7 @@ async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_pr
 
     restart(&mut node, &["backup.keep=all", "copy.keep=all"]).await;
     until("the change", async || node.log(), |log| log.contains("backup.keep from \"6m\" to none")).await;
-    assert!(!restart(&mut node, &[]).await.contains("Note"));
+    assert!(!restart(&mut node, &[]).await.contains("retention_unapplied"));
 }
 
 #[test]

@@ -74,6 +74,28 @@ fn noise(len: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lag_of_a_replica_is_the_age_of_the_oldest_write_that_it_lacks() {
+    let scratch = Scratch::new();
+    let distant = Distant::start(&scratch, "async", &["--loss", "auto", "--max-lag", "10m"]).await;
+    let all = distant.cluster.endpoint_list();
+    let status = async || json(&["status", "--endpoints", &all], &[0, 3]);
+    until("all to be well", status, |s| s["verdict"] == "ok").await;
+    let began = Instant::now();
+    distant.fall_behind("first").await;
+    let written = Instant::now();
+    let lag =
+        |s: &serde_json::Value| s["nodes"].as_array().unwrap().iter().map(|n| n["lag_ms"].as_u64().unwrap()).max();
+    let timed = async || (written.elapsed(), status().await, began.elapsed());
+    // The replicas keep acknowledging messages, but all writes that they lack are as old as the burst.
+    let (at_least, seen, at_most) =
+        until("an old lag", timed, |(since, s, _)| since.as_secs() >= 1 || lag(s) == Some(0)).await;
+    let lag = Duration::from_millis(lag(&seen).unwrap());
+    assert!(lag.is_zero() || (at_least.mul_f64(0.9)..at_most).contains(&lag), "{at_least:?} {at_most:?} {seen:#}");
+    distant.set(Fault::None);
+    until("all to be well again", status, |s| s["verdict"] == "ok").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_and_a_stop_wait_for_the_replicas() {
     let scratch = Scratch::new();
     let mut distant = Distant::start(&scratch, "async", &ASYNC).await;

@@ -81,6 +81,7 @@ mod support;
 mod tls;
 mod undo;
 mod undone;
+mod verdict;
 mod volumes;
 mod watches;
 mod zones;

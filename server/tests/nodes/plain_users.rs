@@ -99,7 +99,11 @@ async fn the_administrator_s_token_confirms_users_after_a_restore() {
         let refusal = AuthClient::new(channel(&cluster.nodes[0])).authenticate(login).await.unwrap_err();
         assert!(refusal.message().contains(message), "{refusal}");
     }
+    let status = || crate::support::json(&[&["status", "--token-without-tls"], &login[..]].concat(), &[0, 3]);
+    let is_reported = |s: &serde_json::Value| s["findings"].to_string().contains("users_suspended");
+    assert_eq!(until("the warning", async || status(), is_reported).await["verdict"], "warning");
     run(&["user", "confirm", "--yes"]);
+    assert!(!is_reported(&status()));
     assert_eq!(put(&cluster.nodes[0], "app:open sesame", "k"), 204);
 }
 

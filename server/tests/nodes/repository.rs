@@ -114,7 +114,7 @@ async fn after_an_operator_has_decided_for_a_replaced_cluster_status_names_what_
 }
 
 /// Gives a node credentials for a [`Bucket`].
-fn with_credentials(node: &mut Node, prefix: &str) {
+pub(crate) fn with_credentials(node: &mut Node, prefix: &str) {
     let variables = [("AWS_ACCESS_KEY_ID", format!("{prefix}id")), ("AWS_SECRET_ACCESS_KEY", "secret".to_owned())];
     node.env.extend(variables.map(|(name, value)| (format!("{prefix}{name}"), value)));
 }

@@ -22,7 +22,7 @@ use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::config::parse_bytes;
 use crate::format::{size, time};
-use crate::overview::repository_address;
+use crate::status::repository_address;
 use copy::CopyArgs;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 use retention::{PinArgs, PruneArgs, UnpinArgs};

@@ -8,7 +8,7 @@ use super::print;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
-use crate::overview::time::offset_text;
+use crate::status::offset_text;
 
 /// Correct the time of the cluster if it differs from the clocks of its machines
 #[derive(Debug, Args)]

@@ -11,7 +11,7 @@ use crate::cli::observe::status::ask;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::{size, time};
-use crate::overview::{self, Answer};
+use crate::status::{self, Answer};
 
 /// Time between two requests for the status of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -127,7 +127,7 @@ pub(super) async fn run(global: &Global, DropHistoryArgs { yes, wait }: DropHist
     let lsn = client.drop_history().await?;
     let (began, mut progress) = (Instant::now(), (0, Instant::now()));
     let report = loop {
-        let now = overview::ask(&client).await;
+        let now = status::ask(&client).await;
         let report = report(lsn, &before, &now);
         let applied = now.iter().filter_map(|(_, answer)| Some(answer.as_ref().ok()?.applied_lsn.min(lsn)));
         let done = report.nodes.iter().filter_map(|n| n.freed_bytes).chain(applied).fold(0, u64::saturating_add);

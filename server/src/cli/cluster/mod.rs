@@ -239,7 +239,7 @@ pub(in crate::cli) async fn run(global: &Global, command: ClusterCommand) -> any
 
 async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
-    let answers = crate::overview::ask(&client).await;
+    let answers = crate::status::ask(&client).await;
     let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     // A flag that is left out keeps its value, unless the mode changes. Plain `async` removes the bound.
     let now = known.max_by_key(|s| (s.epoch, s.role == "primary")).filter(|s| s.mode == args.mode);

@@ -18,7 +18,7 @@ use crate::cli::output::{self, Format};
 use crate::codes::Exit;
 use crate::format::text::{base64, unbase64};
 use crate::format::{size, time};
-use crate::overview::links::{name, warnings};
+use crate::status::links::{name, warnings};
 
 /// The start of an invitation. The rest is the message `Invitation` in Base64.
 const START: &str = "mainstay-invitation:";

@@ -1,4 +1,4 @@
-//! `mainstay link list`. [`crate::overview::links`] has the wording.
+//! `mainstay link list`. [`crate::status::links`] has the wording.
 
 use mainstay_client::Client;
 use serde::Serialize;
@@ -6,7 +6,8 @@ use serde::Serialize;
 use crate::cli::{Global, output};
 use crate::codes::Exit;
 use crate::format::size;
-use crate::overview::links::{Link, Links, at_most, attention, warnings};
+use crate::status::links::{Link, Links, at_most, warnings};
+use crate::status::{attention, judge_links};
 
 pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit> {
     #[derive(Serialize)]
@@ -17,7 +18,7 @@ pub(super) async fn run(global: &Global, client: &Client) -> anyhow::Result<Exit
         warnings: Vec<String>,
     }
     let all = client.links().await?;
-    let list = List { links: Links::new(&all), attention: attention(&all), warnings: warnings(&all) };
+    let list = List { links: Links::new(&all), attention: attention(&judge_links(&all)), warnings: warnings(&all) };
     output::print(global.output, &list, || {
         let mut text =
             output::table(&["link", "state", "not there yet", "behind", "conflicts"], list.links.links.iter().map(row));

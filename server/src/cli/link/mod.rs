@@ -17,7 +17,7 @@ use super::progress::Progress;
 use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
-use crate::overview::links::name;
+use crate::status::links::name;
 
 /// Time between two questions for the progress of a comparison.
 const POLL_EVERY: Duration = Duration::from_millis(100);

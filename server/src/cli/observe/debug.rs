@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::time;
-use crate::overview::{Answer, Overview, ask};
+use crate::status::{Answer, Overview, ask};
 
 /// Collect information for support
 #[derive(Debug, Subcommand)]

@@ -13,7 +13,7 @@ use crate::codes::Exit;
 use crate::events::{Merged, merge};
 use crate::format::json::json_line;
 use crate::format::time;
-use crate::overview::Answer;
+use crate::status::Answer;
 
 /// Show what has happened in the cluster
 #[derive(Debug, Args)]

@@ -1,13 +1,12 @@
-//! `mainstay status`: what a failure would lose now, and the state of each node. [`crate::overview`] has the wording.
+//! `mainstay status`: what a failure would lose now, and the state of each node. [`crate::status`] has the verdict and the wording.
 
 use clap::Args;
 
 use crate::cli::failure::Hint;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
-use crate::format::size;
-pub(in crate::cli) use crate::overview::primary;
-use crate::overview::{Answer, Overview};
+pub(in crate::cli) use crate::status::primary;
+use crate::status::{Answer, Overview, Row, Verdict};
 
 /// Show the nodes, what a failure would lose now, and the RPO and RTO
 #[derive(Debug, Args)]
@@ -17,14 +16,14 @@ Examples:
   mainstay status --endpoints 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
   mainstay status -o json | jq .survives_node_failures
 
-Exit code 3 if a node, a connection or the archive needs attention; 8 if no node answers.")]
+Exit code 3 if anything needs attention; 8 if no node answers. Notes do not change it.")]
 pub struct StatusArgs {}
 
 pub(in crate::cli) async fn run(global: &Global, _: StatusArgs) -> anyhow::Result<Exit> {
     let answers = ask(global).await?;
     let overview = Overview::new(&answers);
     output::print(global.output, &overview, || text(&overview))?;
-    Ok(if overview.attention.is_empty() { Exit::Ok } else { Exit::Warnings })
+    Ok(if overview.verdict == Verdict::Ok { Exit::Ok } else { Exit::Warnings })
 }
 
 /// Requests the status of every endpoint.
@@ -32,7 +31,7 @@ pub(in crate::cli) async fn run(global: &Global, _: StatusArgs) -> anyhow::Resul
 /// # Errors
 /// Fails if no endpoint answers.
 pub(in crate::cli) async fn ask(global: &Global) -> anyhow::Result<Vec<Answer>> {
-    let answers = crate::overview::ask(&connect::client(global)?).await;
+    let answers = crate::status::ask(&connect::client(global)?).await;
     if answers.iter().any(|(_, r)| r.is_ok()) {
         return Ok(answers);
     }
@@ -47,31 +46,33 @@ pub(in crate::cli) async fn ask(global: &Global) -> anyhow::Result<Vec<Answer>> 
         .into())
 }
 
-fn text(r: &Overview) -> String {
-    let rows = r.nodes.iter().map(|n| {
-        let lag = if n.lag_records == 0 && n.lag_ms == 0 {
-            "-".to_owned()
-        } else {
-            format!("{} rec {}", n.lag_records, size::millis(n.lag_ms))
-        };
-        vec![
-            n.id.map_or_else(|| "?".to_owned(), |id| id.to_string()),
-            n.addr.clone(),
-            n.role.clone(),
-            n.epoch.to_string(),
-            n.durable_lsn.to_string(),
-            n.commit_lsn.to_string(),
-            n.applied_lsn.to_string(),
-            n.archived_lsn.to_string(),
-            lag,
-            if n.trouble.is_empty() { "-".to_owned() } else { n.trouble.clone() },
-        ]
+/// Returns the table of the nodes. It shows their versions only if they differ.
+fn table(nodes: &[Row]) -> String {
+    let mut versions = nodes.iter().filter_map(|n| n.version.as_ref());
+    let are_mixed = versions.next().is_some_and(|first| versions.any(|other| other != first));
+    let unknown = || "?".to_owned();
+    let rows = nodes.iter().map(|n| {
+        let own = |figure: u64| n.version.as_ref().map_or_else(unknown, |_| figure.to_string());
+        let durable = if n.durable_lsn > 0 { n.durable_lsn.to_string() } else { own(0) };
+        let mut row =
+            vec![n.id.map_or_else(unknown, |id| id.to_string()), n.addr.clone(), n.role.clone(), own(n.epoch)];
+        row.extend([durable, own(n.commit_lsn), own(n.applied_lsn), own(n.archived_lsn), n.lag()]);
+        row.extend(are_mixed.then(|| n.version.clone().unwrap_or_else(unknown)));
+        row.push(if n.trouble.is_empty() { "-".to_owned() } else { n.trouble.clone() });
+        row
     });
-    let head = ["node", "addr", "role", "epoch", "durable", "commit", "applied", "archived", "lag", "trouble"];
+    let mut head = vec!["node", "addr", "role", "epoch", "durable", "commit", "applied", "archived", "lag"];
+    head.extend(are_mixed.then_some("version"));
+    head.push("trouble");
+    output::table(&head, rows)
+}
+
+fn text(r: &Overview) -> String {
     let [survival, loss] = &r.sentences;
     let failover = r.last_failover.iter().chain(&r.earlier_failovers).map(|f| &f.sentence);
     let more: String = r
         .objectives
+        .sentences
         .iter()
         .chain(&r.zones.sentences)
         .chain(&r.spares)
@@ -82,9 +83,8 @@ fn text(r: &Overview) -> String {
         .chain(&r.upgrade)
         .map(|text| format!("{text}\n"))
         .collect();
-    let mut out = format!("{survival}\n{loss}\n{more}\n{}\n", output::table(&head, rows));
-    for a in &r.attention {
-        out.push_str(&format!("\nattention: {a}"));
-    }
+    let mut out = format!("{survival}\n{loss}\n{more}\n{}\n", table(&r.nodes));
+    out.extend(r.notes().map(|text| format!("\nnote: {text}")));
+    out.extend(r.attention.iter().map(|text| format!("\nattention: {text}")));
     out
 }

@@ -18,10 +18,10 @@ use crate::cli::terminal::{Line, Terminal, Tone, is_interactive};
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::events::{Event, Level};
-use crate::format::{size, time};
+use crate::format::time;
 use crate::metrics::callers::Used;
 use crate::metrics::read::{Histogram, durations};
-use crate::overview::{Answer, Node, Overview};
+use crate::status::{Answer, Overview, Row, Verdict};
 
 /// Time between two requests to the nodes.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ async fn follow(client: Client, state: watch::Sender<State>) {
     let mut before: Option<(Instant, [Histogram; 2])> = None;
     let mut counters = callers::Counters::new();
     loop {
-        let answers = crate::overview::ask(&client).await;
+        let answers = crate::status::ask(&client).await;
         let up = answers.iter().filter(|(_, answer)| answer.is_ok());
         let details = futures::future::join_all(up.map(|(addr, _)| client.diagnose(addr, 0))).await;
         let details: Vec<DiagnoseResponse> = details.into_iter().flatten().collect();
@@ -130,11 +130,11 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
     let overview = Overview::new(&state.answers);
     let plain = |text: String| vec![(Tone::Plain, text)];
     let [survival, loss] = &overview.sentences;
-    let within_bound = overview.bounded_loss.as_ref().map(|bound| bound.survives_node_failures);
-    let is_safe = within_bound.or(overview.survives_node_failures).is_some_and(|n| n > 0);
+    let is_safe = overview.verdict == Verdict::Ok;
     let mut out = vec![vec![(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
     out.extend(overview.zones.sentences.iter().cloned().map(plain));
     out.extend(overview.link_sentences().cloned().map(plain));
+    out.extend(overview.notes().map(|text| vec![(Tone::Quiet, format!("note: {text}"))]));
     out.extend(overview.attention.iter().map(|text| vec![(Tone::Bad, format!("attention: {text}"))]));
     out.push(Line::new());
     out.extend(nodes(&overview.nodes));
@@ -156,11 +156,10 @@ fn lines(state: &State, rows: usize) -> Vec<Line> {
     out
 }
 
-fn nodes(nodes: &[Node]) -> Vec<Line> {
+fn nodes(nodes: &[Row]) -> Vec<Line> {
     let rows = nodes.iter().map(|n| {
-        let lag = if n.lag_records == 0 && n.lag_ms == 0 { "-".to_owned() } else { size::millis(n.lag_ms) };
         let id = n.id.map_or_else(|| "?".to_owned(), |id| id.to_string());
-        vec![id, n.addr.clone(), n.role.clone(), n.commit_lsn.to_string(), lag]
+        vec![id, n.addr.clone(), n.role.clone(), n.commit_lsn.to_string(), n.lag()]
     });
     let table = output::table(&["node", "addr", "role", "commit", "lag"], rows);
     let tone = |i: usize| match i.checked_sub(1).and_then(|i| nodes.get(i)) {

@@ -19,7 +19,7 @@ use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
 use crate::format::text::{escaped, hex, shell_word};
-use crate::overview::repository_address;
+use crate::status::repository_address;
 
 /// Check all tables and sealed log segments of running nodes for damage
 #[derive(Debug, Args)]

@@ -23,7 +23,7 @@ use super::rounds::{LoadResult, Rounds};
 use super::tally::Measurements;
 use crate::drill::{Progress, Verdict};
 use crate::format::time;
-use crate::overview;
+use crate::status;
 
 /// A node that takes this long to answer has been hit by the fault.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -316,7 +316,7 @@ impl<'a> Chaos<'a> {
 
     /// Whether a node is down or in trouble now.
     async fn shows_effect(&self) -> bool {
-        let answers = tokio::time::timeout(SILENCE, overview::ask(self.client)).await;
+        let answers = tokio::time::timeout(SILENCE, status::ask(self.client)).await;
         !answers.is_ok_and(|answers| health::examine(&answers, 0, 0).is_ok())
     }
 

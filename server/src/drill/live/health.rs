@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_client::{Client, StatusResponse};
 use tokio::time::Instant;
 
-use crate::overview::{self, Answer};
+use crate::status::{self, Answer};
 
 /// Time between two looks at the cluster.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ impl Healthy {
 /// Checks that all members are up and have the log up to `lsn`, and that the cluster survives the failure of `failures`
 /// nodes. Otherwise, says why not.
 pub(super) fn examine(answers: &[Answer], lsn: u64, failures: u32) -> Result<Healthy, String> {
-    let (_, primary) = overview::primary(answers).ok_or("there is no primary")?;
+    let (_, primary) = status::primary(answers).ok_or("there is no primary")?;
     let mut starts = Vec::new();
     for member in &primary.members {
         let id = member.node_id;
@@ -61,8 +61,8 @@ pub(super) async fn wait(client: &Client, failures: u32, timeout: Duration) -> R
     let begun = Instant::now();
     let mut goal = None;
     loop {
-        let answers = overview::ask(client).await;
-        goal = goal.or_else(|| overview::primary(&answers).map(|(_, s)| s.commit_lsn));
+        let answers = status::ask(client).await;
+        goal = goal.or_else(|| status::primary(&answers).map(|(_, s)| s.commit_lsn));
         match examine(&answers, goal.unwrap_or(0), failures) {
             Err(_) if begun.elapsed() < timeout => tokio::time::sleep(LOOK_EVERY).await,
             result => return result,

@@ -11,7 +11,8 @@ use crate::drill::fault::lose_bucket;
 use crate::drill::measure::{SampleKind, first};
 use crate::drill::scratch::{Cluster, ClusterOptions, primary, wait_for, wait_for_full_recovery};
 use crate::drill::workload::connect;
-use crate::overview::{Loss, site_loss};
+use crate::status::Loss;
+use crate::status::facts::Primary;
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
     let (mut cluster, client) = run.create_cluster().await?;
@@ -58,6 +59,8 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 
 /// Waits until the primary says what the loss of all nodes would cost.
 async fn await_loss(client: &Client, what: &str, is_it: impl Fn(Loss) -> bool) -> anyhow::Result<()> {
-    wait_for(what, STEP_TIMEOUT, || async { primary(client).await.filter(|(_, s)| is_it(site_loss(s))).map(drop) })
-        .await
+    wait_for(what, STEP_TIMEOUT, || async {
+        primary(client).await.filter(|(_, s)| is_it(Primary::new(s).site_loss())).map(drop)
+    })
+    .await
 }

@@ -7,7 +7,7 @@ use mainstay_proto::v1::{LinkStatus, StatusResponse};
 
 use super::{Alarm, Events, MISSING_AFTER};
 use crate::events::Kind;
-use crate::overview::links::{compared_keys, name};
+use crate::status::links::{compared_keys, name};
 
 /// Minimum time between two events about the conflicts of a link.
 const CONFLICTS_EVERY: Duration = Duration::from_secs(60);

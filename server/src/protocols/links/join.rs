@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::dial::{add_primary, dial, failure, more_telling, no_answer};
 use super::{ACCEPT_BYTES_MAX, LinksApi};
 use crate::access::{Role, secret};
-use crate::overview::links::protection_differs;
 use crate::service::{Class, Code, Failure};
+use crate::status::links::protection_differs;
 
 /// Maximum time to look for the primary of the inviting cluster, and to wait for one of its answers.
 const PATIENCE: Duration = Duration::from_secs(5);

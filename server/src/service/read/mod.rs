@@ -8,6 +8,7 @@ mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -137,6 +138,10 @@ impl Service {
     async fn view_once(&self, at: ReadAt, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
+            if self.refuses_stale_reads.load(Ordering::Acquire) {
+                let text = "this standby has not caught up with the archive yet; try again later";
+                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            }
             if let Some(lsn) = at.lsn.filter(|_| self.driver.require_primary().is_err())
                 && tokio::time::timeout_at(deadline(None), store.applied().reached(lsn)).await.is_err()
             {
@@ -190,6 +195,11 @@ impl Service {
             (None, None) => store.view(),
         };
         Ok((view, epoch))
+    }
+
+    /// Refuses stale reads, or answers them again. A new standby would say that keys do not exist that were archived long ago.
+    pub(crate) fn refuse_stale_reads(&self, refuses: bool) {
+        self.refuses_stale_reads.store(refuses, Ordering::Release);
     }
 
     /// Returns what this node has applied, without any check of its role.

@@ -13,7 +13,7 @@ use crate::cli::drill::table::seconds;
 use crate::cli::output;
 use crate::cli::terminal::{Line, Tone};
 use crate::drill::measure::{Clock, Sample, SampleKind, latency, rate};
-use crate::overview::{self, Answer, Overview};
+use crate::status::{self, Answer, Overview};
 
 /// Time that one column of the chart covers.
 const STEP_US: u64 = 500_000;
@@ -48,7 +48,7 @@ pub(super) const fn doing(accident: Accident) -> &'static str {
 
 async fn ask(client: Client, answers: watch::Sender<Vec<Answer>>) {
     loop {
-        answers.send_replace(overview::ask(&client).await);
+        answers.send_replace(status::ask(&client).await);
         tokio::time::sleep(ASK_EVERY).await;
     }
 }
@@ -87,7 +87,7 @@ impl View {
     pub(super) fn lines(&self, columns: usize, rows: usize) -> Vec<Line> {
         let now_us = self.clock.us();
         let answers = self.answers.borrow();
-        let lead = overview::primary(&answers).map(|(_, s)| s);
+        let lead = status::primary(&answers).map(|(_, s)| s);
         let mut lines = vec![
             vec![(Tone::Strong, "Mainstay".to_owned()), (Tone::Quiet, "  three nodes on this machine".to_owned())],
             Line::new(),

@@ -10,7 +10,7 @@ use super::events::{Collected, collect};
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::time;
-use crate::overview::Overview;
+use crate::status::Overview;
 use report::{Facts, Report};
 
 /// Write a report about an incident

@@ -13,7 +13,7 @@ use crate::events::{Level, Merged};
 use crate::format::escape::markdown;
 use crate::format::size::millis;
 use crate::format::time::utc_seconds;
-use crate::overview::Overview;
+use crate::status::Overview;
 
 /// Events of one change are at most this far apart.
 const SAME_CHANGE_US: u64 = 10_000_000;

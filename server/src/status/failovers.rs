@@ -1,8 +1,9 @@
-//! What mode `async` with a bound means for users: whether the cluster fails over by itself, and what that has lost.
+//! Describes the bound of mode `async`, and what failovers within it have lost.
 
-use mainstay_proto::v1::{FailoverLoss, MaxLag, StatusResponse};
+use mainstay_proto::v1::{FailoverLoss, MaxLag};
 use serde::Serialize;
 
+use super::facts::Primary;
 use crate::format::{size, time};
 
 /// The bound of mode `async`.
@@ -13,20 +14,20 @@ pub(crate) struct Bound {
     /// `auto` or `never`.
     loss: &'static str,
     /// Number of nodes that can fail now without an operator, with a loss within the bound.
-    pub(crate) survives_node_failures: u32,
+    survives_node_failures: u32,
 }
 
 /// What a failover without the former primary has lost.
 #[derive(Debug, Serialize)]
-pub(crate) struct LastFailover {
+pub(crate) struct Failover {
     from_node: u64,
     /// Not known until that node has returned.
     lost_records: Option<u64>,
     pub(crate) sentence: String,
 }
 
-pub(super) fn bound(s: &StatusResponse) -> Option<Bound> {
-    let b = s.bounded_loss.as_ref()?;
+pub(super) fn bound(p: &Primary) -> Option<Bound> {
+    let b = p.bound?;
     let MaxLag { ms, bytes } = b.max_lag?;
     Some(Bound {
         max_lag_ms: (ms > 0).then_some(ms),
@@ -36,23 +37,23 @@ pub(super) fn bound(s: &StatusResponse) -> Option<Bound> {
     })
 }
 
-pub(super) fn last_failover(s: &StatusResponse) -> Option<LastFailover> {
-    Some(describe("Last", s.failover_loss.as_ref()?, s))
+pub(super) fn last(p: &Primary) -> Option<Failover> {
+    Some(describe("Last", p.last_failover.as_ref()?, p))
 }
 
-pub(super) fn earlier_failovers(s: &StatusResponse) -> Vec<LastFailover> {
-    s.earlier_losses.iter().map(|loss| describe("Earlier", loss, s)).collect()
+pub(super) fn earlier(p: &Primary) -> Vec<Failover> {
+    p.earlier_failovers.iter().map(|loss| describe("Earlier", loss, p)).collect()
 }
 
-fn describe(which: &str, loss: &FailoverLoss, s: &StatusResponse) -> LastFailover {
+fn describe(which: &str, loss: &FailoverLoss, p: &Primary) -> Failover {
     // Older releases know only the failover to the present primary.
-    let node = if loss.to_node_id == 0 { s.node_id } else { loss.to_node_id };
+    let node = if loss.to_node_id == 0 { p.id } else { loss.to_node_id };
     let when = if loss.time_us == 0 { String::new() } else { format!(" at {}", time::utc_seconds(loss.time_us)) };
     let sentence = format!("{which} failover{when}: node {node} {}.", failover_loss_text(loss));
-    LastFailover { from_node: loss.node_id, lost_records: loss.records, sentence }
+    Failover { from_node: loss.node_id, lost_records: loss.records, sentence }
 }
 
-fn amount(max_lag: Option<MaxLag>) -> String {
+pub(super) fn amount(max_lag: Option<MaxLag>) -> String {
     match max_lag.unwrap_or_default() {
         // Rounding could promise less than the bound.
         MaxLag { ms, bytes: 0 } if !ms.is_multiple_of(100) => format!("{ms} ms"),
@@ -84,32 +85,4 @@ pub fn failover_loss_text(loss: &FailoverLoss) -> String {
              acknowledged yet; `mainstay cluster lost-writes` shows them"
         ),
     }
-}
-
-/// Says which failures the cluster survives, if it fails over by itself. `state` describes the mode and the nodes.
-pub(super) fn survival(s: &StatusResponse, state: &str) -> Option<String> {
-    let b = s.bounded_loss.as_ref().filter(|b| b.automatic)?;
-    let loss = format!("without an operator, and loses at most {} of acknowledged writes", amount(b.max_lag));
-    match b.tolerated_failures {
-        0 => None,
-        1 => Some(format!("Survives the failure of any 1 node now {loss} ({state}).")),
-        n => Some(format!("Survives the failure of any {n} nodes now {loss} ({state}).")),
-    }
-}
-
-/// Returns what needs attention. `s` is the status of the primary.
-pub(super) fn attention(s: &StatusResponse) -> Vec<String> {
-    let Some(b) = &s.bounded_loss else { return Vec::new() };
-    let mut out = Vec::new();
-    let left = s.members.iter().find(|m| m.part == "voter" && !m.in_sync);
-    if let Some(left) = left.filter(|_| b.automatic && s.degraded) {
-        out.push(format!("there is no automatic failover until node {} has returned and caught up", left.node_id));
-    }
-    if b.holds_writes {
-        out.push(format!(
-            "writes wait, because the replicas are as far behind as max_lag ({}) allows",
-            amount(b.max_lag)
-        ));
-    }
-    out
 }

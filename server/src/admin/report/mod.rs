@@ -1,4 +1,4 @@
-//! Creates this node's answer to `mainstay status`.
+//! Collects this node's answer to `mainstay status`. [`crate::status`] judges it.
 //!
 //! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
 
@@ -22,6 +22,7 @@ use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerPro
 use mainstay_replication::rule::{Member, NodeId, Rule};
 use tokio::sync::Semaphore;
 
+use super::Node;
 use crate::archive::test_restore::Tested;
 use crate::archive::{Archive, Bases};
 use crate::service::without_advice;
@@ -58,11 +59,9 @@ impl DiskQuery {
     }
 }
 
-/// A replica that acknowledged a message at most this long ago is up to date, if it lacks no records.
-const IDLE_MS: u64 = 500;
-
 /// Returns the node's status.
-pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &DiskQuery) -> v1::StatusResponse {
+pub(super) async fn report(node: &Node) -> v1::StatusResponse {
+    let Node { driver, archive, disk_query, .. } = node;
     let role = driver.role().borrow().clone();
     let cluster = driver.cluster();
     let rule = cluster.configuration.as_ref().map(|c| &c.rule);
@@ -91,14 +90,14 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
     };
     zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
-    let mut unarchived = None;
+    let mut lag_ms = Some(0);
     let mut needed = (0, 0);
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
         out.archived_lsn = archive.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
             needed = needed_log(store, archiver, archive.archived().get());
-            unarchived = oldest_unarchived(store, archive.archived().get(), archiver, disk_query).await;
+            lag_ms = archive_lag_ms(store, archive.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
         out.damaged_files = damaged.len() as u64;
@@ -109,20 +108,19 @@ pub(super) async fn report(driver: &Driver, archive: &Archive, disk_query: &Disk
     }
     if let Some(rule) = rule.filter(|_| leads) {
         add_peers(driver, &cluster, rule, &mut out);
+        add_lags(driver, disk_query, &mut out.peers).await;
     }
-    let age =
-        |(ts, store): (CommitTs, &Arc<Store>)| u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX);
-    let lag_ms = unarchived.zip(driver.store()).map_or(0, age);
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
         repository,
-        lag_ms,
+        lag_ms: lag_ms.unwrap_or(0),
+        lag_unknown: lag_ms.is_none(),
         no_base: leads && matches!(archive.bases(), Bases::None),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
         ..archive_status(archive, s, out.commit_lsn)
     });
     if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
-        repository::add(archive, store, disk_query, status).await;
+        repository::add(node, store, status).await;
     }
     set_origin(archive, &mut out);
     out
@@ -149,10 +147,9 @@ fn archive_status(archive: &Archive, s: ArchiveStatus, commit_lsn: u64) -> v1::A
 
 /// Adds what a primary knows about the other nodes.
 fn add_peers(driver: &Driver, cluster: &ClusterView, rule: &Rule, out: &mut v1::StatusResponse) {
-    let now = driver.store().map_or(CommitTs(0), |store| store.env().clock.wall());
     let known = driver.peers();
     let is_replica = |m: &Member| m.node != driver.me() && m.kind.has_data();
-    let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn, now);
+    let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn);
     out.peers = rule.members.iter().filter(|m| is_replica(m)).map(row).collect();
     // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
     let is_up = |m: &Member| {
@@ -161,6 +158,32 @@ fn add_peers(driver: &Driver, cluster: &ClusterView, rule: &Rule, out: &mut v1::
     let up = rule.set(|disk| rule.member(disk).is_some_and(is_up));
     out.tolerated_failures = u32::try_from(cluster.tolerated_failures.min(rule.tolerated_failures(up))).unwrap_or(0);
     out.zones.iter_mut().for_each(|zone| zone.can_fail &= rule.survives_loss_of(&zone.name, up));
+}
+
+/// Adds to each replica the age of the oldest record that it lacks.
+async fn add_lags(driver: &Driver, disk_query: &DiskQuery, peers: &mut [v1::PeerStatus]) {
+    let Some(store) = driver.store() else { return };
+    // A replica that has not answered this primary may have any part of the log.
+    let mut behind: Vec<_> = peers.iter_mut().filter(|p| p.lag_records > 0 && p.durable_lsn > 0).collect();
+    let lasts: Vec<_> = behind.iter().map(|p| Lsn(p.durable_lsn)).collect();
+    if lasts.is_empty() {
+        return;
+    }
+    let log = Arc::clone(store);
+    let times = disk_query.query(move || Some(lasts.iter().map(|last| time_after(&log, *last)).collect::<Vec<_>>()));
+    for (peer, ts) in behind.iter_mut().zip(times.await.unwrap_or_default()) {
+        (peer.lag_ms, peer.lag_unknown) = ts.map_or((0, true), |ts| (age_ms(store, ts), false));
+    }
+}
+
+/// Returns the commit timestamp of the record after `last`, if the log has it. May read from the disk.
+fn time_after(store: &Store, last: Lsn) -> Option<CommitTs> {
+    let chunk = store.log().reader(last.next()).ok()?.next(Lsn::MAX, 1).ok()??;
+    Some(chunk.records().next()?.ok()?.position().ts)
+}
+
+fn age_ms(store: &Store, ts: CommitTs) -> u64 {
+    u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX)
 }
 
 fn clocks(c: ClockDifference) -> v1::ClockDifference {
@@ -244,26 +267,27 @@ fn damage(all: &[String]) -> Option<String> {
     ))
 }
 
-/// Returns the commit timestamp of the oldest committed record that is not archived, or an earlier one if the log has released
-/// that record. Returns `None` while the archiver is still looking for the end of the archive.
-async fn oldest_unarchived(
+/// Returns the age of the oldest committed record that is not archived, or of an earlier one if the log has released that record.
+/// Returns `None` while the archiver is still looking for the end of the archive, and if the disk does not answer.
+async fn archive_lag_ms(
     store: &Arc<Store>,
     archived: Lsn,
     archiver: &ArchiveStatus,
     disk_query: &DiskQuery,
-) -> Option<CommitTs> {
-    let is_searching = archived == Lsn::ZERO && archiver.last_error.is_none();
-    if archiver.oldest_unarchived_ts.is_some() || archived >= store.committed().get() || is_searching {
-        return archiver.oldest_unarchived_ts;
-    }
-    let next = archived.next();
+) -> Option<u64> {
     let oldest = store.log().oldest();
-    if next < oldest && archiver.archived_ts > CommitTs(0) {
+    let ts = match archiver.oldest_unarchived_ts {
+        Some(ts) => ts,
+        None if archived >= store.committed().get() => return Some(0),
+        None if archived == Lsn::ZERO && archiver.last_error.is_none() => return None,
         // The last archived record is older.
-        return Some(archiver.archived_ts);
-    }
-    let store = Arc::clone(store);
-    disk_query.query(move || store.log().position_at(next.max(oldest)).ok().flatten().map(|p| p.ts)).await
+        None if archived.next() < oldest && archiver.archived_ts > CommitTs(0) => archiver.archived_ts,
+        None => {
+            let store = Arc::clone(store);
+            disk_query.query(move || time_after(&store, archived.max(oldest.prev()))).await?
+        }
+    };
+    Some(age_ms(store, ts))
 }
 
 /// Returns the size of the log that a primary's archiver still needs, and the maximum that is retained for it, in
@@ -298,7 +322,7 @@ fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
     rule.members.iter().map(member).collect()
 }
 
-fn peer(m: &Member, known: Option<&PeerProgress>, head: u64, now: CommitTs) -> v1::PeerStatus {
+fn peer(m: &Member, known: Option<&PeerProgress>, head: u64) -> v1::PeerStatus {
     let p = known.cloned().unwrap_or_default();
     let lag_records = records_between(p.durable.0, head);
     let state = match (p.connected, lag_records > 10_000) {
@@ -306,16 +330,14 @@ fn peer(m: &Member, known: Option<&PeerProgress>, head: u64, now: CommitTs) -> v
         (true, true) => "catching up",
         (true, false) => "streaming",
     };
-    // The replica acknowledges idle messages, too. So this also grows when it is frozen or cannot be reached.
-    let silent_ms = now.0.saturating_sub(p.acked_at_us) / 1000;
-    let is_current = lag_records == 0 && silent_ms < IDLE_MS;
     v1::PeerStatus {
         node_id: m.node.0,
         addr: m.client_addr.clone(),
         connected: p.connected,
         durable_lsn: p.durable.0,
         lag_records,
-        lag_ms: if is_current || p.acked_at_us == 0 { 0 } else { silent_ms },
+        lag_ms: 0,
+        lag_unknown: lag_records > 0,
         state: state.to_owned(),
     }
 }

@@ -1,12 +1,9 @@
 //! What the links of a cluster mean for its users. Only what the other cluster has confirmed counts as being there \[I13\].
 
-use mainstay_proto::v1::{LinkStatus, LinkedCluster, ListLinksResponse, StatusResponse};
+use mainstay_proto::v1::{LinkStatus, LinkedCluster, ListLinksResponse};
 use serde::Serialize;
 
 use crate::format::size;
-
-/// Difference between the times of two clusters that needs attention.
-const CLOCKS_DIFFER_MS: u64 = 5000;
 
 /// The links of a cluster.
 #[derive(Debug, Serialize)]
@@ -119,54 +116,6 @@ fn sentence(here: &str, link: &LinkStatus) -> String {
     format!("If region {here} died now, {there} {outcome}.")
 }
 
-/// Returns the problems of a cluster's links.
-#[must_use]
-pub fn attention(all: &ListLinksResponse) -> Vec<String> {
-    let mut out = Vec::new();
-    if all.joining {
-        out.push("this cluster rejects reads and writes until it has the data of its linked cluster".to_owned());
-    }
-    for link in &all.links {
-        let there = name(link.cluster.as_ref());
-        if link.state == "down" {
-            let why = if link.last_error.is_empty() { "it is connecting" } else { &link.last_error };
-            let time = size::millis(link.down_ms);
-            out.push(format!("link {there}: down for {time}: {why}; see `mainstay runbook link-down`"));
-        } else if !link.is_read {
-            out.push(format!("link {there}: that cluster does not read from this one; see `mainstay link list` there"));
-        }
-        // The cluster may have been restored or set back, so its data can be of any age [I16].
-        if link.behind_ms.is_none() && link.state != "down" && !all.joining {
-            out.push(format!("link {there}: this cluster has not caught up yet, so reads can return old values"));
-        }
-        if link.is_partly_applied && !all.joining {
-            out.push(format!("link {there}: until the comparison has ended, reads of several keys can be refused"));
-        }
-        if let Some(ms) = link.clock_difference_ms.filter(|ms| ms.unsigned_abs() > CLOCKS_DIFFER_MS) {
-            let how = if ms > 0 { "ahead" } else { "behind, or its messages take that long" };
-            out.push(format!("link {there}: the time of that cluster is {} {how}", size::millis(ms.unsigned_abs())));
-        }
-    }
-    let missing = |c: &LinkedCluster| format!("link {}: missing; run `mainstay link invite` and `link join`", c.name);
-    out.extend(all.missing.iter().map(missing));
-    out
-}
-
-/// Returns the problems of a primary's links, also those with the objective `link.rpo`.
-pub(super) fn problems(s: &StatusResponse) -> Vec<String> {
-    let Some(all) = &s.links else {
-        // Only a primary that has had links names the objective [I16].
-        let unknown = "the state of the links is unknown; see `mainstay link list`";
-        return Vec::from_iter((s.link_rpo_ms > 0).then(|| unknown.to_owned()));
-    };
-    let late = all.links.iter().filter_map(|link| {
-        let lacks = at_most(link.rpo_ms.filter(|ms| *ms > s.link_rpo_ms)?);
-        let (there, allowed) = (name(link.cluster.as_ref()), size::millis(s.link_rpo_ms));
-        Some(format!("link {there}: that cluster lacks the last {lacks}; the objective link.rpo allows {allowed}"))
-    });
-    attention(all).into_iter().chain(late).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -177,15 +126,7 @@ mod tests {
 
     fn link(rpo: Option<(u64, u64)>) -> LinkStatus {
         let (rpo_ms, rpo_records) = rpo.unzip();
-        LinkStatus {
-            cluster: named("us"),
-            state: "following".into(),
-            is_read: true,
-            behind_ms: Some(3),
-            rpo_ms,
-            rpo_records,
-            ..LinkStatus::default()
-        }
+        LinkStatus { cluster: named("us"), rpo_ms, rpo_records, ..LinkStatus::default() }
     }
 
     #[test]
@@ -195,25 +136,5 @@ mod tests {
         assert!(says(Some((1401, 2))).contains("1.5 s") && says(Some((121_000, 2))).contains("3 min"));
         assert!(says(Some((0, 0))).contains("no committed write"));
         assert!(says(None).contains("may miss any write"));
-    }
-
-    #[test]
-    fn each_problem_of_a_link_needs_attention() {
-        let of = |link, missing: Option<LinkedCluster>| {
-            let all =
-                ListLinksResponse { links: vec![link], missing: missing.into_iter().collect(), ..Default::default() };
-            problems(&StatusResponse { links: Some(all), link_rpo_ms: 60_000, ..StatusResponse::default() }).join("\n")
-        };
-        let good = || LinkStatus { clock_difference_ms: Some(-5000), ..link(Some((60_000, 1))) };
-        assert_eq!(of(good(), None), "");
-        assert!(of(good(), named("asia")).starts_with("link asia: missing"));
-        assert!(of(link(Some((60_001, 1))), None).contains("link.rpo allows 60.0 s"));
-        assert!(of(LinkStatus { is_read: false, ..good() }, None).contains("does not read"));
-        assert!(of(LinkStatus { clock_difference_ms: Some(9000), ..good() }, None).ends_with("9.0 s ahead"));
-        assert!(of(LinkStatus { behind_ms: None, ..good() }, None).contains("has not caught up"));
-        assert!(of(LinkStatus { is_partly_applied: true, ..good() }, None).contains("can be refused"));
-        assert_eq!(problems(&StatusResponse { link_rpo_ms: 60_000, ..StatusResponse::default() }).len(), 1);
-        let down = LinkStatus { state: "down".into(), last_error: "refused".into(), down_ms: 5, ..good() };
-        assert_eq!(of(down, None), "link us: down for 5 ms: refused; see `mainstay runbook link-down`");
     }
 }

@@ -1,18 +1,16 @@
-//! The part of the status about audits and the copy of the repository.
+//! The part of the status about audits, the copy, and where the repositories are.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use mainstay_backup::ArchiveStatus;
+use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Lsn};
 use mainstay_proto::v1;
 
-use super::{DiskQuery, oldest_unarchived, test_restore};
-use crate::archive::{Archive, Checked};
-
-fn age_ms(store: &Store, ts: CommitTs) -> u64 {
-    u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX)
-}
+use super::{age_ms, archive_lag_ms, test_restore};
+use crate::admin::Node;
+use crate::archive::Checked;
 
 fn check(store: &Store, checked: Checked) -> v1::RepositoryCheck {
     let restorable = checked.damage.as_ref().and_then(|damage| damage.restorable);
@@ -29,7 +27,18 @@ fn check(store: &Store, checked: Checked) -> v1::RepositoryCheck {
     }
 }
 
-pub(super) async fn add(archive: &Archive, store: &Arc<Store>, disk_query: &DiskQuery, out: &mut v1::ArchiveStatus) {
+/// Whether a repository is a directory on the file system of the data. One that does not answer in time is somewhere else.
+async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
+    let url = url::Url::parse(url).ok().filter(|url| url.scheme() == "file");
+    let Some(dir) = url.and_then(|url| url.to_file_path().ok()) else { return false };
+    let data = store.dir().to_owned();
+    let is_same = move || Some(dir.metadata().ok()?.dev() == data.metadata().ok()?.dev());
+    node.repository_query.query(is_same).await.unwrap_or(false)
+}
+
+pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveStatus) {
+    let Node { archive, disk_query, .. } = node;
+    out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
     out.check = archive.checked().map(|checked| check(store, checked));
     out.notes = archive.notes();
     let Some(copy) = archive.copy_status() else { return };
@@ -38,10 +47,11 @@ pub(super) async fn add(archive: &Archive, store: &Arc<Store>, disk_query: &Disk
     if end.lsn > Lsn::ZERO && end.lsn < store.committed().get() {
         let known = ArchiveStatus { archived_ts: end.ts, ..ArchiveStatus::default() };
         // If the disk does not answer, the last copied record gives an upper bound.
-        lag_ms = age_ms(store, oldest_unarchived(store, end.lsn, &known, disk_query).await.unwrap_or(end.ts));
+        lag_ms = archive_lag_ms(store, end.lsn, &known, disk_query).await.unwrap_or_else(|| age_ms(store, end.ts));
     }
     let (gap_first, gap_last) = copy.gap.unwrap_or_default();
     out.copy = Some(v1::CopyStatus {
+        on_own_disk: is_on_own_disk(node, store, &copy.url).await,
         repository: copy.url,
         copied_lsn: end.lsn.0,
         lag_ms,
