@@ -11,10 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::store::Store;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error};
+use mainstay_engine::{CommitTs, Error, TimelineId};
 use mainstay_proto::v1::{Quota, SetQuotaRequest, Token, User};
 use prost::Message;
 use tokio::sync::Mutex;
@@ -96,10 +95,10 @@ fn no_user(name: &str) -> Failure {
 ///
 /// # Errors
 /// Reading failed.
-pub fn suspended_users(store: &Store) -> Result<u64, Failure> {
+pub fn suspended_users(view: &View, timeline: TimelineId) -> Result<u64, Failure> {
     let mut suspended = 0;
-    for entry in store.view().scan_prefix(Keyspace::SYSTEM, &[USER], false) {
-        suspended += u64::from(decode::<User>(&entry?.envelope)?.timeline != store.identity().timeline.0);
+    for entry in view.scan_prefix(Keyspace::SYSTEM, &[USER], false) {
+        suspended += u64::from(decode::<User>(&entry?.envelope)?.timeline != timeline.0);
     }
     Ok(suspended)
 }

@@ -127,7 +127,8 @@ impl Node {
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
         if let Some(store) = self.driver.store().cloned().filter(|_| status.role == "primary" && self.checks_users) {
-            let suspended = self.disk_query.query(move || suspended_users(&store).ok()).await;
+            let suspended =
+                self.disk_query.query(move || suspended_users(&store.view(), store.identity().timeline).ok()).await;
             status.users = Some(v1::UsersStatus { suspended });
         }
         if status.role == "primary" && self.links.has_had_links() {

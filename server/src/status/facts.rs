@@ -296,13 +296,13 @@ impl Facts {
     }
 
     /// The primary with the highest epoch, and its endpoint.
-    pub(crate) fn leader(&self) -> Option<(&str, &Node)> {
+    pub(crate) fn primary_node(&self) -> Option<(&str, &Node)> {
         self.answering().filter(|(_, node)| node.primary().is_some()).max_by_key(|(_, node)| node.epoch)
     }
 
     /// What that node knows as the primary.
     pub(crate) fn primary(&self) -> Option<&Primary> {
-        self.leader()?.1.primary()
+        self.primary_node()?.1.primary()
     }
 
     /// The first standby, if the endpoints name only standbys.

@@ -115,7 +115,7 @@ impl Overview {
         let primary = facts.primary();
         let archive = primary.and_then(|p| p.archive.as_ref());
         let test = archive.and_then(|a| a.repository.test.as_ref());
-        let best = facts.leader().map(|(_, node)| node).or_else(|| facts.nodes().next());
+        let best = facts.primary_node().map(|(_, node)| node).or_else(|| facts.nodes().next());
         let history = best.and_then(|node| node.history.clone()).unwrap_or_default();
         Self {
             verdict: Verdict::of(&findings),

@@ -129,7 +129,7 @@ pub(super) fn upgrade(facts: &Facts) -> Option<String> {
     versions.sort_unstable();
     versions.dedup();
     let newest = facts.nodes().map(|node| node.newest_format).max()?;
-    let until = if facts.leader()?.1.format < newest { "until all nodes run the new one" } else { "at any time" };
+    let until = if facts.primary_node()?.1.format < newest { "until all nodes run the new one" } else { "at any time" };
     (versions.len() > 1).then(|| {
         format!("The nodes run different versions: {}. The older one can return {until}.", versions.join(" and "))
     })

@@ -33,7 +33,9 @@ async fn one_address_shows_the_whole_cluster() {
     let settled = async || cluster.settled().await;
     let lead = until("a cluster that survives a failure", settled, |s| s.tolerated_failures == 1).await;
     let replica = cluster.nodes.iter().find(|n| n.id != lead.node_id).unwrap().client.clone();
-    let status = json(&["status", "--endpoints", &replica], &[0]);
+    let status =
+        until("all to be well", async || json(&["status", "--endpoints", &replica], &[0, 3]), |s| s["verdict"] == "ok")
+            .await;
     let mut nodes: Vec<_> = status["nodes"].as_array().unwrap().iter().map(|n| n["node"].as_u64().unwrap()).collect();
     nodes.sort_unstable();
     assert_eq!((nodes, status["survives_node_failures"].as_u64()), (vec![1, 2, 3], Some(1)), "{status}");
@@ -63,6 +65,7 @@ async fn the_lag_of_a_frozen_replica_grows_and_ends() {
     };
     until("no lag at first", &lag, |ms| *ms == 0).await;
     cluster.node(frozen).signal("-STOP");
+    succeed(&["put", "k", "missed", "--endpoints", &primary]);
     let first = until("a lag", &lag, |ms| *ms > 500).await;
     until("a longer lag", &lag, |ms| *ms > first + 500).await;
     cluster.node(frozen).signal("-CONT");
@@ -123,7 +126,7 @@ async fn nodes_join_and_leave_and_a_used_id_is_rejected() {
     succeed(&["put", "k", "after", "--endpoints", &all]);
     let after = cluster.settled().await;
     assert_eq!((after.members.len(), after.epoch), (2, lead.epoch), "{after:?}");
-    json(&["status", "--endpoints", &cluster.node(lead.node_id).client], &[0]);
+    cluster.node(lead.node_id).attention(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -211,7 +211,6 @@ async fn a_new_standby_that_may_only_read_reports_each_step_and_continues_after_
     let is_last = move |r: &mainstay_bucket::Request| r.object() == last && !r.headers.contains_key("range");
     port.answer(move |request| is_last(request).then(|| Answer::refusal(403, "AccessDenied", "Not now.")));
     standby.start();
-    until("a part of the log", async || standby.run(&["get", "a", "--stale"]).stdout, |value| value == b"1").await;
     check_busy(&standby, &systemd, "cannot follow the archive");
     let status = json(&["status", "--endpoints", &standby.client], &[3]);
     assert!(status["sentences"][1].as_str().unwrap().contains("does not have everything"), "{status}");

@@ -410,7 +410,7 @@ impl Three {
             assert_same(&self.records, &export(&node, &["--stale"]));
         }
         assert_same(&self.records, &export(&self.all, &[]));
-        json(&["status", "--endpoints", &self.all], &[0]);
+        self.cluster.nodes[0].attention(&[]).await;
     }
 }
 

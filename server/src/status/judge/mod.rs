@@ -38,12 +38,12 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
     out.extend(facts.nodes().find_map(node::other_cluster));
     out.extend(two_clusters(facts));
     out.extend(access::differences(facts));
-    let Some((leader, primary)) = facts.leader().map(|(_, node)| node).zip(primary) else {
+    let Some((own, primary)) = facts.primary_node().map(|(_, node)| node).zip(primary) else {
         out.extend(facts.only_standby().is_none().then(|| Finding::new(Kind::NoPrimary, "no primary")));
         return out;
     };
     out.extend(facts.nodes().filter_map(|node| node::backup_problem(node, Some(primary))));
-    for finding in as_primary(leader, primary) {
+    for finding in as_primary(own, primary) {
         // A node that answers neither this command nor the primary is listed once.
         let is_listed = |f: &Finding| f.kind == Kind::NodeLost && f.node == finding.node;
         if finding.kind != Kind::NodeLost || !out.iter().any(is_listed) {
@@ -80,7 +80,7 @@ fn older_release(node: &Node, what: &str) -> Finding {
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.
 fn two_clusters(facts: &Facts) -> Option<Finding> {
-    let (first, node) = facts.leader().or_else(|| facts.answering().find(|(_, node)| node.history.is_some()))?;
+    let (first, node) = facts.primary_node().or_else(|| facts.answering().find(|(_, node)| node.history.is_some()))?;
     let a = node.history.as_ref()?;
     let (second, b) = facts.answering().find_map(|(addr, other)| {
         let b = other.history.as_ref()?;
