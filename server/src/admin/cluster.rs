@@ -10,7 +10,7 @@ use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 
 use super::max_lag_of;
 use crate::config::check_max_lag;
-use crate::events;
+use crate::events::{self, Details, HandOverCause};
 use crate::service::{Class, Code, Failure};
 
 /// Executes an operator's requests to change the cluster. Cheap to clone.
@@ -58,7 +58,10 @@ impl Cluster {
     /// # Errors
     /// The reason why no other node has taken over.
     pub async fn switch_over(&self, to: u64) -> Result<NodeId, Failure> {
-        self.0.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)
+        let primary = self.0.hand_over((to != 0).then_some(NodeId(to)), HAND_OVER_PATIENCE).await.map_err(failure)?;
+        let text = format!("handed over to node {primary}, as an operator requested");
+        events::emit_with(events::Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Switchover));
+        Ok(primary)
     }
 
     /// Changes the commit mode. Returns when the new mode is in effect.

@@ -115,7 +115,7 @@ async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Respons
     let mut missing = Vec::new();
     for (addr, answer) in cluster.ask(since).await {
         match answer {
-            Ok(d) => all.extend(d.events.iter().filter_map(|e| serde_json::from_str(e).ok())),
+            Ok(d) => all.extend(d.events.iter().filter_map(|e| crate::events::Event::parse(e.as_bytes()))),
             Err(_) => missing.push(addr),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{Event, Level};
+use super::{Details, Event, Level};
 
 /// Nodes that report the same text within this time report the same change.
 const SAME_WITHIN_US: u64 = 10_000_000;
@@ -25,9 +25,9 @@ pub struct Merged {
     pub level: Level,
     /// What happened, as a sentence.
     pub text: String,
-    /// See [`Event::interrupted_ms`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub interrupted_ms: Option<u64>,
+    /// The fields for programs.
+    #[serde(flatten)]
+    pub details: Details,
 }
 
 /// Orders events by time. If several nodes report the same change, it is listed once.
@@ -38,7 +38,7 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
     for e in events {
         let recent = merged.partition_point(|m| m.time_us + SAME_WITHIN_US < e.time_us);
         let is_same = |m: &Merged| {
-            let is_equal = m.event == e.event && m.text == e.text && m.interrupted_ms == e.interrupted_ms;
+            let is_equal = m.event == e.event && m.text == e.text && m.details == e.details;
             is_equal && !m.nodes.contains(&e.node)
         };
         let same = merged.iter().skip(recent).position(is_same);
@@ -54,7 +54,7 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Merged> {
                 event: e.event,
                 level: e.level,
                 text: e.text,
-                interrupted_ms: e.interrupted_ms,
+                details: e.details,
             }),
         }
     }
@@ -85,7 +85,7 @@ mod tests {
             event: event.to_owned(),
             level: Level::Info,
             text: text.to_owned(),
-            interrupted_ms: None,
+            details: Details::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! [`emit`] logs an event and keeps it, for `mainstay events` and the console. Call it where something changes: nothing
 //! here removes repetitions. The last `EVENTS_MAX` events of a node survive a restart, in the data directory.
 
+mod details;
 mod merge;
 
 use std::collections::VecDeque;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 use tokio_util::sync::CancellationToken;
 
+pub use details::{Details, HandOverCause};
 pub use merge::{Merged, merge};
 
 /// Number of events that a node keeps.
@@ -230,9 +232,21 @@ pub struct Event {
     pub level: Level,
     /// What happened, as a sentence.
     pub text: String,
-    /// If the event ends a time in which clients could not write: the maximum length of that time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interrupted_ms: Option<u64>,
+    /// The fields for programs.
+    #[serde(flatten)]
+    pub details: Details,
+}
+
+impl Event {
+    /// Decodes an event from a file or from another node, also one of an older release.
+    #[must_use]
+    pub fn parse(json: &[u8]) -> Option<Self> {
+        let mut event: Self = serde_json::from_slice(json).ok()?;
+        if let Some(kind) = Kind::ALL.iter().find(|kind| kind.as_str() == event.event) {
+            event.details.complete_older(*kind, event.node, &event.text);
+        }
+        Some(event)
+    }
 }
 
 /// The events of this process.
@@ -269,16 +283,18 @@ pub fn counts() -> impl Iterator<Item = (Kind, u64)> {
 ///
 /// This never waits, so it can be called from any code of the server.
 pub fn emit(kind: Kind, text: impl Into<String>) {
-    log(kind, &text.into(), None);
+    emit_with(kind, text, Details::default());
 }
 
 /// Does the same as [`emit`] for an event that ends a time in which clients could not write.
 pub fn emit_after(kind: Kind, text: impl Into<String>, interrupted: Duration) {
-    log(kind, &text.into(), u64::try_from(interrupted.as_micros().div_ceil(1000)).ok());
+    let interrupted_ms = u64::try_from(interrupted.as_micros().div_ceil(1000)).ok();
+    emit_with(kind, text, Details { interrupted_ms, ..Details::default() });
 }
 
-fn log(kind: Kind, text: &str, interrupted_ms: Option<u64>) {
-    let mut text = crate::format::escape::line(text);
+/// Does the same as [`emit`] for an event with fields for programs.
+pub fn emit_with(kind: Kind, text: impl Into<String>, details: Details) {
+    let mut text = crate::format::escape::line(&text.into());
     let event = kind.as_str();
     let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));
@@ -291,7 +307,7 @@ fn log(kind: Kind, text: &str, interrupted_ms: Option<u64>) {
         count.fetch_add(1, Ordering::Relaxed);
     }
     if let Some(journal) = JOURNAL.get() {
-        journal.add(kind, text, interrupted_ms);
+        journal.add(kind, text, details);
     }
 }
 
@@ -346,7 +362,7 @@ fn read(env: &Env, path: &Path) -> Vec<Event> {
         std::io::Result::Ok(bytes)
     };
     let bytes = bytes().unwrap_or_default();
-    let mut events: Vec<Event> = bytes.split(|b| *b == b'\n').filter_map(|l| serde_json::from_slice(l).ok()).collect();
+    let mut events: Vec<Event> = bytes.split(|b| *b == b'\n').filter_map(Event::parse).collect();
     events.drain(..events.len().saturating_sub(EVENTS_MAX));
     events
 }
@@ -356,16 +372,10 @@ impl Journal {
         self.events.lock()
     }
 
-    fn add(&self, kind: Kind, text: String, interrupted_ms: Option<u64>) {
+    fn add(&self, kind: Kind, text: String, details: Details) {
         let time_us = self.env.clock.wall().0;
-        let event = Event {
-            time_us,
-            node: self.node,
-            event: kind.as_str().to_owned(),
-            level: kind.level(),
-            text,
-            interrupted_ms,
-        };
+        let event =
+            Event { time_us, node: self.node, event: kind.as_str().to_owned(), level: kind.level(), text, details };
         let mut events = self.events();
         if events.len() >= EVENTS_MAX {
             events.pop_front();
@@ -411,7 +421,7 @@ mod tests {
             changed: Notify::new(),
         };
         for n in 0..EVENTS_MAX + 2 {
-            journal.add(Kind::NodeLost, format!("event {n}"), None);
+            journal.add(Kind::NodeLost, format!("event {n}"), Details::default());
         }
         journal.write().unwrap();
         journal.write().unwrap();

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::Node;
 use crate::admin::max_lag_of;
-use crate::events::{Kind, emit, emit_after};
+use crate::events::{Details, Kind, emit, emit_after, emit_with};
 use crate::metrics::Disk;
 use crate::status::facts::{self, Primary};
 use crate::status::{self, judge_node, spares};
@@ -107,12 +107,17 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         let disk = node.storage_facts().await.map(|s| s.disk());
         let now = began.elapsed();
         let is_primary = status.role == "primary";
+        let new_role = Details { epoch: Some(status.epoch), primary: Some(status.primary_id), ..Details::default() };
         for (kind, text) in observer.compare(status, disk, now) {
             match (kind, refuses_since) {
                 // Clients do not write to the other nodes.
                 (Kind::WritesRefused, _) => refuses_since = is_primary.then_some(now),
                 (Kind::WritesAccepted, Some(since)) => {
                     emit_after(kind, text, now.saturating_sub(since) + INTERVAL);
+                    continue;
+                }
+                (Kind::RoleChanged, _) => {
+                    emit_with(kind, text, new_role);
                     continue;
                 }
                 _ => {}

@@ -7,7 +7,7 @@ use mainstay_replication::driver::Sign;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{self, Kind, emit};
+use crate::events::{self, Details, HandOverCause, Kind, emit, emit_with};
 use crate::format::size::millis;
 
 /// The variable that tells a process that it has replaced the one before on purpose.
@@ -32,7 +32,9 @@ pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, end: C
         match received {
             Ok((epoch, sign)) => {
                 let (kind, text) = describe(sign);
-                emit(kind, format!("{text} (epoch {epoch})"));
+                let cause = matches!(sign, Sign::Returned(_)).then_some(HandOverCause::PreferredZone);
+                let details = Details { epoch: Some(epoch.0), cause, ..Details::default() };
+                emit_with(kind, format!("{text} (epoch {epoch})"), details);
             }
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::events::{Kind, emit};
+use crate::events::{Details, HandOverCause, Kind, emit_with};
 
 /// Maximum time that a stopping primary waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +39,8 @@ pub(super) async fn hand_over(driver: &Arc<Driver>) -> Result<(), u64> {
         let why =
             match timeout_at(Instant::now() + patience + HAND_OVER_TIMEOUT, driver.hand_over(None, patience)).await {
                 Ok(Ok(node)) => {
-                    emit(Kind::HandedOver, format!("handed over to node {node}, because this node stops"));
+                    let text = format!("handed over to node {node}, because this node stops");
+                    emit_with(Kind::HandedOver, text, Details::of_hand_over(HandOverCause::Stop));
                     return Ok(());
                 }
                 Ok(Err(why)) => why.to_string(),

@@ -10,7 +10,7 @@ use super::status::ask;
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
 use crate::codes::Exit;
-use crate::events::{Merged, merge};
+use crate::events::{Event, Merged, merge};
 use crate::format::json::json_line;
 use crate::format::time;
 use crate::status::Answer;
@@ -61,7 +61,7 @@ pub(in crate::cli) async fn collect(global: &Global, since_us: u64) -> anyhow::R
             None => missing.push(addr),
         }
     }
-    let events = nodes.iter().flat_map(|(_, d)| &d.events).filter_map(|e| serde_json::from_str(e).ok()).collect();
+    let events = nodes.iter().flat_map(|(_, d)| &d.events).filter_map(|e| Event::parse(e.as_bytes())).collect();
     Ok(Collected { answers, nodes, events: merge(events), missing })
 }
 

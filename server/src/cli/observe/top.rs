@@ -118,7 +118,7 @@ fn difference(old: &Histogram, new: &Histogram) -> (f64, Option<[f64; 2]>) {
 /// Returns the events of all nodes in the order in which they happened.
 fn events(nodes: &[DiagnoseResponse]) -> Vec<Event> {
     let all = nodes.iter().flat_map(|node| &node.events);
-    let mut all: Vec<Event> = all.filter_map(|event| serde_json::from_str(event).ok()).collect();
+    let mut all: Vec<Event> = all.filter_map(|event| Event::parse(event.as_bytes())).collect();
     all.sort_by_key(|event| event.time_us);
     all
 }
@@ -212,7 +212,7 @@ mod tests {
             event: "started".into(),
             level: Level::Info,
             text: format!("event {time_us}"),
-            interrupted_ms: None,
+            details: crate::events::Details::default(),
         };
         let state = State {
             answers: vec![("a:1".into(), Ok(status))],

@@ -19,7 +19,6 @@ use super::guard::caller;
 use super::health::AGE_MAX;
 use super::keys::revision;
 use super::{Etcd, VERSION};
-use crate::events;
 use crate::metrics::StorageFacts;
 use crate::service::Service;
 
@@ -97,8 +96,7 @@ impl Maintenance for Etcd {
             return Err(Error::BadTransferee.into());
         }
         if to != node.node_id {
-            let primary = self.node.cluster.switch_over(to).await.map_err(status)?;
-            events::emit(events::Kind::HandedOver, format!("handed over to node {primary}, as an operator requested"));
+            self.node.cluster.switch_over(to).await.map_err(status)?;
         }
         Ok(Response::new(MoveLeaderResponse { header: self.header_now() }))
     }

@@ -13,7 +13,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{kv, noted, status};
 use crate::admin::{Lost, Node};
-use crate::events;
 use crate::service::{Failure, without_advice};
 
 /// Implements `mainstay.v1.Admin`.
@@ -53,7 +52,6 @@ impl Admin for AdminApi {
     ) -> Result<Response<v1::SwitchOverResponse>, Status> {
         let request = noted(request, |r| if r.to == 0 { String::new() } else { format!("to node {}", r.to) })?;
         let primary = self.0.cluster.switch_over(request.to).await.map_err(status)?;
-        events::emit(events::Kind::HandedOver, format!("handed over to node {primary}, as an operator requested"));
         Ok(Response::new(v1::SwitchOverResponse { primary_id: primary.0 }))
     }
 

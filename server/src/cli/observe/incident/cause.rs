@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::events::{Kind, Merged};
+use crate::events::{HandOverCause, Kind, Merged};
 use crate::format::escape::markdown;
 use crate::format::time::utc_seconds;
 
@@ -58,25 +58,23 @@ fn is(event: &Merged, kind: Kind) -> bool {
     event.event == kind.as_str()
 }
 
-/// Returns the number at the start of a text.
-fn number(text: &str) -> Option<u64> {
-    text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+const fn epoch(event: &Merged) -> Option<u64> {
+    event.details.epoch
 }
 
-/// Returns the epoch that an event names.
-fn epoch(event: &Merged) -> Option<u64> {
-    number(event.text.rsplit_once("(epoch ")?.1)
+/// Whether a node reports that it has become the primary.
+pub(super) fn is_new_primary(event: &Merged) -> bool {
+    is(event, Kind::RoleChanged) && event.details.primary.is_some_and(|primary| event.nodes.contains(&primary))
 }
 
-/// Returns the terms in their order. Every release reports a new role with these words.
+/// Returns the terms in their order.
 fn terms(events: &[Merged]) -> Vec<Term> {
     let mut terms = BTreeMap::new();
     let mut confirmed = BTreeSet::new();
     for event in events.iter().filter(|e| is(e, Kind::RoleChanged)) {
-        let followed = event.text.rsplit_once(" of node ").map(|(_, rest)| number(rest));
-        if let (Some(node), Some(epoch)) = (followed.unwrap_or_else(|| event.nodes.first().copied()), epoch(event)) {
+        if let (Some(node), Some(epoch)) = (event.details.primary, epoch(event)) {
             let term = terms.entry(epoch).or_insert(Term { epoch, node, from_us: event.time_us });
-            if followed.is_none() {
+            if is_new_primary(event) {
                 term.node = node;
                 confirmed.insert(epoch);
             }
@@ -110,7 +108,7 @@ fn own_account(events: &[Merged], old: Term) -> Option<(Cause, &Merged)> {
         let is_during = (began..ended).contains(&time(e));
         let is_near = (began..ended.saturating_add(SLACK_US)).contains(&time(e));
         let is_of_term = epoch(e) == Some(old.epoch);
-        let is_asked = e.text.contains("operator") || e.text.contains("stops");
+        let is_asked = matches!(e.details.cause, Some(HandOverCause::Switchover | HandOverCause::Stop));
         Some(match Kind::ALL.iter().find(|kind| is(e, **kind))? {
             Kind::Stopping if is_during => Cause::Operator,
             Kind::CrashDetected if is_during => Cause::Killed,
@@ -211,18 +209,16 @@ mod tests {
     use crate::events::{Event, merge};
 
     /// Returns the cause of a failover from node 1 to node 2 at second 100. Each line has a second, a node, an event, and
-    /// perhaps a text.
+    /// its fields.
     fn cause(lines: &[&str]) -> Cause {
-        let terms = [
-            "10 2 role_changed this node is a replica of node 1 now (epoch 4)",
-            "100 2 role_changed this node is the primary now (epoch 5)",
-        ];
+        let terms = ["10 2 role_changed 'primary':1,'epoch':4", "100 2 role_changed 'primary':2,'epoch':5"];
         let events = terms.iter().chain(lines).map(|line| {
             let mut words = line.splitn(4, ' ');
             let mut next = || words.next().unwrap_or_default().to_owned();
             let (second, node): (u64, u64) = (next().parse().unwrap(), next().parse().unwrap());
-            let level = crate::events::Level::Info;
-            Event { time_us: second * 1_000_000, node, event: next(), text: next(), level, interrupted_ms: None }
+            let (event, level) = (next(), crate::events::Level::Info);
+            let details = serde_json::from_str(&format!("{{{}}}", next().replace('\'', "\""))).unwrap();
+            Event { time_us: second * 1_000_000, node, event, text: String::new(), level, details }
         });
         let found = failovers(&merge(events.collect()));
         assert_eq!(found.iter().map(|f| (f.old_primary, f.new_primary)).collect::<Vec<_>>(), [(1, 2)]);
@@ -232,10 +228,10 @@ mod tests {
 
     #[test]
     fn the_old_primary_knows_best() {
-        let gone = "99 2 primary_gone (epoch 4)";
-        let asked = "99 2 asked_to_take_over (epoch 4)";
-        let leads = "9 1 role_changed this node is the primary now (epoch 4)";
-        let follows = "100 1 role_changed this node is a replica of node 2 now (epoch 5)";
+        let gone = "99 2 primary_gone 'epoch':4";
+        let asked = "99 2 asked_to_take_over 'epoch':4";
+        let leads = "9 1 role_changed 'primary':1,'epoch':4";
+        let follows = "100 1 role_changed 'primary':2,'epoch':5";
         for (lines, expected) in [
             (&[][..], Cause::Unknown),
             (&[gone], Cause::Killed),
@@ -246,17 +242,17 @@ mod tests {
             ),
             (&[gone, "98 1 stopping"], Cause::Operator),
             (&[gone, asked], Cause::Operator),
-            (&[follows, "101 1 handed_over as an operator requested"], Cause::Operator),
-            (&[follows, "101 1 handed_over in a preferred zone"], Cause::Automatic),
+            (&[follows, "101 1 handed_over 'cause':'switchover'"], Cause::Operator),
+            (&[follows, "101 1 handed_over 'cause':'preferred_zone'"], Cause::Automatic),
             (&[follows, asked], Cause::Automatic),
             (&["101 2 promoted_with_loss"], Cause::Operator),
             (&["101 2 promoted_with_loss", gone], Cause::Killed),
-            (&[asked, "99 1 disk_stuck (epoch 4)"], Cause::DiskStuck),
+            (&[asked, "99 1 disk_stuck 'epoch':4"], Cause::DiskStuck),
             (&[asked, "95 1 writes_refused"], Cause::DiskFull),
             (&[leads, follows, asked, "2 1 writes_refused", "5 1 started"], Cause::Automatic),
-            (&[gone, "99 1 cut_off (epoch 4)", "200 1 crash_detected"], Cause::NetworkCut),
-            (&["50 1 cut_off (epoch 4)", "98 2 started"], Cause::OthersDown),
-            (&["300 1 paused (epoch 4)"], Cause::Paused),
+            (&[gone, "99 1 cut_off 'epoch':4", "200 1 crash_detected"], Cause::NetworkCut),
+            (&["50 1 cut_off 'epoch':4", "98 2 started"], Cause::OthersDown),
+            (&["300 1 paused 'epoch':4"], Cause::Paused),
         ] {
             assert_eq!(cause(lines), expected, "{lines:?}");
         }
@@ -265,18 +261,18 @@ mod tests {
     #[test]
     fn events_of_other_times_and_nodes_are_no_evidence() {
         let lines = [
-            "9 1 role_changed this node is the primary now (epoch 4)",
-            "8 1 role_changed this node is a replica of node 3 now (epoch 3)",
+            "9 1 role_changed 'primary':1,'epoch':4",
+            "8 1 role_changed 'primary':3,'epoch':3",
             "1 3 started",
             "5 1 crash_detected",
-            "6 1 cut_off (epoch 3)",
-            "7 2 primary_gone (epoch 3)",
+            "6 1 cut_off 'epoch':3",
+            "7 2 primary_gone 'epoch':3",
             "20 1 writes_refused",
             "30 1 writes_accepted",
             "90 3 stopping",
-            "120 1 role_changed this node is a replica of node 2 now (epoch 5)",
+            "120 1 role_changed 'primary':2,'epoch':5",
             "121 1 stopping",
-            "500 1 handed_over as an operator requested",
+            "500 1 handed_over 'cause':'switchover'",
         ];
         assert_eq!(cause(&lines), Cause::Unknown);
     }

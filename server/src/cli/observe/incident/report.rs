@@ -8,7 +8,7 @@ use std::fmt::{self, Write as _};
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
-use super::cause::Failover;
+use super::cause::{Failover, is_new_primary};
 use crate::events::{Level, Merged};
 use crate::format::escape::markdown;
 use crate::format::size::millis;
@@ -101,13 +101,13 @@ impl Report {
         let unmeasured = unmeasured(&facts.events);
         Self {
             // Before its first primary, a cluster had no clients to interrupt.
-            is_interruption_known: is_complete && unmeasured.iter().all(|text| text.ends_with("(epoch 1)")),
+            is_interruption_known: is_complete && unmeasured.iter().all(|e| e.details.epoch == Some(1)),
             is_loss_known,
             cluster: facts.overview.cluster,
             from_us: facts.from_us,
             to_us: facts.to_us,
             interrupted_ms: total_us(&interruptions).div_ceil(1000),
-            unmeasured,
+            unmeasured: unmeasured.iter().map(|e| format!("{}: {}", utc_seconds(e.time_us), e.text)).collect(),
             interruptions,
             failovers: facts.failovers,
             lost,
@@ -135,7 +135,7 @@ fn interruptions(facts: &Facts) -> Vec<Interruption> {
         all.any(|e| e.time_us.abs_diff(at) < SAME_CHANGE_US)
     };
     let ended = events.iter().filter_map(|e| {
-        let ms = e.interrupted_ms?;
+        let ms = e.details.interrupted_ms?;
         Some(Interruption {
             from_us: e.time_us.saturating_sub(ms.saturating_mul(1000)),
             to_us: e.time_us,
@@ -169,13 +169,13 @@ fn total_us(all: &[Interruption]) -> u64 {
 }
 
 /// Finds new primaries that did not report how long writes had waited.
-fn unmeasured(events: &[Merged]) -> Vec<String> {
-    let became = events.iter().filter(|e| e.event == "role_changed" && e.text.contains("is the primary now"));
+fn unmeasured(events: &[Merged]) -> Vec<&Merged> {
+    let became = events.iter().filter(|e| is_new_primary(e));
     let is_measured = |e: &Merged| {
         let mut all = events.iter().filter(|m| m.event == "took_over" && m.nodes == e.nodes);
         all.any(|m| m.time_us.abs_diff(e.time_us) < SAME_CHANGE_US)
     };
-    became.filter(|e| !is_measured(e)).map(|e| format!("{}: {}", utc_seconds(e.time_us), e.text)).collect()
+    became.filter(|e| !is_measured(e)).collect()
 }
 
 impl fmt::Display for Report {
@@ -309,6 +309,7 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::events::Details;
 
     const START: u64 = 1_800_000_000_000_000;
 
@@ -320,7 +321,7 @@ mod tests {
             event: event.to_owned(),
             level: Level::Info,
             text: text.to_owned(),
-            interrupted_ms,
+            details: Details { interrupted_ms, ..Details::default() },
         }
     }
 
@@ -353,7 +354,8 @@ mod tests {
 
     #[test]
     fn the_report_never_claims_more_than_the_nodes_know() {
-        let became = event(10, 1, "role_changed", "node 1 is the primary now (epoch 2)", None);
+        let details = Details { epoch: Some(2), primary: Some(1), ..Details::default() };
+        let became = Merged { details, ..event(10, 1, "role_changed", "", None) };
         let measured = event(100, 2, "took_over", "node 2 took over", Some(25));
         for events in [vec![became.clone()], vec![became, measured]] {
             let text = Report::new(facts(events)).to_string();
