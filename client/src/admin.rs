@@ -110,8 +110,14 @@ impl Client {
         // Not through `at_primary`: that gives up on a node as soon as another one is primary, which is the aim here.
         let answers = self.status_all().await;
         let up = answers.iter().filter_map(|(addr, s)| Some((addr, s.as_ref().ok()?)));
-        let primary = up.filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch);
-        let none = || Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", "the cluster has no primary now");
+        let primary = up.clone().filter(|(_, s)| s.role == "primary").max_by_key(|(_, s)| s.epoch);
+        let none = || {
+            let text = match up.filter(|(_, s)| !s.primary_addr.is_empty()).max_by_key(|(_, s)| s.epoch) {
+                Some((_, s)) => format!("cannot reach the last known primary at {}", s.primary_addr),
+                None => "the cluster has no primary now".to_owned(),
+            };
+            Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text)
+        };
         let (addr, _) = primary.ok_or_else(none)?;
         let request = SwitchOverRequest { to };
         let call = |a: Attempt| async move { a.admin().switch_over(a.request(request)).await };

@@ -89,6 +89,8 @@ pub(crate) struct Route {
     tried_direct: Mutex<Instant>,
     /// The address of the primary, if the last attempt to find a relay has reached it.
     hidden: Mutex<Option<String>>,
+    /// The address of the newest primary that a node has named. It stays after a call to it has failed.
+    named: Mutex<Option<String>>,
 }
 
 impl Route {
@@ -106,6 +108,7 @@ impl Route {
             failures: watch::Sender::default(),
             tried_direct: Mutex::new(Instant::now()),
             hidden: Mutex::default(),
+            named: Mutex::default(),
         };
         for endpoint in endpoints {
             route.pipeline(endpoint)?;
@@ -119,6 +122,10 @@ impl Route {
 
     fn hidden(&self) -> MutexGuard<'_, Option<String>> {
         self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn named(&self) -> MutexGuard<'_, Option<String>> {
+        self.named.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the connection to a node. Creates it if there is none, if its runtime has ended, or if the certificates
@@ -151,6 +158,7 @@ impl Route {
     /// Accepts the next cluster that answers.
     pub(crate) fn forget_cluster(&self) {
         self.cluster().forget();
+        *self.named() = None;
         self.primary.send_replace(Primary::default());
     }
 
@@ -217,6 +225,7 @@ impl Route {
             let newer =
                 term > known.term || (itself && term == known.term && (known.addr.is_empty() || known.is_relay));
             if newer {
+                *self.named() = Some(addr.clone());
                 *known = Primary { term, addr, is_relay: false };
             }
             newer
@@ -324,12 +333,20 @@ impl Route {
                 format!("this client cannot reach the primary at {addr}, and no other node has forwarded the call");
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
         }
+        let named = self.named().clone();
         let nodes = self.nodes();
         let all = nodes.len();
         let up = nodes.values().filter(|n| n.answers && n.rejected.is_none()).count();
         if up > 0 {
-            let text =
-                format!("the cluster has no primary: {up} of {all} nodes answer, and none of them is the primary");
+            // This client cannot tell a primary that has died from one that only it cannot reach.
+            let what = match named.and_then(|addr| nodes.get_key_value(&addr)).filter(|(_, node)| !node.answers) {
+                Some((addr, Node { rejected: Some(why), .. })) => {
+                    format!("cannot use the last known primary at {addr} ({why})")
+                }
+                Some((addr, _)) => format!("cannot reach the last known primary at {addr}"),
+                None => "the cluster has no primary".to_owned(),
+            };
+            let text = format!("{what}: {up} of {all} nodes answer, and none of them is the primary");
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
         }
         if let Some(error) = nodes.values().find_map(|n| n.rejected.clone()) {

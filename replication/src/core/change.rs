@@ -138,6 +138,11 @@ impl Core {
         let commit = state.commit;
         let peers = state.peers.clone();
         self.propose_if_workable(|rule| {
+            let present = (rule.mode, rule.min_in_sync, rule.policy.max_lag, rule.policy.accepts_loss);
+            if present == (mode, min_in_sync, max_lag, accepts_loss) {
+                // Another in-sync set would make this a change, which R35 may refuse.
+                return;
+            }
             (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
             (rule.policy.max_lag, rule.policy.accepts_loss) = (max_lag, accepts_loss);
             let keeps_up = |d| {

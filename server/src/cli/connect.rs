@@ -7,17 +7,22 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use mainstay_client::{Client, Consistency, ReadOptions, Tls};
+use mainstay_client::{Client, Consistency, ReadOptions, StatusResponse, Tls};
 use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use mainstay_replication::driver::HAND_OVER_PATIENCE;
+use tokio::time::Instant;
 
 use super::Global;
 use super::data::get::ReadArgs;
-use super::failure::usage;
+use super::failure::{Hint, usage};
 use super::notation::Notation;
+use crate::codes::Exit;
 use crate::format::time::{self, Moment};
 use crate::net::{TlsFiles, read};
 use crate::status;
+
+/// Time between two searches for the primary.
+const POLL: Duration = Duration::from_millis(100);
 
 /// The certificate of a node or a client. The variables for clients are not read by clap, because a node must not use
 /// the certificate of the administrator who starts it.
@@ -90,6 +95,33 @@ fn client_with(global: &Global, timeout: Duration) -> anyhow::Result<Client> {
         builder = builder.tls(tls);
     }
     builder.connect().context("cannot create a client")
+}
+
+/// Returns the status of the primary. Waits for one until the timeout.
+pub(super) async fn primary_status(global: &Global) -> anyhow::Result<StatusResponse> {
+    let (client, began) = (client(global)?, Instant::now());
+    loop {
+        let answers = status::ask(&client).await;
+        if let Some((_, primary)) = status::primary(&answers) {
+            return Ok(primary.clone());
+        }
+        if began.elapsed() >= global.timeout {
+            let next = "look at `mainstay status`".into();
+            return Err(Hint { what: no_primary(&answers), next, exit: Exit::Unavailable }.into());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Says why no primary is among the answers.
+pub(super) fn no_primary(answers: &[status::Answer]) -> String {
+    let up = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let errors = answers.iter().filter_map(|(addr, answer)| Some(format!("{addr}: {}", answer.as_ref().err()?)));
+    match up.max_by_key(|s| (s.epoch, !s.primary_addr.is_empty())) {
+        Some(s) if s.primary_addr.is_empty() => "the cluster has no primary now".to_owned(),
+        Some(s) => format!("cannot reach the last known primary at {}", s.primary_addr),
+        None => format!("no node answers ({})", errors.collect::<Vec<_>>().join("; ")),
+    }
 }
 
 /// Converts the read flags to the client's read options.

@@ -245,26 +245,59 @@ fn wants_json() -> bool {
 
 async fn run(cli: Cli) -> anyhow::Result<Exit> {
     let global = one_cluster::choose(cli.global, &cli.command).await?;
-    match cli.command {
-        // These handle Ctrl-C themselves, to stop cleanly.
-        Command::Server(args) => server::run(&global, *args).await,
-        Command::Import(args) => import::run(&global, args).await,
-        Command::Restore(args) => restore::run(&global, args).await,
-        Command::Bench(args) => drill::bench::run(&global, args).await,
-        Command::Drill(command) if command.is_chaos() => drill::run(&global, command).await,
-        command => tokio::select! {
-            biased;
-            result = run_interruptible(&global, command) => result,
-            _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
-        },
+    if handles_signals(&cli.command) {
+        return dispatch(&global, cli.command).await;
+    }
+    tokio::select! {
+        biased;
+        result = dispatch(&global, cli.command) => result,
+        _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
 }
 
-async fn run_interruptible(global: &Global, command: Command) -> anyhow::Result<Exit> {
+/// Whether a command handles Ctrl-C itself, to stop cleanly. Otherwise it is dropped wherever it waits. There is no default, so that
+/// a new command must decide.
+fn handles_signals(command: &Command) -> bool {
     match command {
-        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) => {
-            Err(anyhow::anyhow!("dispatched before"))
-        }
+        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) => true,
+        // The other drills and the demo end their scratch clusters when they are dropped.
+        Command::Drill(drill) => drill.is_chaos(),
+        Command::Demo(_)
+        | Command::Put(_)
+        | Command::Get(_)
+        | Command::Incr(_)
+        | Command::Delete(_)
+        | Command::Scan(_)
+        | Command::Watch(_)
+        | Command::History(_)
+        | Command::Undo(_)
+        | Command::Export(_)
+        | Command::Status(_)
+        | Command::Top(_)
+        | Command::Events(_)
+        | Command::Runbook(_)
+        | Command::Incident(_)
+        | Command::Scrub(_)
+        | Command::Repair(_)
+        | Command::Backup(_)
+        | Command::Cluster(_)
+        | Command::Link(_)
+        | Command::Cert(_)
+        | Command::User(_)
+        | Command::Config(_)
+        | Command::Doctor(_)
+        | Command::Debug(_)
+        | Command::Generate(_)
+        | Command::Inspect(_) => false,
+    }
+}
+
+async fn dispatch(global: &Global, command: Command) -> anyhow::Result<Exit> {
+    match command {
+        Command::Server(args) => server::run(global, *args).await,
+        Command::Import(args) => import::run(global, args).await,
+        Command::Restore(args) => restore::run(global, args).await,
+        Command::Bench(args) => drill::bench::run(global, args).await,
         Command::Put(args) => put::run(global, args).await,
         Command::Get(args) => get::run(global, args).await,
         Command::Incr(args) => incr::run(global, args).await,

@@ -1,33 +1,42 @@
 //! Keeps commands from alternating between two clusters. Each command has a new client, which would use whichever node
 //! answers first.
 
-use super::backup::BackupCommand;
-use super::cluster::ClusterCommand;
 use super::{Command, Format, Global, connect, output};
 
-/// Whether a command reads or changes the cluster. The others need no node, or help an operator to sort out two clusters.
+/// Whether a command reads or changes whichever cluster answers first. There is no default, so that a new command must decide.
 fn needs_one_cluster(command: &Command) -> bool {
-    if let Command::Drill(drill) = command {
-        return drill.is_chaos();
-    }
-    matches!(
-        command,
+    match command {
         Command::Put(_)
-            | Command::Get(_)
-            | Command::Incr(_)
-            | Command::Delete(_)
-            | Command::Scan(_)
-            | Command::Watch(_)
-            | Command::History(_)
-            | Command::Undo(_)
-            | Command::Import(_)
-            | Command::Export(_)
-            | Command::Bench(_)
-            | Command::User(_)
-            | Command::Link(_)
-            | Command::Backup(BackupCommand::Create(_))
-            | Command::Cluster(ClusterCommand::Mode(_) | ClusterCommand::Remove(_) | ClusterCommand::Switchover(_))
-    )
+        | Command::Get(_)
+        | Command::Incr(_)
+        | Command::Delete(_)
+        | Command::Scan(_)
+        | Command::Watch(_)
+        | Command::History(_)
+        | Command::Undo(_)
+        | Command::Import(_)
+        | Command::Export(_)
+        | Command::Bench(_)
+        | Command::User(_)
+        | Command::Link(_) => true,
+        Command::Drill(drill) => drill.is_chaos(),
+        Command::Backup(backup) => backup.needs_one_cluster(),
+        Command::Cluster(cluster) => cluster.needs_one_cluster(),
+        // These help an operator to sort out two clusters.
+        Command::Status(_) | Command::Top(_) | Command::Events(_) | Command::Incident(_) | Command::Debug(_) => false,
+        // These treat each node by itself.
+        Command::Scrub(_) | Command::Repair(_) => false,
+        // These need no running cluster.
+        Command::Server(_)
+        | Command::Runbook(_)
+        | Command::Restore(_)
+        | Command::Demo(_)
+        | Command::Cert(_)
+        | Command::Config(_)
+        | Command::Doctor(_)
+        | Command::Generate(_)
+        | Command::Inspect(_) => false,
+    }
 }
 
 /// Leaves out the endpoints with an old timeline.

@@ -238,6 +238,22 @@ async fn a_change_that_would_stop_or_shrink_the_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeating_the_mode_succeeds_and_keeps_the_minimum_while_a_node_is_down() {
+    let scratch = Scratch::new();
+    let mut cluster = started(&scratch, "quorum").await;
+    let all = cluster.endpoint_list();
+    succeed(&["cluster", "mode", "sync", "--min-in-sync", "3", "--endpoints", &all]);
+    let dead = cluster.settled().await.node_id % 3 + 1;
+    cluster.node(dead).kill();
+    let is_silent = |s: &StatusResponse| s.members.iter().any(|m| m.node_id == dead && m.caught_up == Some(false));
+    until("the loss of a node", || cluster.primary(), is_silent).await;
+    for more in [&[][..], &["--min-in-sync", "3"]] {
+        succeed(&[&["cluster", "mode", "sync", "--endpoints", &all], more].concat());
+        assert_eq!(cluster.primary().await.min_in_sync, 3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_missed_a_change_of_the_mode_starts_with_the_new_one() {
     let scratch = Scratch::new();
     let mut cluster = started(&scratch, "quorum").await;

@@ -18,6 +18,33 @@ fn get(node: &Node, key: &str) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_changes_whichever_of_two_clusters_answers_first() {
+    let scratch = Scratch::new();
+    let mut nodes = [1, 2].map(|id| Node::new(&scratch, id, &[]));
+    nodes.iter_mut().for_each(Node::start);
+    nodes.iter().for_each(|node| put(node, "k"));
+    let both = format!("{},{}", nodes[0].client, nodes[1].client);
+    for command in [
+        "cluster add-voter 3",
+        "cluster replace 3 --with 4",
+        "cluster spare-after 10m",
+        "cluster prefer-zones --any",
+        "cluster correct-time --yes",
+        "cluster drop-history --yes",
+        "cluster promote --accept-loss --yes",
+        "backup restore-point point",
+        "backup unpin point",
+        "backup prune",
+        "backup off --yes",
+    ] {
+        let args: Vec<_> = command.split(' ').chain(["--endpoints", &both, "-o", "json"]).collect();
+        // On a busy machine, the second node can answer too late.
+        let run = async || String::from_utf8_lossy(&mainstay(&args).stderr).into_owned();
+        until(command, run, |said| said.contains("WRONG_CLUSTER")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_node_does_not_create_a_second_cluster() {
     let scratch = Scratch::new();
     // Without a repository, only the messages of the other nodes show that there is a cluster.

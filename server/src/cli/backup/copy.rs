@@ -31,7 +31,7 @@ If the copy needs other credentials, put MAINSTAY_COPY_ before the names of thei
 MAINSTAY_COPY_AWS_ACCESS_KEY_ID. With the setting copy.repository, the cluster keeps a copy current by itself.")]
 pub struct CopyArgs {
     #[command(flatten)]
-    repository: ClusterRepositoryArgs,
+    pub(super) repository: ClusterRepositoryArgs,
     /// URL of the copy
     #[arg(long, value_name = "URL")]
     to: String,

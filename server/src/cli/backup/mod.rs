@@ -3,6 +3,7 @@
 
 mod copy;
 pub(super) mod key;
+mod of_cluster;
 pub(super) mod restore;
 mod retention;
 mod verify;
@@ -10,7 +11,6 @@ mod wait;
 
 use std::collections::BTreeMap;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
 use mainstay_backup::{BaseInfo, Repository};
 use serde::Serialize;
@@ -22,9 +22,9 @@ use super::{Global, connect, output};
 use crate::codes::Exit;
 use crate::config::parse_bytes;
 use crate::format::{size, time};
-use crate::status::repository_address;
 use copy::CopyArgs;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
+use of_cluster::ClusterRepositoryArgs;
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 
@@ -60,6 +60,23 @@ pub enum BackupCommand {
     ChangeKey(ChangeKeyArgs),
     /// Stop archiving and taking backups; the repository stays as it is
     Off(OffArgs),
+}
+
+impl BackupCommand {
+    /// Whether the command uses whichever cluster answers first, or the repository of that cluster.
+    pub(in crate::cli) const fn needs_one_cluster(&self) -> bool {
+        match self {
+            Self::Create(_) | Self::RestorePoint(_) | Self::Off(_) => true,
+            Self::List(ListArgs { repository })
+            | Self::Verify(VerifyArgs { repository, .. })
+            | Self::Copy(CopyArgs { repository, .. })
+            | Self::Pin(PinArgs { repository, .. })
+            | Self::Unpin(UnpinArgs { repository, .. }) => repository.repository.is_none(),
+            // The primary also knows the retention policy.
+            Self::Prune(args) => args.repository.repository.is_none() || args.keep.is_none(),
+            Self::CreateKey(_) | Self::ChangeKey(_) => false,
+        }
+    }
 }
 
 /// Take a base backup into the repository of the running cluster
@@ -98,40 +115,6 @@ impl RepositoryArgs {
     pub(in crate::cli) fn open(&self) -> mainstay_backup::Result<Repository> {
         self.key.open(&self.repository)
     }
-}
-
-/// A repository, by default that of the running cluster.
-#[derive(Clone, Debug, Args)]
-struct ClusterRepositoryArgs {
-    /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…; default: that of the running cluster
-    #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY", hide_env_values = true)]
-    repository: Option<String>,
-    #[command(flatten)]
-    key: KeyArgs,
-}
-
-impl ClusterRepositoryArgs {
-    async fn open(&self, global: &Global) -> anyhow::Result<Repository> {
-        let url = match &self.repository {
-            Some(url) => url.clone(),
-            None => repository_of_cluster(global).await?,
-        };
-        Ok(self.key.open(&url)?)
-    }
-}
-
-/// Returns the URL of the repository that the running cluster uses.
-async fn repository_of_cluster(global: &Global) -> anyhow::Result<String> {
-    let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
-    let archive = primary(&answers).and_then(|(_, status)| status.archive.as_ref());
-    let archive = archive.filter(|a| !a.repository.is_empty());
-    archive.and_then(repository_address).map(str::to_owned).ok_or_else(|| {
-        let what = archive.map_or_else(
-            || "the running cluster has no repository, or no primary that knows it".to_owned(),
-            |a| format!("the primary runs an older release, which does not say at which endpoint {} is", a.repository),
-        );
-        Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
-    })
 }
 
 /// The download rate.
@@ -254,7 +237,7 @@ async fn take(global: &Global, node: Option<String>, accept_gap: bool, name: &st
             let answers = ask(global).await?;
             let lead = primary(&answers).map(|(e, _)| e.to_owned());
             lead.ok_or_else(|| Hint {
-                what: "none of the nodes that answered is primary".to_owned(),
+                what: connect::no_primary(&answers),
                 next: "choose a node with --node HOST:PORT, or see `mainstay status` for the primary".to_owned(),
                 exit: Exit::Failed,
             })?
@@ -315,7 +298,7 @@ fn kept_as(points: &BTreeMap<String, String>, base: &str) -> String {
 }
 
 async fn list(global: &Global, args: ListArgs) -> anyhow::Result<Exit> {
-    let repository = args.repository.open(global).await?;
+    let repository = args.repository.open_to_look(global).await?;
     let points = repository.restore_points().await?;
     let listed = Listed {
         bases: repository.bases().await?,

@@ -24,7 +24,7 @@ pub struct PinArgs {
     base: String,
     /// The repository.
     #[command(flatten)]
-    repository: ClusterRepositoryArgs,
+    pub(super) repository: ClusterRepositoryArgs,
 }
 
 /// Remove a restore point or the pin of a base backup
@@ -39,7 +39,7 @@ pub struct UnpinArgs {
     name: String,
     /// The repository.
     #[command(flatten)]
-    repository: ClusterRepositoryArgs,
+    pub(super) repository: ClusterRepositoryArgs,
 }
 
 /// Delete the backups that the retention policy does not keep
@@ -57,10 +57,10 @@ pub struct PruneArgs {
     dry_run: bool,
     /// What to keep: a window for point-in-time restore, and a number of hourly, daily, weekly, monthly or yearly backups
     #[arg(long, value_name = "POLICY", env = "MAINSTAY__BACKUP__KEEP")]
-    keep: Option<Policy>,
+    pub(super) keep: Option<Policy>,
     /// The repository.
     #[command(flatten)]
-    repository: ClusterRepositoryArgs,
+    pub(super) repository: ClusterRepositoryArgs,
 }
 
 #[derive(Serialize)]
@@ -120,8 +120,8 @@ async fn configured_policy(global: &Global, repository: &Repository) -> anyhow::
         exit: Exit::Usage,
     };
     let answers = ask(global).await?;
-    let (endpoint, status) =
-        primary(&answers).ok_or_else(|| missing("no primary answers that knows the retention policy"))?;
+    let (endpoint, status) = primary(&answers)
+        .ok_or_else(|| missing(&format!("the retention policy is not known: {}", connect::no_primary(&answers))))?;
     let mut settings = connect::client(global)?.diagnose(endpoint, u64::MAX).await?.configuration;
     let place = Place::of(repository.address());
     // The status lacks the endpoint of the copy, which may be all that distinguishes it from the first repository.

@@ -33,7 +33,7 @@ with a base backup.
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
     #[command(flatten)]
-    repository: ClusterRepositoryArgs,
+    pub(super) repository: ClusterRepositoryArgs,
     /// Percentage of the data to read, such as 10%
     #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
     sample: f64,
@@ -57,7 +57,7 @@ struct VerifyReport<'a> {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
-    let repository = args.rate.limit(args.repository.open(global).await?);
+    let repository = args.rate.limit(args.repository.open_to_look(global).await?);
     let archived = archived_by_cluster(global, &args.repository, &repository).await;
     let progress = Mutex::new(Progress::bytes("verify", 0));
     let update = |done, total| progress.lock().update(done, total, String::new);

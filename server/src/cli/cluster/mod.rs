@@ -73,6 +73,26 @@ Examples:
     Reseed(ReseedArgs),
 }
 
+impl ClusterCommand {
+    /// Whether the command changes whichever cluster answers first.
+    pub(in crate::cli) const fn needs_one_cluster(&self) -> bool {
+        match self {
+            Self::Mode(_)
+            | Self::Remove(_)
+            | Self::AddVoter(_)
+            | Self::Replace(_)
+            | Self::SpareAfter(_)
+            | Self::Switchover(_)
+            | Self::PreferZones(_)
+            | Self::CorrectTime(_)
+            | Self::DropHistory(_) => true,
+            // With a node, it also chooses between two clusters.
+            Self::Promote(args) => args.node.is_none(),
+            Self::Members | Self::LostWrites(_) | Self::Reseed(_) => false,
+        }
+    }
+}
+
 /// The arguments of the first release. They have no effect.
 #[derive(Debug, Args)]
 pub struct ReseedArgs {
@@ -250,6 +270,11 @@ async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
     let (loss, name) = if accepts_loss { (LossPolicy::Auto, "auto") } else { (LossPolicy::Never, "never") };
     match max_lag {
         Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
+        None if args.mode == "sync" && args.min_in_sync.is_none() => {
+            if let Some(min_in_sync) = kept_minimum(&connect::primary_status(global).await?) {
+                client.set_mode(&args.mode, min_in_sync).await?;
+            }
+        }
         None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
     print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
@@ -264,6 +289,16 @@ async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
             args.mode
         )
     })
+}
+
+/// Returns the minimum for a plain `cluster mode sync`, or `None` if any request might change the present one.
+fn kept_minimum(primary: &StatusResponse) -> Option<u32> {
+    match (&*primary.mode, primary.min_in_sync) {
+        // Releases up to 0.3.0 do not report it.
+        ("sync", 0) => None,
+        ("sync", present) => Some(present),
+        _ => Some(1),
+    }
 }
 
 fn print(global: &Global, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
@@ -383,4 +418,20 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         }
     }
     Err(first_error.map_or_else(|| anyhow::anyhow!("none of the nodes that answered can be promoted"), Into::into))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_change_to_mode_sync_never_lowers_the_minimum() {
+        let kept = |mode: &str, min_in_sync| {
+            kept_minimum(&StatusResponse { mode: mode.into(), min_in_sync, ..Default::default() })
+        };
+        assert_eq!(
+            [kept("sync", 2), kept("sync", 0), kept("quorum", 0), kept("quorum", 1)],
+            [Some(2), None, Some(1), Some(1)]
+        );
+    }
 }

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use super::print;
 use crate::cli::failure::{Hint, usage};
-use crate::cli::observe::status::{ask, primary};
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::size;
@@ -147,19 +146,14 @@ pub(super) async fn spare_after(global: &Global, SpareAfterArgs { time }: SpareA
 async fn member(global: &Global, node: u64) -> anyhow::Result<(Member, u64)> {
     let began = Instant::now();
     loop {
-        let answers = ask(global).await?;
-        let lead = primary(&answers).map(|(_, s)| s);
-        match lead.map(|s| (s.members.iter().find(|m| m.node_id == node), s.node_id)) {
-            Some((Some(member), primary)) => return Ok((member.clone(), primary)),
-            Some(_) if began.elapsed() >= JOIN_TIMEOUT => {
+        let status = connect::primary_status(global).await?;
+        match status.members.iter().find(|m| m.node_id == node) {
+            Some(member) => return Ok((member.clone(), status.node_id)),
+            None if began.elapsed() >= JOIN_TIMEOUT => {
                 let what = format!("there is no node {node} in this cluster");
                 return Err(hint(what, "`mainstay cluster members` lists the nodes; start a new one with --join"));
             }
-            None if began.elapsed() >= global.timeout => {
-                let (what, next) = ("the cluster has no primary now".into(), "look at `mainstay status`".into());
-                return Err(Hint { what, next, exit: Exit::Unavailable }.into());
-            }
-            _ => tokio::time::sleep(POLL).await,
+            None => tokio::time::sleep(POLL).await,
         }
     }
 }

@@ -164,8 +164,9 @@ impl Forwarder {
                 },
             };
             if is_hopeless || Instant::now() + PAUSE >= end {
-                let text = format!("this node cannot forward the request to the primary: {why}");
                 let primary = role.primary_client_addr.filter(|_| role.role != RoleName::Primary).unwrap_or_default();
+                let at = if primary.is_empty() { String::new() } else { format!(" at {primary}") };
+                let text = format!("this node cannot forward the request to the primary{at}: {why}");
                 let failure = Failure::new(Code::NotPrimary, Class::NotExecuted, text);
                 return Err(Failure { primary, epoch: role.epoch.0, ..failure });
             }
