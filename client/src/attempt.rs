@@ -31,6 +31,8 @@ pub(crate) struct Attempt {
     pub(crate) primary: Primary,
     pub(crate) pipeline: Arc<Pipeline>,
     pub(crate) left: Duration,
+    /// Number of earlier attempts whose outcome is unknown.
+    pub(crate) unanswered: u32,
 }
 
 impl Attempt {
@@ -56,6 +58,7 @@ impl Attempt {
 
     /// Sends a write to the node.
     pub(crate) async fn write(&self, request: v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
+        let request = v1::WriteRequest { unanswered: self.unanswered, ..request };
         let bytes = request.encoded_len();
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
             return self.kv().write(self.request(request)).await.map(tonic::Response::into_inner);

@@ -22,6 +22,8 @@ struct Attempts<'a> {
     end: Instant,
     queue: Queue<'a>,
     count: u32,
+    /// Number of attempts whose outcome is unknown.
+    unanswered: u32,
     /// The error of the last attempt.
     failed: Option<Error>,
     /// Whether the next attempt takes from the retry budget.
@@ -123,6 +125,7 @@ impl Attempts<'_> {
             _ => true,
         };
         self.longest = self.longest.max(took);
+        self.unanswered += u32::from(error.class() == ErrorClass::Indeterminate);
         // Do not retry READ_FAILED: the node would read the same place on its disk again.
         let repeatable = error.class() != ErrorClass::NeverRetry && error.code() != "READ_FAILED";
         let in_time = Instant::now() + CALL_TIME_MIN < self.end;
@@ -181,6 +184,7 @@ impl Client {
             end,
             queue: self.nodes().queue(kind),
             count: 0,
+            unanswered: 0,
             failed: None,
             needs_budget: false,
             term: 0,
@@ -191,7 +195,8 @@ impl Client {
             let (primary, mut pass) = attempts.ready().await?;
             let begun = Instant::now();
             let left = attempts.begin()?;
-            let attempt = Attempt { primary: primary.clone(), pipeline: self.route().pipeline(&primary.addr)?, left };
+            let pipeline = self.route().pipeline(&primary.addr)?;
+            let attempt = Attempt { primary: primary.clone(), pipeline, left, unanswered: attempts.unanswered };
             let silence = async {
                 tokio::time::sleep(SILENCE).await;
                 tokio::select! {

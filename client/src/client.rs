@@ -383,7 +383,8 @@ impl Client {
     {
         let pipeline = self.inner.route.pipeline(endpoint)?;
         let left = end.saturating_duration_since(Instant::now());
-        let attempt = Attempt { primary: Primary { addr: plain(endpoint), ..Primary::default() }, pipeline, left };
+        let attempt =
+            Attempt { primary: Primary { addr: plain(endpoint), ..Primary::default() }, pipeline, left, unanswered: 0 };
         match answer(end, call(attempt)).await {
             Some(Ok(done)) => Ok(done),
             Some(Err(status)) => {

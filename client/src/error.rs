@@ -174,8 +174,8 @@ impl Error {
         Self::unanswered("BROKEN", writes, &text)
     }
 
-    /// Whether this refusal applies to all attempts of a write. A node looks for an earlier attempt before it reads keys, and each
-    /// attempt has the same size. But rights and settings can change in between \[I1\].
+    /// Whether this refusal applies to all attempts of a write. A node looks for an earlier attempt before it reads keys, and then
+    /// fences those that are still on their way. Each attempt has the same size. But rights and settings can change in between \[I1\].
     fn is_final(&self) -> bool {
         matches!(self.code(), "CONDITION_FAILED" | "NOT_A_NUMBER" | "LEASE_GONE" | "LIMIT")
     }

@@ -29,7 +29,7 @@
 //! the result of the first attempt, even after a failover. So a write that returns `Ok` was executed exactly once.
 //!
 //! There is one exception: if a [condition](Condition) was not met and the response is lost, the retry checks the
-//! condition again. It may be met by then.
+//! condition again. It may be met by then. Once you get `CONDITION_FAILED`, no attempt is executed, not even a delayed one.
 //!
 //! # Slow and failing nodes
 //!

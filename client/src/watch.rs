@@ -1,7 +1,7 @@
 //! Watches: streams of committed changes in LSN order, also across failovers.
 //!
 //! If a stream breaks, the client opens a new one after the last LSN that the server reported. So no change is missing
-//! or repeated.
+//! or repeated. It also returns the last `history`, because the same LSNs name other writes after all disks were set back.
 
 use mainstay_proto::v1;
 use tokio::time::Instant;
@@ -78,7 +78,8 @@ impl Changes {
     /// Returns the next change, or `None` after the last requested LSN.
     ///
     /// # Errors
-    /// `LOG_GONE` if the log no longer contains the next change. `CLUSTER_CHANGED` if the client has changed to its
+    /// `LOG_GONE` if the log no longer contains the next change, or the cluster has lost earlier ones.
+    /// `CLUSTER_CHANGED` if the client has changed to its
     /// [fallback](crate::Builder::fallback), or back. The watch cannot continue then. After other errors, such as a
     /// timeout, call this again to continue.
     pub async fn next(&mut self) -> Result<Option<Change>> {
@@ -130,8 +131,9 @@ impl Changes {
                 }
             };
             match event {
-                Ok(Some(event)) => {
+                Ok(Some(mut event)) => {
                     self.request.from_lsn = event.lsn + 1;
+                    self.request.history = std::mem::take(&mut event.history);
                     return Ok(Some(change(event)));
                 }
                 Ok(None) if self.request.to_lsn != 0 => return Ok(None),
@@ -189,7 +191,7 @@ impl Client {
     /// # Errors
     /// `LOG_GONE` if the log no longer contains `from_lsn`, or no primary was found in time.
     pub async fn watch(&self, from_lsn: u64, prefix: impl Into<Vec<u8>>, to_lsn: u64) -> Result<Changes> {
-        let request = v1::WatchRequest { from_lsn, prefix: prefix.into().into(), to_lsn };
+        let request = v1::WatchRequest { from_lsn, prefix: prefix.into().into(), to_lsn, ..Default::default() };
         let end = self.end();
         let Some(fallback) = self.fallback() else { return self.watch_here(request, end).await };
         let request = &request;
@@ -212,11 +214,16 @@ impl Client {
             .open_at_primary(Kind::Watch, end, |a| async move {
                 let mut events = a.kv().watch(wanted.clone()).await?.into_inner();
                 // The first event has no changes. It reports the LSN before the start of the stream.
-                let start = events.message().await?.map_or(wanted.from_lsn, |e| e.lsn + 1);
+                let start = events.message().await?;
                 Ok((events, a.primary, start))
             })
             .await?;
-        request.from_lsn = start;
+        if let Some(start) = start {
+            request.from_lsn = start.lsn + 1;
+            if !start.history.is_empty() {
+                request.history = start.history;
+            }
+        }
         Ok(Stream { events, primary, _place: place })
     }
 

@@ -268,6 +268,28 @@ async fn a_refusal_settles_an_earlier_attempt_only_if_the_node_has_looked_for_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_says_how_many_attempts_may_still_arrive() {
+    let fake = Fake::start("primary", 1, Act::Serve);
+    let unknown = Act::Fail(Code::Unknown, "INDETERMINATE", "indeterminate");
+    *fake.script.first.lock().unwrap() = vec![unknown.clone(), Act::NotReady, unknown];
+    let c = client(&[&fake.addr], 60_000);
+    c.put("k", "v").await.unwrap();
+    c.put("k", "v").await.unwrap();
+    assert_eq!(*fake.script.unanswered.lock().unwrap(), [0, 1, 1, 2, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_error_names_the_primary_that_the_client_cannot_reach() {
+    let (replica, hidden) = (Fake::start("replica", 1, Act::NotReady), unused_addr());
+    replica.script.status.send_modify(|s| s.primary_addr.clone_from(&hidden));
+    let c = client(&[&replica.addr], 3000);
+    for e in [c.put("k", "v").await.unwrap_err(), c.switch_over(0).await.unwrap_err()] {
+        assert_eq!((e.class(), e.code()), (ErrorClass::NotExecuted, "NOT_PRIMARY"), "{e}");
+        assert!(e.to_string().contains(&hidden) && !e.to_string().contains("has no primary"), "{e}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_stay_within_the_budget() {
     let a = Fake::start("primary", 1, Act::NotReady);
     let c = client(&[&a.addr], 1000);

@@ -48,6 +48,8 @@ pub(crate) struct Script {
     writes: AtomicU64,
     /// Session and sequence of each write.
     pub(crate) ids: Mutex<Vec<(u64, u64)>>,
+    /// The number of unanswered attempts that each write has named.
+    pub(crate) unanswered: Mutex<Vec<u32>>,
     pub(crate) reads: AtomicU64,
     /// Whether each read and scan had to wait for the outcome of all writes.
     pub(crate) settled: Mutex<Vec<bool>>,
@@ -135,6 +137,7 @@ impl Kv for FakeApi {
     async fn write(&self, r: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let r = r.into_inner();
         self.0.ids.lock().unwrap().push((r.session, r.sequence));
+        self.0.unanswered.lock().unwrap().push(r.unanswered);
         self.0.conditions.lock().unwrap().extend(r.conditions);
         let n = self.0.writes.fetch_add(1, SeqCst) + 1;
         self.0.arrived.notify_one();
@@ -277,8 +280,13 @@ impl Kv for FakeApi {
         let end = if whole { r.to_lsn + 1 } else { from + 3 };
         let delete = v1::Operation { op: Some(v1::operation::Op::Delete(v1::Delete { key: b"k"[..].into() })) };
         let start = v1::WatchEvent { lsn: from - 1, ..Default::default() };
-        let changes =
-            (from..end).map(|lsn| v1::WatchEvent { lsn, epoch: 1, operations: vec![delete.clone()], commit_ts_us: 1 });
+        let changes = (from..end).map(|lsn| v1::WatchEvent {
+            lsn,
+            epoch: 1,
+            operations: vec![delete.clone()],
+            commit_ts_us: 1,
+            ..Default::default()
+        });
         let events = std::iter::once(start).chain(changes).map(Ok).chain(broken);
         Ok(Response::new(Box::pin(futures::stream::iter(events.collect::<Vec<_>>()))))
     }
@@ -403,6 +411,7 @@ impl Fake {
             first: Mutex::default(),
             writes: AtomicU64::new(0),
             ids: Mutex::default(),
+            unanswered: Mutex::default(),
             reads: AtomicU64::new(0),
             settled: Mutex::default(),
             watched_from: Mutex::default(),

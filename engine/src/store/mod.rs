@@ -26,7 +26,7 @@ mod write;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
 #[cfg(feature = "sim")]
@@ -106,6 +106,8 @@ pub struct Store {
     wake_completer: Wake,
     /// Set while the flusher has been woken for buffered records but has not run yet.
     flusher_awaited: AtomicBool,
+    /// See [`Store::prolong_sessions`].
+    session_extra_us: AtomicU64,
     // Last field: the lock must be released after everything else is dropped.
     _lock: Box<dyn LockGuard>,
 }
@@ -276,6 +278,7 @@ impl Store {
             outstanding: submit::Outstanding::new(options),
             wake_completer: Wake::new(),
             flusher_awaited: AtomicBool::new(false),
+            session_extra_us: AtomicU64::new(0),
             env,
             log,
             tree,

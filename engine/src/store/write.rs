@@ -80,7 +80,7 @@ impl Store {
 
     fn append_to_reserve(&self, id: WriteId, last: &Position, now: CommitTs, batch: &Batch) -> Result<Position> {
         self.check_room()?;
-        let result = id.result(last.epoch, now)?;
+        let result = id.result(last.epoch, now, self.session_expiry(now))?;
         let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
         let position = self.log.append_with(Kind::Batch, last.epoch, now, id.session, id.sequence, fill)?;
         self.wake_log.wake();

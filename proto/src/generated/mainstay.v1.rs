@@ -190,6 +190,10 @@ pub struct WriteRequest {
     /// a majority of the nodes with data. Releases up to 0.3.0 ignore this field, so check `level` in the response.
     #[prost(bool, tag = "6")]
     pub replicated: bool,
+    /// Number of earlier attempts of this write whose outcome is unknown. They may still be on their way. If the node refuses this
+    /// attempt because of a key or a lease, it makes sure that none of them is executed later. Releases up to 0.4.0 ignore this field.
+    #[prost(uint32, tag = "7")]
+    pub unanswered: u32,
 }
 /// The acknowledgement of a write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -386,6 +390,10 @@ pub struct WatchRequest {
     /// Last LSN, or 0 for a stream without an end.
     #[prost(uint64, tag = "3")]
     pub to_lsn: u64,
+    /// To resume a watch: `history` of its last event. The watch fails with LOG_GONE if the cluster no longer has that history,
+    /// for example because its disks were set back. Releases up to 0.4.0 ignore this field.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub history: ::prost::bytes::Bytes,
 }
 /// The changes of one record. An event without operations reports progress: all changes up to `lsn` have been sent. The
 /// first event always reports progress. More of them follow while there are no changes of the watched keys.
@@ -399,6 +407,9 @@ pub struct WatchEvent {
     pub commit_ts_us: u64,
     #[prost(message, repeated, tag = "4")]
     pub operations: ::prost::alloc::vec::Vec<Operation>,
+    /// Identifies all writes up to this event; see `WatchRequest.history`. Empty if the node does not have them yet.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub history: ::prost::bytes::Bytes,
 }
 /// Describes an error. It is in the details of the gRPC status, or in the reply of a pipeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5161,6 +5172,9 @@ pub struct ListUsersResponse {
     /// The current timeline.
     #[prost(uint64, tag = "3")]
     pub timeline: u64,
+    /// The role of a certificate whose name is no user, or empty if it has none. Releases up to 0.4.0 leave it out.
+    #[prost(string, optional, tag = "4")]
+    pub certificate_role: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenRequest {

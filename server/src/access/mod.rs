@@ -89,6 +89,12 @@ impl Gate {
         self.0.checks_users
     }
 
+    /// Returns the role of a certificate whose name is no user.
+    #[must_use]
+    pub fn certificate_role(&self) -> Option<Role> {
+        self.0.certificate_role
+    }
+
     /// Returns the sender of a request, who may be unknown. `route` names the request for the audit log, and must not contain
     /// anything that the caller can choose freely.
     #[must_use]

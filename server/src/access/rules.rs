@@ -118,6 +118,16 @@ impl Permissions {
         }
     }
 
+    /// Whether the user may do all that a role allows on all keys.
+    #[must_use]
+    pub fn cover(&self, role: Role) -> bool {
+        let other = Self { role, ..Self::ALL };
+        let actions =
+            [Action::Observe, Action::Read, Action::Write, Action::Backup, Action::Follow, Action::Administer];
+        actions.into_iter().all(|action| self.allow(action) || !other.allow(action))
+            && (self.prefixes.is_empty() || !other.allow(Action::Read))
+    }
+
     /// Whether the user may use all of these keys.
     #[must_use]
     pub fn allow_keys(&self, keys: Keys<'_>) -> bool {

@@ -34,7 +34,9 @@ impl Node {
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());
         let expiring = blocking(move || Ok(Service::count_expiring(&read, skipped, COUNT_MAX)?)).await?;
         if !dry_run {
+            let prolonged = self.service.prolong_sessions(store, epoch, skipped).await?;
             self.driver.correct_time();
+            drop(prolonged);
             // No later primary goes back behind a committed record.
             let shared = Arc::clone(store);
             let lsn = blocking(move || Ok(shared.append(epoch, &Batch::new(), &[])?)).await?.lsn;

@@ -149,7 +149,7 @@ impl Servers {
         };
         let services = Routes::new(Metered(limits.data(kv), native::status))
             .add_service(limits.administration(AdminServer::new(AdminApi(node.clone()))))
-            .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone()))))
+            .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone(), self.gate.clone()))))
             .add_service(limits.administration(links))
             .add_service(limits.administration(self.health.clone()))
             .add_service(limits.administration(native::reflection()?))

@@ -46,6 +46,8 @@ pub struct Failure {
     pub epoch: u64,
     /// With `ConditionFailed`: the key whose condition was not met.
     pub current: Option<Box<Current>>,
+    /// With `BadRequest`: whether the session of a write has used its sequence number for something else.
+    pub is_number_taken: bool,
 }
 
 /// The committed state of a key after a write was rejected because of it.
@@ -63,7 +65,15 @@ impl Failure {
     /// Creates a failure that does not name the primary.
     #[must_use]
     pub fn new(code: Code, class: Class, message: impl Into<String>) -> Self {
-        Self { code, class, message: message.into(), primary: String::new(), epoch: 0, current: None }
+        Self {
+            code,
+            class,
+            message: message.into(),
+            primary: String::new(),
+            epoch: 0,
+            current: None,
+            is_number_taken: false,
+        }
     }
 
     /// Creates the failure of a request that was meant for an earlier epoch. It was not executed.

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::support::{Cluster, Node, Scratch, json, succeed, until, wrong_clock};
+use crate::support::{Cluster, Node, Scratch, json, succeed, until, web, wrong_clock};
 
 /// Returns by how many minutes the time of a new write is ahead of the real time.
 async fn minutes_ahead(cluster: &Cluster) -> i64 {
@@ -66,6 +66,12 @@ async fn a_late_cluster_is_set_forward() {
     let all = cluster.endpoint_list();
     succeed(&["put", "short", "1", "--ttl", "30m", "--endpoints", &all]);
     succeed(&["put", "long", "1", "--ttl", "3h", "--endpoints", &all]);
+    let increment = async |node: &Node| {
+        let send =
+            async || web::request(&web::http(node), "POST", "/v1/kv/n?increment=1", &["idempotency-key: once"], "");
+        until("an increment", send, |(status, _)| *status == 200).await
+    };
+    let first = increment(&cluster.nodes[0]).await;
     for id in 1..=3 {
         cluster.settled().await;
         cluster.node(id).stop();
@@ -80,5 +86,10 @@ async fn a_late_cluster_is_set_forward() {
     let lead = cluster.settled().await.node_id;
     cluster.node(lead).kill();
     assert_eq!(minutes_ahead(&cluster).await, 0);
-    assert_eq!(succeed(&["export", "--endpoints", &all]).matches("\"key\"").count(), 2, "only long and probe are left");
+    assert_eq!(
+        succeed(&["export", "--endpoints", &all]).matches("\"key\"").count(),
+        3,
+        "only long, n and probe are left"
+    );
+    assert_eq!(increment(cluster.node(lead % 3 + 1)).await, first, "a retry gets the first response");
 }

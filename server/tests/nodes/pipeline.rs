@@ -118,6 +118,36 @@ async fn every_request_of_a_message_gets_its_own_result() {
     assert!(pipeline.replies.message().await.unwrap().is_none());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attempt_that_arrives_after_the_refusal_of_a_later_one_is_not_executed() {
+    let scratch = Scratch::new();
+    let mut node = started(&scratch, &[]);
+    let client = Client::connect([&node.client]).unwrap();
+    let Request::Write(lock) = put(b"lock", b"mine") else { panic!() };
+    let absent = v1::Condition { key: b"lock"[..].into(), expect: Some(v1::condition::Expect::Exists(false)) };
+    let lock = v1::WriteRequest { conditions: vec![absent], session: 7, sequence: 1, ..lock };
+    let attempt = async |node: &Node, unanswered| {
+        let mut pipeline = Pipeline::open(&node.client).await;
+        pipeline.send(1, 0, [Request::Write(v1::WriteRequest { unanswered, ..lock.clone() })]).await;
+        pipeline.next().await.1
+    };
+    client.put("lock", "theirs").await.unwrap();
+    assert_eq!(error(&attempt(&node, 2).await), ("CONDITION_FAILED", "never_retry"));
+    node.kill();
+    node.start();
+    client.delete("lock").await.unwrap();
+    for delayed in [0, 1] {
+        assert_eq!(error(&attempt(&node, delayed).await), ("BAD_REQUEST", "never_retry"));
+    }
+    assert_eq!(client.get("lock").await.unwrap(), None);
+
+    // A client that has missed the refusal tries again. From then on, all attempts have its result.
+    for unanswered in [3, 0] {
+        let Reply::Write(written) = attempt(&node, unanswered).await else { panic!("{unanswered} was refused") };
+        assert_eq!(client.get("lock").await.unwrap().unwrap().version, written.lsn);
+    }
+}
+
 /// Makes sure that nothing can be archived any more.
 fn stop_archive(scratch: &Scratch) {
     let bucket = scratch.join("bucket");

@@ -128,6 +128,11 @@ async fn callers_without_a_user_get_the_role_of_the_settings() {
             let written = builder.connect().unwrap().put("k", "v").await;
             assert_eq!(written.as_ref().err().map(|e| e.code()), refusal, "{settings:?}");
         }
+        cluster.client().create_user("reader", "read-only", &[], false).await.unwrap();
+        let admin = scratch.join("certs/admin.crt");
+        let deleted = cluster.node(1).run(&["user", "delete", "reader", "--tls-cert", admin.to_str().unwrap()]);
+        let warns = String::from_utf8_lossy(&deleted.stderr).contains("has gained rights");
+        assert_eq!((deleted.status.code(), warns), (Some(0), settings[0].contains("certificate_role")), "{deleted:?}");
     }
     assert!(only_ca().connect().unwrap().get("k").await.unwrap().is_some());
     assert_eq!(only_ca().token("wrong").connect().unwrap().get("k").await.unwrap_err().code(), "UNAUTHENTICATED");

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::stores::{Gate, S3};
-use crate::support::{Cluster, Node, Scratch, free_port, json, mainstay, refused, succeed, until, web};
+use crate::support::{Cluster, Node, PATIENCE, Scratch, free_port, json, mainstay, refused, succeed, until, web};
 
 /// Kills the node, and copies its data.
 fn disk_image(node: &mut Node) -> PathBuf {
@@ -196,4 +196,39 @@ async fn a_cache_starts_over_although_the_node_has_reached_its_lsn_again() {
     cluster.start();
     let keys = async || cache.entries().unwrap().0.into_iter().map(|entry| entry.key).collect::<Vec<_>>();
     until("the keys of the node", keys, |keys| *keys == [b"c/new"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_ends_if_the_cluster_has_lost_what_it_has_passed() {
+    // The node is behind the watches, or has used their LSNs again.
+    for new_writes in [0, 20] {
+        let scratch = Scratch::new();
+        let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+        cluster.start();
+        let image = disk_image(cluster.node(1));
+        cluster.start();
+        let client = cluster.client();
+        let mut busy = client.watch(0, "k", 0).await.unwrap();
+        for _ in 0..5 {
+            let lsn = client.put("k", "lost").await.unwrap().lsn;
+            assert_eq!(busy.next().await.unwrap().unwrap().lsn, lsn);
+        }
+        let quiet = client.watch(0, "k", 0).await.unwrap();
+        set_back(cluster.node(1), &image);
+        cluster.start();
+        for _ in 0..new_writes {
+            client.put("k", "new").await.unwrap();
+        }
+        for mut watch in [busy, quiet] {
+            let ended = tokio::time::timeout(PATIENCE, watch.next()).await.expect("the watch goes on");
+            assert_eq!(ended.unwrap_err().code(), "LOG_GONE", "{new_writes}");
+        }
+
+        // A restart loses nothing.
+        let mut watch = client.watch(0, "k", 0).await.unwrap();
+        cluster.node(1).kill();
+        cluster.start();
+        let lsn = client.put("k", "last").await.unwrap().lsn;
+        assert_eq!(watch.next().await.unwrap().unwrap().lsn, lsn);
+    }
 }

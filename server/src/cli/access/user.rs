@@ -8,7 +8,7 @@ use mainstay_client::{ListUsersResponse, Quota};
 use serde::Serialize;
 
 use super::quota::{self, QuotaArgs};
-use crate::access::Role;
+use crate::access::{Permissions, Role};
 use crate::cli::failure::usage;
 use crate::cli::output::{self, Format, confirm, eprint};
 use crate::cli::{Global, connect};
@@ -114,7 +114,8 @@ pub struct RevokeArgs {
 Examples:
   mainstay user delete billing
 
-A certificate with this name is still valid, but allows nothing until the user exists again.")]
+A certificate with this name is still valid, but allows nothing until the user exists again. With the setting
+access.certificate_role, it gets that role instead, and this command warns if it gains rights by that.")]
 pub struct DeleteArgs {
     /// Name of the user
     name: String,
@@ -221,12 +222,38 @@ pub(in crate::cli) async fn run(global: &Global, command: UserCommand) -> anyhow
             }
         }
         UserCommand::Delete(a) => {
+            let before = client.users().await?;
             client.delete_user(&a.name).await?;
+            if let Some(warning) = gained_rights(&before, &a.name) {
+                eprint(format!("warning: {warning}"));
+            }
             format!("deleted user {}", a.name)
         }
         UserCommand::Confirm(a) => return confirm_users(global, &client, a.yes).await,
     };
     report(global, &done)
+}
+
+/// Says what a certificate with the name of a user gains when the user is deleted.
+fn gained_rights(all: &ListUsersResponse, name: &str) -> Option<String> {
+    let user = all.users.iter().find(|user| user.name == name)?;
+    let Some(default) = &all.certificate_role else {
+        return Some(format!(
+            "the primary runs an older release, which does not say whether it has access.certificate_role; if so, a certificate \
+             with the name {name} now has that role on all keys"
+        ));
+    };
+    let prefixes = user.prefixes.iter().map(|prefix| prefix.to_vec()).collect();
+    // A suspended user may do nothing.
+    let role = Role::parse(&user.role).filter(|_| user.timeline == all.timeline);
+    let had = role.map(|role| Permissions { role, prefixes, ..Permissions::ALL });
+    let is_covered = had.zip(Role::parse(default)).is_some_and(|(had, default)| had.cover(default));
+    (!default.is_empty() && !is_covered).then(|| {
+        format!(
+            "a certificate with the name {name} has gained rights: access.certificate_role gives it the role {default}, without \
+             prefixes. To keep it from the keys, run `mainstay user create {name} --role monitor`"
+        )
+    })
 }
 
 /// Reads the first line of stdin.
@@ -283,4 +310,38 @@ async fn confirm_users(global: &Global, client: &mainstay_client::Client, yes: b
     let names: Vec<_> = list.users.iter().map(|user| user.name.to_owned()).collect();
     client.confirm_users(&names).await?;
     report(global, &format!("confirmed {}", names.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::v1::User;
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_gains_rights_if_the_default_role_allows_more_than_its_user() {
+        for (role, prefixes, timeline, default, warns) in [
+            ("read-only", 0, 1, Some(""), false),
+            ("read-only", 0, 1, Some("read-write"), true),
+            ("read-write", 0, 1, Some("read-write"), false),
+            ("read-write", 1, 1, Some("read-only"), true),
+            ("read-write", 1, 1, Some("monitor"), false),
+            ("backup", 0, 1, Some("read-only"), true),
+            ("admin", 0, 1, Some("read-write"), false),
+            // A suspended user, and an older primary.
+            ("admin", 0, 2, Some("read-write"), true),
+            ("admin", 0, 1, None, true),
+        ] {
+            let user = User {
+                name: "u".into(),
+                role: role.into(),
+                prefixes: vec!["p".into(); prefixes],
+                timeline,
+                quota: None,
+            };
+            let certificate_role = default.map(str::to_owned);
+            let all = ListUsersResponse { users: vec![user], tokens: Vec::new(), timeline: 1, certificate_role };
+            assert_eq!(gained_rights(&all, "u").is_some(), warns, "{all:?}");
+        }
+    }
 }

@@ -51,7 +51,7 @@ pub(super) async fn execute(
     }
     node.service.counted(Request::Write, node.service.write(write)).await.map_err(|failure| {
         // This caller knows nothing of sessions.
-        if failure.code == Code::BadRequest && failure.message.contains("session") {
+        if failure.is_number_taken {
             let text = "this idempotency-key belongs to a different request; use a new one for each request";
             return Refused(StatusCode::UNPROCESSABLE_ENTITY, Failure::bad(text));
         }

@@ -22,6 +22,7 @@ use crate::links::Links;
 use crate::metrics::Request as Call;
 use crate::net::grpc_timeout;
 use crate::protocols::guard;
+use crate::service::watch::Seen;
 use crate::service::{
     Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Service, Write, Written, deadline,
 };
@@ -109,6 +110,7 @@ pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Re
     let conditions = r.conditions.into_iter().map(condition).collect::<Result<_, _>>()?;
     let id = WriteId { session: r.session, sequence: r.sequence, request: 0 };
     let mut write = Write::new(conditions, ack, deadline, id);
+    write.set_unanswered(r.unanswered);
     if r.replicated {
         write.wait_for_replicas();
     }
@@ -181,7 +183,8 @@ pub(super) fn event(c: Change) -> v1::WatchEvent {
         };
         v1::Operation { op: Some(op) }
     });
-    v1::WatchEvent { lsn: c.lsn.0, epoch: c.epoch.0, commit_ts_us: c.ts.0, operations: operations.collect() }
+    let history = c.seen.map(Seen::encode).unwrap_or_default();
+    v1::WatchEvent { lsn: c.lsn.0, epoch: c.epoch.0, commit_ts_us: c.ts.0, operations: operations.collect(), history }
 }
 
 #[tonic::async_trait]
@@ -292,7 +295,10 @@ impl Kv for KvApi {
         // Each change is checked again, so that a watch ends with the permission.
         let check = move || caller.authorize(Action::Read, [Keys::Prefix(&prefix)]).map_err(status);
         check()?;
-        let watch = async { self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), &r.prefix) };
+        let watch = async {
+            self.service.check_seen(&r.history).await?;
+            self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), &r.prefix)
+        };
         let changes = self.service.counted(Call::Watch, watch).await.map_err(status)?;
         let events = changes.map(move |c| {
             check()?;

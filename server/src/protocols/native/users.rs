@@ -4,11 +4,11 @@ use mainstay_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{noted, status};
-use crate::access::Accounts;
+use crate::access::{Accounts, Gate, Role};
 
 /// Implements `mainstay.v1.Users`.
 #[derive(Clone, Debug)]
-pub struct UsersApi(pub Accounts);
+pub struct UsersApi(pub Accounts, pub Gate);
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -30,7 +30,8 @@ impl v1::users_server::Users for UsersApi {
         let all = self.0.users().await.map_err(status)?;
         let users = all.users.into_values().collect();
         let tokens = all.tokens.into_values().collect();
-        Ok(Response::new(v1::ListUsersResponse { users, tokens, timeline: all.timeline }))
+        let certificate_role = Some(self.1.certificate_role().map_or("", Role::as_str).to_owned());
+        Ok(Response::new(v1::ListUsersResponse { users, tokens, timeline: all.timeline, certificate_role }))
     }
 
     async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> Answer<v1::CreateTokenResponse> {

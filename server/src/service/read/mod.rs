@@ -214,9 +214,7 @@ impl Service {
 
     /// Returns the oldest LSN from which on all states can be read, and none was undone by a restore.
     pub(crate) fn oldest_readable(&self) -> Result<Lsn, Failure> {
-        let tree = self.driver.require_store()?.tree();
-        let restored = tree.timeline().filter(|t| t.parent != TimelineId(0)).map(|t| tree.first_lsn_after(t.fork));
-        Ok(tree.history_floor().max(restored.unwrap_or(Lsn::ZERO)))
+        Ok(oldest_readable(self.driver.require_store()?))
     }
 
     /// Fails if a restore has undone the record that a view ends with.
@@ -362,6 +360,13 @@ pub(crate) fn not_arrived(lsn: Lsn) -> Failure {
 pub(super) fn undone(code: Code, lsn: Lsn) -> Failure {
     let text = format!("the write at LSN {lsn} was undone by a restore or a forced failover; read the data again");
     Failure::new(code, Class::NeverRetry, text)
+}
+
+/// See [`Service::oldest_readable`].
+pub(super) fn oldest_readable(store: &Store) -> Lsn {
+    let tree = store.tree();
+    let restored = tree.timeline().filter(|t| t.parent != TimelineId(0)).map(|t| tree.first_lsn_after(t.fork));
+    tree.history_floor().max(restored.unwrap_or(Lsn::ZERO))
 }
 
 /// Returns the failure for an error while reading a table. Even for a write it is never indeterminate, because a write

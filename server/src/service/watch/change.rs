@@ -8,6 +8,7 @@ use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
 
+use super::Seen;
 use crate::service::prefix_end;
 
 /// The keys from `start` up to, but not including, `end`.
@@ -108,6 +109,8 @@ pub struct Change {
     pub operations: Vec<Changed>,
     /// Whether this is the first record after a restore or a forced failover.
     pub follows_gap: bool,
+    /// What a client needs to resume after this change, if this node has it.
+    pub seen: Option<Seen>,
     /// The memory that the change holds.
     pub(super) bytes: usize,
     /// A key and its previous value, which one watch has read for all others. The value has at most `bytes`.
@@ -133,8 +136,8 @@ impl Change {
         operations.shrink_to_fit();
         let bytes = size_of::<Self>() + body.len() + size_of_val(operations.as_slice());
         let follows_gap = follows_gap(record);
-        let shared = Arc::default();
-        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, bytes, shared })
+        let (seen, shared) = (Some(record.position().into()), Arc::default());
+        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, seen, bytes, shared })
     }
 
     /// Returns the part of the change that concerns a range, or `None` if there is none.

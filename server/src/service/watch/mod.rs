@@ -7,7 +7,9 @@ mod change;
 mod effects;
 mod feed;
 mod index;
+mod rebuild;
 mod retention;
+mod seen;
 mod watcher;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -23,6 +25,7 @@ pub use change::{Change, Changed, KeyRange, Stored};
 pub use effects::{Effect, Wanted};
 pub(super) use feed::Feed;
 pub(crate) use feed::read_log;
+pub use seen::Seen;
 pub use watcher::{Page, Watcher};
 
 /// The ID of the watch in a stream that has only one.
@@ -73,7 +76,7 @@ impl Service {
                 Ok(change)
             })
         });
-        Ok(stream::iter([Ok(progress(from.prev()))]).chain(changes.try_flatten()))
+        Ok(stream::iter([Ok(progress(store, from.prev()))]).chain(changes.try_flatten()))
     }
 
     async fn follow(
@@ -105,7 +108,7 @@ impl Service {
                     if !std::mem::replace(&mut is_quiet, true) || last <= sent {
                         continue;
                     }
-                    Page { changes: vec![progress(last)], last, counted: self.streams.count(0) }
+                    Page { changes: vec![progress(self.driver.require_store()?, last)], last, counted: self.streams.count(0) }
                 }
             };
             if let Some(last) = page.changes.last() {
@@ -117,8 +120,10 @@ impl Service {
     }
 }
 
-fn progress(lsn: Lsn) -> Change {
-    Change { lsn, ..Change::default() }
+fn progress(store: &Store, lsn: Lsn) -> Change {
+    // The hash of a later record also covers this one, and needs no read of the log.
+    let applied = Some(store.tree().applied()).filter(|applied| applied.lsn >= lsn.max(Lsn(1)));
+    Change { lsn, seen: applied.map(Seen::from), ..Change::default() }
 }
 
 /// Fails if a restore has undone the last record before `from`. The watcher may have seen it, and would never learn that it

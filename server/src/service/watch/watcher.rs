@@ -7,15 +7,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::Lsn;
 use mainstay_engine::log::Reader;
 use mainstay_engine::store::Store;
+use mainstay_engine::{Error, Lsn};
 use tokio::sync::Notify;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::change::{Change, KeyRange, follows_gap, user_ops};
 use super::feed::{CHUNK_BYTES, Feed, read_log};
 use super::index::WatchKey;
+use super::rebuild::rebuild;
 use crate::net::{Counted, ReplyBudget};
 use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
@@ -32,6 +33,8 @@ pub struct Watcher {
     wake: Arc<Notify>,
     /// For the watches that are behind. They share it, because it has a large buffer.
     reader: Option<Reader>,
+    /// Set by [`Service::effects_watcher`], which may read tables.
+    rebuilds_with: Option<Service>,
 }
 
 /// The next changes of a watch.
@@ -66,7 +69,18 @@ impl Service {
             number: state.last_watcher,
             wake: Arc::default(),
             reader: None,
+            rebuilds_with: None,
         })
+    }
+
+    /// The same for a caller that needs only the [effects](Service::effects) of changes. Its watches can start before the log does.
+    ///
+    /// # Errors
+    /// This node has no data.
+    pub fn effects_watcher(&self) -> Result<Watcher, Failure> {
+        let mut watcher = self.watcher()?;
+        watcher.rebuilds_with = Some(self.clone());
+        Ok(watcher)
     }
 }
 
@@ -170,7 +184,15 @@ impl Watcher {
         if let Some((records, last)) = queued {
             return Ok((records.iter().filter_map(|change| change.within(&range)).collect(), last));
         }
-        let chunk = read_log(&self.store, &mut self.reader, unread.first, upto, bytes_max)?;
+        let chunk = match read_log(&self.store, &mut self.reader, unread.first, upto, bytes_max) {
+            Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest => {
+                let Some(service) = &self.rebuilds_with else { return Err(gone.into()) };
+                let last = upto.min(oldest.prev());
+                let rebuilt = tokio::task::block_in_place(|| rebuild(&self.store, &range, unread.first, last));
+                return Ok((rebuilt.map_err(|e| service.read_failed(e))?.ok_or(gone)?, last));
+            }
+            chunk => chunk?,
+        };
         let mut changes = Vec::new();
         for record in chunk.records() {
             let record = record?;

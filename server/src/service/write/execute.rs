@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::str;
 
 use mainstay_engine::batch::{Batch, Condition, Keyspace};
-use mainstay_engine::limits::SESSION_IDLE_US;
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Position};
@@ -37,22 +36,38 @@ impl Service {
     ) -> Result<(Position, Results), Rejected> {
         let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
             if attempt == Attempt::Unknown
-                && let Some(position) = session::earlier_attempt(newest, write.id)?
+                && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
             {
                 return Ok((Some(position), earlier_results(newest, write, &position)?));
             }
             let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
-            Ok((None, execute(newest, write, clock, batch)?))
+            Ok((None, execute(newest, write, clock, store.session_expiry(newest.time()), batch)?))
         })?;
-        let depends_on = Some((epoch, done.depends_on));
+        let mut depends_on = Some((epoch, done.depends_on));
+        // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
+        if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(depends_on_data) {
+            let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
+            depends_on = Some((epoch, fence.map_err(|e| self.append_failed(e))?.lsn));
+        }
         let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
         let empty = || Failure::bad("the write contains no operation");
         Ok((done.position.or(earlier).ok_or_else(empty)?, results))
     }
 }
 
-/// Checks the conditions of a write, and fills the batch.
-fn execute(newest: &Newest, write: &Write, clock: Option<Clock>, batch: &mut Batch) -> Result<Results, Abort> {
+/// Whether a write was refused because of the state of a key or a lease.
+const fn depends_on_data(failure: &Failure) -> bool {
+    matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone)
+}
+
+/// Checks the conditions of a write, and fills the batch. Its results are stored until `expiry`.
+fn execute(
+    newest: &Newest,
+    write: &Write,
+    clock: Option<Clock>,
+    expiry: CommitTs,
+    batch: &mut Batch,
+) -> Result<Results, Abort> {
     for (number, condition) in (0..).zip(&write.conditions) {
         match newest.check(std::slice::from_ref(condition)) {
             Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
@@ -67,19 +82,24 @@ fn execute(newest: &Newest, write: &Write, clock: Option<Clock>, batch: &mut Bat
     if write.has_results() && (write.id.session != 0 || batch.is_empty()) {
         let numbers = results.incremented.iter().copied().chain(results.skipped.iter().map(|n| i64::from(*n)));
         let data: Vec<u8> = numbers.flat_map(i64::to_le_bytes).collect();
-        let expiry = Some(CommitTs(newest.time().0.saturating_add(SESSION_IDLE_US)));
-        batch.put_with(Keyspace::SYSTEM, &results_key(write), &Value { expiry, metadata: &[], data: &data })?;
+        batch.put_with(
+            Keyspace::SYSTEM,
+            &results_key(write.id.session),
+            &Value { expiry: Some(expiry), metadata: &[], data: &data },
+        )?;
     }
     Ok(results)
 }
 
-fn results_key(write: &Write) -> Vec<u8> {
-    expiry::index_key(RESULTS, write.id.session, b"")
+pub(super) fn results_key(session: u64) -> Vec<u8> {
+    expiry::index_key(RESULTS, session, b"")
 }
 
 /// Returns the results that an earlier attempt of a write has stored at `position`.
 fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<Results, Abort> {
-    let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write))?.filter(|f| f.lsn == position.lsn) else {
+    // Renewed results have a higher LSN.
+    let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
+    else {
         if write.increments.is_empty() {
             return Ok(Results::default());
         }

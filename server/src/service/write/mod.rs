@@ -8,6 +8,7 @@ mod acknowledge;
 mod admit;
 mod backlog;
 mod execute;
+mod renew;
 mod request;
 mod session;
 mod transaction;

@@ -109,6 +109,8 @@ pub struct Write {
     /// When the client stops waiting. The write is not executed after that.
     deadline: Instant,
     pub(super) id: WriteId,
+    /// See [`Write::set_unanswered`].
+    pub(super) unanswered: u32,
 }
 
 impl Write {
@@ -127,6 +129,7 @@ impl Write {
             waits_for_replicas: false,
             deadline,
             id,
+            unanswered: 0,
         };
         for condition in &conditions {
             let (kind, value) = match &condition.expect {
@@ -145,6 +148,11 @@ impl Write {
     pub fn wait_for_replicas(&mut self) {
         self.ack = if self.ack == Ack::Local { Ack::Committed } else { self.ack };
         (self.may_be_lost, self.waits_for_replicas) = (false, true);
+    }
+
+    /// Says how many earlier attempts of this write may still be on their way. If the data refuses this one, they are never executed.
+    pub const fn set_unanswered(&mut self, attempts: u32) {
+        self.unanswered = attempts;
     }
 
     /// Creates a write that changes users or tokens.

@@ -2,6 +2,8 @@
 //!
 //! The store keeps the last write of each session, and a transaction finds it there. So that plain writes need no
 //! transaction, this module caches the sequence numbers of recent sessions.
+//!
+//! A refused write stores nothing, unless an earlier attempt of it may still arrive. Then it stores a [`fence`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -63,31 +65,44 @@ impl Sessions {
 
 /// Whether an earlier attempt has appended a write.
 pub(super) fn is_in_log(store: &Store, epoch: Epoch, id: WriteId) -> bool {
-    let look = |newest: &Newest| Ok((None::<Batch>, matches!(earlier_attempt(newest, id), Ok(Some(_)))));
+    let look = |newest: &Newest| Ok((None::<Batch>, matches!(earlier_attempt(newest, id, 0), Ok(Some(_)))));
     id.session != 0 && store.transact(WriteId::default(), epoch, look).is_ok_and(|looked| looked.result)
 }
 
-/// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, or another one
-/// with this number.
-pub(super) fn earlier_attempt(newest: &Newest, id: WriteId) -> Result<Option<Position>, Abort> {
+/// Returns the ID under which a refusal is stored, so that the attempts with fewer than `unanswered` unanswered ones before them
+/// are never executed. Earlier releases take it for another write with the same number, and also refuse them.
+pub(super) fn fence(id: WriteId, unanswered: u32) -> WriteId {
+    WriteId { request: id.request ^ u64::from(unanswered), ..id }
+}
+
+/// Returns the position of a write if the log contains it. Refuses the write if its session has a later one, another one
+/// with this number, or a [`fence`] against this attempt.
+pub(super) fn earlier_attempt(newest: &Newest, id: WriteId, unanswered: u32) -> Result<Option<Position>, Abort> {
     let text = match newest.last_write(id.session)? {
         Some((last, position)) if last.sequence == id.sequence => {
             // Earlier releases stored no fingerprint.
             if last.request == id.request || last.request == 0 || id.request == 0 {
                 return Ok(Some(position));
             }
-            format!(
-                "a session sent two different writes with the number {}, and this one was not executed; each client, \
-                 thread and process needs a session of its own",
-                id.sequence
-            )
+            match u32::try_from(last.request ^ id.request) {
+                // The client has missed the refusal, and still waits for an answer.
+                Ok(fenced) if unanswered >= fenced => return Ok(None),
+                Ok(_) => {
+                    "this attempt of a write arrived after a later one was refused; it was not executed".to_owned()
+                }
+                Err(_) => format!(
+                    "a session sent two different writes with the number {}, and this one was not executed; each client, \
+                     thread and process needs a session of its own",
+                    id.sequence
+                ),
+            }
         }
         Some((last, _)) if last.sequence > id.sequence => {
             format!("write {} of a session arrived after write {}; it was not executed", id.sequence, last.sequence)
         }
         _ => return Ok(None),
     };
-    Err(Abort::Refused(Failure::bad(text)))
+    Err(Abort::Refused(Failure { is_number_taken: true, ..Failure::bad(text) }))
 }
 
 #[cfg(test)]
@@ -100,7 +115,7 @@ mod tests {
 
     /// Sends write `sequence` of a session.
     fn send(sessions: &Sessions, store: &Store, sequence: u64) -> Result<Position, Failure> {
-        send_request(sessions, store, sequence, 1)
+        send_request(sessions, store, sequence, 1 << 40)
     }
 
     fn send_request(sessions: &Sessions, store: &Store, sequence: u64, request: u64) -> Result<Position, Failure> {
@@ -112,7 +127,7 @@ mod tests {
             if attempt == Attempt::First {
                 return Ok(store.append_as(id, epoch, &batch, &[])?);
             }
-            let done = store.transact(id, epoch, |newest| match earlier_attempt(newest, id) {
+            let done = store.transact(id, epoch, |newest| match earlier_attempt(newest, id, 0) {
                 Ok(earlier) => Ok((earlier.is_none().then_some(&batch), Ok(earlier))),
                 Err(Abort::Refused(failure)) => Ok((None, Err(failure))),
                 Err(Abort::Store(e)) => Err(e),

@@ -274,8 +274,8 @@ async fn a_watch_from_a_future_revision_is_silent_until_then() {
 }
 
 /// Asserts that a watch cannot start at a revision. Returns the revision that the node names instead.
-async fn compacted(watches: &mut Watches, from: u64) -> u64 {
-    let created = watches.create(watch("key", from)).await;
+async fn compacted(watches: &mut Watches, keys: &str, from: u64) -> u64 {
+    let created = watches.create(watch(keys, from)).await;
     let canceled = watches.next().await;
     assert!(!created.canceled && canceled.canceled && canceled.events.is_empty(), "{canceled:?}");
     assert!(canceled.watch_id == created.watch_id && canceled.compact_revision > from.cast_signed(), "{canceled:?}");
@@ -296,7 +296,7 @@ async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
         .await
         .unwrap();
     let mut watches = Watches::at(&node).await;
-    assert_eq!(compacted(&mut watches, first).await, kept);
+    assert_eq!(compacted(&mut watches, "key", first).await, kept);
     watches.create(watch("key", kept)).await;
     assert_eq!(watches.events_so_far().await, ["key: 1 > 2", "key: 2 > 3"]);
     node.stop();
@@ -309,7 +309,7 @@ async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
     put("4");
     let mut watches = Watches::at(&node).await;
     for from in [kept, kept + 1, undone + 1] {
-        let start = compacted(&mut watches, from).await;
+        let start = compacted(&mut watches, "key", from).await;
         watches.create(watch("key", start)).await;
         assert_eq!(watches.events_so_far().await, ["key: 2 > 4"]);
     }
@@ -331,12 +331,43 @@ async fn the_log_stays_for_the_history_window_unless_it_is_too_long() {
         }
         let mut watches = Watches::at(&node).await;
         if stays {
-            watches.create(watch("key", first)).await;
-            assert_eq!(watches.events_so_far().await, ["key: - > 1"]);
+            client.watch(first, "key", first).await.unwrap();
         } else {
             until("the release of the log", || client.watch(first, "key", first), Result::is_err).await.unwrap_err();
-            compacted(&mut watches, first).await;
+            compacted(&mut watches, "other", first).await;
         }
+        // A few changes need no log.
+        watches.create(watch("key", first)).await;
+        assert_eq!(watches.events_so_far().await, ["key: - > 1"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_has_copied_the_data_serves_watches_from_the_revisions_that_it_can_read() {
+    let scratch = Scratch::new();
+    let mut cluster = cluster(&scratch, 1);
+    let client = cluster.client();
+    let first = client.write(Write::new().put("k/a", "1").put("k/b", "1").put("k/c", "1")).await.unwrap().lsn;
+    client.delete("k/a").await.unwrap();
+    let last =
+        client.write(Write::new().put("k/b", "2").delete_range("k/c", "k/d").put("other", "1")).await.unwrap().lsn;
+    let replica = cluster.newcomer(&scratch, 2, "learner");
+    enable(replica);
+    replica.start();
+    let read = async || KvClient::new(channel(replica)).range(prefix("k/")).await;
+    let read =
+        until("a read", read, Result::is_ok).await.unwrap().into_inner().header.unwrap().revision.cast_unsigned();
+    let open = async || Watches::open(channel(replica), &[]).await.map(drop);
+    until("the copy", open, Result::is_ok).await.unwrap();
+    for from in [first, last, read] {
+        let mut events = Vec::new();
+        for node in &cluster.nodes {
+            let mut watches = Watches::at(node).await;
+            watches.create(watch("k/", from)).await;
+            events.push(watches.so_far().await.into_iter().flat_map(|response| response.events).collect::<Vec<_>>());
+        }
+        assert_eq!(events[0], events[1], "{from}");
+        assert!(from > last || events[1].len() >= 2, "{events:?}");
     }
 }
 

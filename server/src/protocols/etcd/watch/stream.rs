@@ -91,7 +91,7 @@ impl Watch {
 
 impl WatchStream {
     pub(super) fn new(etcd: Etcd, caller: Caller, outbox: Outbox) -> Result<Self, Error> {
-        let watcher = etcd.service().watcher()?;
+        let watcher = etcd.service().effects_watcher()?;
         let watches = BTreeMap::new();
         Ok(Self { etcd, caller, outbox, watcher, watches, next_id: 0, progress: None, wants_progress: false })
     }
@@ -135,7 +135,7 @@ impl WatchStream {
         WatchResponse { header: self.etcd.header(lsn), watch_id, ..WatchResponse::default() }
     }
 
-    /// Returns the first revision at which a watch can start.
+    /// Returns the first revision at which any watch can start.
     fn oldest(&self) -> Result<Lsn, Error> {
         Ok(self.etcd.oldest_revision()?.max(self.watcher.oldest()))
     }
@@ -155,7 +155,7 @@ impl WatchStream {
         self.outbox.send(WatchResponse { watch_id, ..created }, 0).await;
         // The answer to an earlier progress request also applies to this watch.
         self.progress = self.progress.and(Some(now));
-        if request.start_revision > 0 && from < self.oldest()? {
+        if request.start_revision > 0 && from < self.etcd.oldest_revision()? {
             self.cancel(watch_id, Some(Error::Compacted)).await?;
         }
         Ok(())
