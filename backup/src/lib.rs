@@ -33,6 +33,7 @@ pub mod restore;
 pub mod restore_point;
 pub mod retention;
 pub mod speed;
+pub mod succession;
 pub mod table_copy;
 mod table_upload;
 pub mod timeline;

@@ -138,7 +138,7 @@ impl Audits {
 
 impl Archive {
     pub(super) fn audits(&self) -> Option<Arc<Audits>> {
-        self.inner.audits.lock().clone()
+        Some(Arc::clone(&self.term()?.audits))
     }
 
     /// What the audits of the repository have found. `None` unless this node archives.

@@ -19,7 +19,7 @@ use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use mainstay_replication::rule::Member;
 use tokio::time::timeout;
 
-use super::{Archive, Bases};
+use super::{Archive, Bases, Term};
 use crate::config::Schedule;
 use crate::events::{Kind, emit};
 use crate::format::size::bytes;
@@ -142,16 +142,15 @@ impl Archive {
     /// The oldest moment that can be restored, or `None` if it is not known.
     #[must_use]
     pub fn oldest_moment(&self) -> Option<CommitTs> {
-        *self.inner.oldest.lock()
+        *self.term()?.oldest.lock()
     }
 
     /// Takes base backups and deletes old ones, while this node is the primary.
-    pub(super) async fn back_up(self, driver: Arc<Driver>, store: Arc<Store>, repository: Repository) {
+    pub(super) async fn back_up(self, term: Arc<Term>, driver: Arc<Driver>, store: Arc<Store>, repository: Repository) {
         let mut measured = None;
         let mut prune_fails = false;
         let mut next_prune = Duration::ZERO;
         let mut next_oldest = Duration::ZERO;
-        *self.inner.oldest.lock() = None;
         for note in self.notes() {
             tracing::warn!("{note}");
         }
@@ -187,7 +186,7 @@ impl Archive {
                 && now >= next_oldest
                 && let Ok(oldest) = oldest_moment(&repository, store.identity().timeline).await
             {
-                *self.inner.oldest.lock() = oldest;
+                *term.oldest.lock() = oldest;
                 next_oldest = now + OLDEST_INTERVAL;
             }
             tokio::time::sleep(pause).await;
@@ -250,11 +249,7 @@ impl Archive {
     /// Finds the newest base backup of this node's timeline. Does nothing if one is known, except with `again`.
     async fn look_for_bases(&self, repository: &Repository, store: &Store, again: bool) {
         let own = store.identity();
-        match self.bases() {
-            Bases::Newest(base) if base.timeline != own.timeline => *self.inner.bases.lock() = Bases::Unknown,
-            Bases::Newest(_) if !again => return,
-            _ => {}
-        }
+        let Some(term) = self.term().filter(|_| again || self.bases().newest().is_none()) else { return };
         let bases = async {
             repository.verify_owner(Some(own.cluster)).await?;
             repository.bases().await
@@ -272,11 +267,12 @@ impl Archive {
             Err(Error::NoRepository(_)) if !repository.exists() => Bases::None,
             Err(_) => return,
         };
-        let mut known = self.inner.bases.lock();
-        // A base backup may have been completed meanwhile.
-        if again || !matches!(*known, Bases::Newest(_)) {
-            *known = found;
-        }
+        term.bases.send_modify(|known| {
+            // A base backup may have been completed meanwhile.
+            if again || known.newest().is_none() {
+                *known = found;
+            }
+        });
     }
 
     /// Lets a replica take a base backup, so that the primary can serve its clients meanwhile. Returns false if that failed.
@@ -303,7 +299,9 @@ impl Archive {
             Ok(base) => {
                 // The schedule follows the clock of the primary, because that of the replica may be wrong.
                 let created_us = store.env().clock.wall().0;
-                *self.inner.bases.lock() = Bases::Newest(BaseInfo { created_us, ..base });
+                if let Some(term) = self.term() {
+                    term.bases.send_replace(Bases::Newest(BaseInfo { created_us, ..base }));
+                }
                 true
             }
             Err(error) => {

@@ -110,7 +110,7 @@ impl Archive {
     #[must_use]
     pub fn copy_status(&self) -> Option<CopyStatus> {
         let url = self.copy()?.url().to_owned();
-        let Some(copying) = self.inner.copying.lock().clone() else {
+        let Some(copying) = self.term().and_then(|term| term.copying.clone()) else {
             return Some(CopyStatus { url, ..Default::default() });
         };
         let (error, is_gone) = copying.errors.lock().iter().flatten().next().cloned().unzip();
@@ -136,7 +136,7 @@ impl Archive {
     }
 
     async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
-        while self.bases().ts().0 == 0 || self.archived().get() == Lsn::ZERO {
+        while self.bases().start().is_none() || self.archived().get() == Lsn::ZERO {
             sleep(CHECK_INTERVAL / 10).await;
         }
         let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);

@@ -94,6 +94,12 @@ fn names(store: &Store) -> Result<Vec<String>> {
     Ok(names)
 }
 
+/// Whether the cluster has ever used a repository, or `None` if that cannot be read.
+pub(super) async fn remembers_any(store: &Arc<Store>) -> Option<bool> {
+    let store = Arc::clone(store);
+    Some(!tokio::task::spawn_blocking(move || names(&store)).await.ok()?.ok()?.is_empty())
+}
+
 /// Tells writers not to create the repository if the cluster may have used it. Returns whether that is so.
 pub(super) async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
     let is_known = known.look_up(store).await != Memory::None;

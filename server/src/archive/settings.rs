@@ -21,6 +21,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use serde::{Deserialize, Serialize};
 
 use super::Archive;
+use super::succession::origin_of;
 use crate::config::{Backups, COPY, COPY_KEEP, Config, KEEP, Place, REPOSITORY, Texts, default_text};
 use crate::events::{Kind, emit};
 use crate::service::system_keys::SystemKey;
@@ -71,6 +72,10 @@ impl Stored {
         Place::of(self.text(path)) == Place::of(url)
     }
 
+    pub(super) fn has_repository(&self) -> bool {
+        self.values.contains_key(REPOSITORY)
+    }
+
     /// Returns a setting that is a duration, unless it is turned off.
     #[must_use]
     pub fn duration(&self, path: &str) -> Option<Duration> {
@@ -90,6 +95,8 @@ pub(super) struct Own {
     copy_key: Option<Key>,
     values: Texts,
     backups: Backups,
+    /// The operator says that the data directory was moved here.
+    is_moved: bool,
 }
 
 /// The settings that this node uses.
@@ -107,7 +114,8 @@ impl Own {
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         let copy_key = config.copy_key_file.as_deref().map(Key::read).transpose()?.or_else(|| key.clone());
         let values = config.shared_texts();
-        let mut own = Self { repository: None, key, copy_key, values, backups: config.backups.clone() };
+        let backups = config.backups.clone();
+        let mut own = Self { repository: None, key, copy_key, values, backups, is_moved: config.moved };
         let copy = config.copy.as_deref().map(|url| own.open_copy(url)).transpose()?;
         own.values.extend(copy.map(|copy| (COPY.to_owned(), copy.address().to_owned())));
         own.repository = config.repository.as_deref().map(|url| own.open(url)).transpose()?;
@@ -162,6 +170,18 @@ impl Own {
             backups: self.backups.with(&self.applied(&values))?,
             values,
         })
+    }
+
+    /// Warns of each repository that a moved directory inherits with the `new` values. It may be a copy of a running node.
+    fn warn_if_moved(&self, old: &Texts, new: &Texts) {
+        for path in [REPOSITORY, COPY].into_iter().filter(|path| self.is_moved && !self.values.contains_key(*path)) {
+            let Some(url) = new.get(path).filter(|url| old.get(path) != Some(url)) else { continue };
+            let text = format!(
+                "this node was started with --moved, and inherits {path} = {url} from its data; as the primary, it writes there. \
+                 If the original node still exists, stop this one, and make a copy with `mainstay restore --new-cluster`"
+            );
+            emit(Kind::BackupSettingsChanged, text);
+        }
     }
 
     /// Says what would change if this node became the primary.
@@ -252,16 +272,9 @@ impl Archive {
         difference.or_else(|| self.inner.unreachable.lock().clone())
     }
 
-    /// Tells the writes of this node what the archive can do for them.
-    pub(crate) fn inform(&self, service: &Service) {
-        let Active { repository, backups, .. } = &**self.inner.active.borrow();
-        let enforced_rpo = backups.rpo.filter(|_| backups.enforce_rpo && repository.is_some());
-        service.set_archive(repository.is_some(), enforced_rpo);
-    }
-
     /// Follows the stored settings, and stores those of this node while it is the primary.
     pub(super) async fn follow_settings(&self, driver: &Driver, store: &Arc<Store>, service: &Service) {
-        let mut role = driver.role();
+        let (mut role, mut standing) = (driver.role(), self.inner.standing.subscribe());
         let mut has_told = false;
         loop {
             let view = role.borrow_and_update().clone();
@@ -273,6 +286,7 @@ impl Archive {
                     () = driver.until_role_ends(view.epoch) => continue,
                 }
             }
+            standing.mark_unchanged();
             let storing = self.inner.storing.lock().await;
             if let Some((stored, is_own)) = self.load_settings(driver, store, service).await.filter(|_| is_primary) {
                 let url = stored.as_ref().and_then(|s| s.values.get(REPOSITORY)).filter(|_| !is_own);
@@ -286,10 +300,17 @@ impl Archive {
                     emit(Kind::BackupSettingsChanged, text);
                     has_told = true;
                 }
-                self.store_settings(driver, store, view.epoch, stored, is_own).await;
+                // With settings of its own, a restored node would count as the successor after its next start.
+                if is_own || self.is_settled(driver) {
+                    self.store_settings(driver, store, view.epoch, stored, is_own).await;
+                }
             }
             drop(storing);
-            let _ = tokio::time::timeout(INTERVAL, role.changed()).await;
+            self.inform(driver, service);
+            tokio::select! {
+                _ = tokio::time::timeout(INTERVAL, role.changed()) => {}
+                _ = standing.changed() => {}
+            }
         }
     }
 
@@ -301,10 +322,13 @@ impl Archive {
         service: &Service,
     ) -> Option<(Option<Stored>, bool)> {
         let own = &self.inner.own;
-        // After a failed read, the node keeps the settings that it has.
-        let record = read(store).await.ok()?;
+        let record = read(store).await.ok();
         let is_own =
             |s: &&Stored| s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0);
+        let found = record.as_ref().map(Option::as_ref);
+        self.set_origin(origin_of(store, found, found.flatten().as_ref().is_some_and(is_own)).await);
+        // After a failed read, the node keeps the settings that it has.
+        let record = record?;
         let stored = record.as_ref().filter(is_own);
         *self.inner.difference.lock() = stored.and_then(|stored| own.difference(stored));
         let is_encrypted =
@@ -314,16 +338,20 @@ impl Archive {
             repository.expect_existing();
         }
         let values = own.merge(stored);
-        if values != self.inner.active.borrow().values {
+        let old = Arc::clone(&self.inner.active.borrow());
+        if values != old.values {
             match own.activate(values) {
-                Ok(active) => self.inner.active.send_replace(Arc::new(active)),
+                Ok(active) => {
+                    own.warn_if_moved(&old.values, &active.values);
+                    self.inner.active.send_replace(Arc::new(active))
+                }
                 Err(error) => {
                     *self.inner.difference.lock() =
                         Some(format!("it cannot use the settings of the cluster: {error:#}"));
                     return None;
                 }
             };
-            self.inform(service);
+            self.inform(driver, service);
         }
         if own.copy_key.is_none() && stored.is_some_and(|s| !s.copy_key_id.is_empty()) {
             self.copy().iter().for_each(Repository::expect_existing);

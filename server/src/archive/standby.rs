@@ -79,6 +79,8 @@ struct Inner {
     promoted: watch::Sender<bool>,
     /// Whether it was promoted to replace the cluster, and not as an exercise.
     has_taken_over: AtomicBool,
+    /// Set before the event that reports the promotion, which the hook must not get after an exercise.
+    is_exercise: AtomicBool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -153,12 +155,17 @@ impl Standby {
             progress,
             promoted,
             has_taken_over: false.into(),
+            is_exercise: false.into(),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
         self.inner.progress.lock()
+    }
+
+    pub(super) fn is_exercise(&self) -> bool {
+        self.inner.is_exercise.load(Ordering::Relaxed)
     }
 
     /// Waits for the promotion. Returns whether this node replaces the cluster.
@@ -375,6 +382,7 @@ impl Standby {
         } else {
             format!("promoted the standby; it has the writes up to {last}, and later ones are missing")
         };
+        self.inner.is_exercise.store(is_exercise, Ordering::Relaxed);
         events::emit(events::Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
         self.inner.promoted.send_replace(true);
@@ -525,6 +533,7 @@ mod tests {
             progress: Mutex::default(),
             promoted: watch::Sender::new(false),
             has_taken_over: false.into(),
+            is_exercise: false.into(),
         };
         let standby = Standby { inner: Arc::new(inner) };
         write_atomic(&*env.fs, &data, STANDBY, NEW_STANDBY).unwrap();

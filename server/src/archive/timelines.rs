@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::activity::current_timeline;
-use mainstay_backup::archive::{compare_log, last_upload};
+use mainstay_backup::archive::compare_log;
+use mainstay_backup::succession::{self, Decision, Facts, LastWrite, Observer, Seen, Succession, Wait};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Error, LogSource, Remembered, Repository};
 use mainstay_engine::store::Store;
@@ -22,9 +23,9 @@ use mainstay_replication::driver::{Driver, RoleName, RoleView};
 use tokio::join;
 
 use super::known_repository::{Known, recall, show_life};
+use super::succession::{Origin, timeline_start};
 use super::{Archive, COPY_TIMEOUT};
-use crate::directory::identity_written_us;
-use crate::service::{Class, Code, Failure, RoleChecks};
+use crate::service::RoleChecks;
 
 /// How long a node that has seen no primary waits for the repository before it leads.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,15 +36,13 @@ const INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two comparisons while another cluster continues the same data.
 const DISPUTED_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between two comparisons while it is not known whether this node may archive.
-const SHORT_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const SHORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between two comparisons after the repository has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Time between two checks whether this node has another timeline.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// If the older timeline is not written for this long, its cluster counts as stopped.
-const QUIET_TIME: Duration = Duration::from_secs(60);
-/// A smaller difference to the clock of the object store may only be its rounding and its delay.
-const CLOCK_NOISE_US: i64 = 5_000_000;
+/// The claim of a node that leads without knowing whether another cluster has taken over. An operator can then decide for it by force.
+const UNANSWERED: Claim = Claim::Disputed;
 
 /// How the log of this node relates to the repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,16 +63,28 @@ enum Relation {
     Replaced(TimelineId),
     /// Both this timeline and another one are written.
     Disputed(String),
-    /// This timeline is not in the repository yet. The one that it continues was written after this one began, the last time
-    /// at this moment.
-    ParentIsWritten(TimelineId, u64),
-    /// The same, but it was written shortly before, so its cluster may only be idle.
-    ParentMayBeIdle(TimelineId),
+    /// This timeline is not in the repository yet. These are the last writes of other ones to the repository and to its copy.
+    Unlisted(Option<LastWrite>, Option<LastWrite>),
+}
+
+impl Relation {
+    /// Returns what it means for restored data.
+    fn facts(&self, decision: Decision) -> Facts {
+        let (repository, copy) = match *self {
+            Self::Unlisted(first, copy) => (Seen::Answered(first), copy),
+            Self::Foreign(_) => (Seen::Foreign, None),
+            Self::Unreadable(_) | Self::NotReady => (Seen::Unanswered, None),
+            Self::Newest | Self::Missing | Self::Behind(_) | Self::Replaced(_) | Self::Disputed(_) => {
+                (Seen::Answered(None), None)
+            }
+        };
+        Facts { repository, copy, decision }
+    }
 }
 
 /// Whether clients should use this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Whose {
+pub(super) enum Whose {
     /// The repository has not said yet.
     #[default]
     Unknown,
@@ -86,15 +97,20 @@ enum Whose {
 /// What the last comparison has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Standing {
-    whose: Whose,
-    is_answered: bool,
+    pub(super) whose: Whose,
+    pub(super) is_answered: bool,
     /// Why this node archives nothing, unless another cluster explains it.
     pub(super) obstacle: Option<String>,
+    /// Another cluster that continues the same data. Empty if there is none.
+    other_cluster: String,
     is_behind: bool,
     /// A later comparison will decide whose cluster this is.
-    is_pending: bool,
+    pub(super) is_pending: bool,
     /// An operator has promoted this node while it had this timeline.
-    decided_after: Option<TimelineId>,
+    pub(super) decided_after: Option<TimelineId>,
+    pub(super) origin: Origin,
+    /// What it means for restored data. The operator may have decided since.
+    pub(super) facts: Facts,
 }
 
 /// What follows from a [`Relation`].
@@ -126,29 +142,23 @@ impl Verdict {
 struct Comparison {
     /// Its cluster was the newest one while this process was running. So it cannot have been dead when another one began.
     was_newest: bool,
-    /// An operator says that the cluster is gone whose data this one continues.
-    takes_over: bool,
     has_seen_primary: bool,
-    /// When the parent was last written, and since when this node has seen nothing newer.
-    parent: Option<(u64, Duration)>,
+    /// What other timelines write to the repository and to its copy, until this one is there.
+    first: Observer,
+    copy: Observer,
     /// The timeline and the epoch in which the log was found to have everything that is archived.
     checked: Option<(TimelineId, Epoch)>,
-    /// By how much the clock of the object store is ahead of that of this machine.
-    store_ahead_us: Option<i64>,
     documents: Remembered,
     /// The timeline that was compared with the copy, and what its log lacked.
     with_copy: Option<(TimelineId, Option<String>)>,
 }
 
 impl Comparison {
-    /// `now` is a monotonic clock.
-    fn judge(&mut self, relation: Relation, now: Duration) -> Verdict {
+    fn judge(&mut self, relation: Relation, decision: Decision) -> Verdict {
         let disputed = |other_cluster| Verdict { claim: Claim::Disputed, other_cluster, ..Verdict::OWN };
         match relation {
-            // This cluster has begun the timeline itself, after an operator accepted a loss.
-            Relation::ParentIsWritten(..) | Relation::ParentMayBeIdle(_) if self.was_newest => Verdict::OWN,
             Relation::Missing => Verdict::OWN,
-            Relation::Unreadable(why) => Verdict::archives_nothing(Claim::Undisputed, Whose::Unknown, Some(why)),
+            Relation::Unreadable(why) => Verdict::archives_nothing(UNANSWERED, Whose::Unknown, Some(why)),
             Relation::Foreign(why) => Verdict::archives_nothing(Claim::Undisputed, Whose::Other, Some(why)),
             Relation::NotReady => Verdict::archives_nothing(Claim::Undisputed, Whose::Unknown, None),
             Relation::Behind(what) if self.has_seen_primary => {
@@ -179,39 +189,38 @@ impl Comparison {
                 self.was_newest = true;
                 disputed(format!("two clusters continue the same data: {which}. {STOP_ONE}"))
             }
-            Relation::ParentMayBeIdle(parent) if !self.takes_over => {
-                let why = format!(
-                    "this node archives nothing until the cluster whose data it continues has not written to timeline {parent} \
-                     for a minute. If that cluster is gone, --take-over ends the wait. If this node is a copy, restore it with \
-                     --new-cluster"
-                );
-                Verdict::archives_nothing(Claim::Disputed, Whose::Other, Some(why))
-            }
-            Relation::ParentIsWritten(parent, at) if !self.is_quiet(at, now) => {
-                let other_cluster = format!(
-                    "the cluster whose data this node continues is still writing to timeline {parent}, so this node archives \
-                     nothing. If this node is a copy, restore it with --new-cluster. If it replaces that cluster, stop the \
-                     old nodes: archiving begins a minute later"
-                );
-                Verdict { other_cluster, ..Verdict::archives_nothing(Claim::Disputed, Whose::Other, None) }
-            }
-            Relation::Newest | Relation::ParentIsWritten(..) | Relation::ParentMayBeIdle(_) => {
-                self.was_newest = true;
-                Verdict::OWN
-            }
+            Relation::Newest | Relation::Unlisted(..) => match succession::judge(relation.facts(decision)) {
+                Succession::Undecided(Wait::Quiet(other)) => {
+                    let why = format!(
+                        "this node archives nothing until the cluster whose data it continues has not written to timeline {other} \
+                         for a minute. If that cluster is gone, --take-over ends the wait. If this node is a copy, restore it \
+                         with --new-cluster"
+                    );
+                    Verdict::archives_nothing(Claim::Disputed, Whose::Other, Some(why))
+                }
+                Succession::Undecided(Wait::Stop(other)) => {
+                    let other_cluster = format!(
+                        "the cluster whose data this node continues is still writing to timeline {other}, so this node archives \
+                         nothing. If this node is a copy, restore it with --new-cluster. If it replaces that cluster, stop the \
+                         old nodes: archiving begins a minute later"
+                    );
+                    Verdict { other_cluster, ..Verdict::archives_nothing(Claim::Disputed, Whose::Other, None) }
+                }
+                Succession::Trial | Succession::Undecided(Wait::Answer) => {
+                    Verdict::archives_nothing(Claim::Disputed, Whose::Unknown, None)
+                }
+                Succession::Successor => {
+                    self.was_newest = true;
+                    Verdict::OWN
+                }
+            },
         }
-    }
-
-    /// Notes when the parent was last written. Returns whether that has not changed for long enough.
-    fn is_quiet(&mut self, written: u64, now: Duration) -> bool {
-        let since = self.parent.filter(|(seen, _)| *seen == written).map_or(now, |(_, since)| since);
-        self.parent = Some((written, since));
-        now.saturating_sub(since) >= scaled(QUIET_TIME)
     }
 
     /// Finds the relation. A primary must have applied the first record of its epoch.
     async fn relate(
         &mut self,
+        archive: &Archive,
         driver: &Arc<Driver>,
         store: &Arc<Store>,
         repository: &Repository,
@@ -225,11 +234,7 @@ impl Comparison {
         };
         let unreadable = match opened.await {
             Ok(_) => None,
-            Err(Error::NoRepository(_)) => {
-                // No cluster can have taken over from one that is only about to create its repository.
-                self.was_newest |= !recall(store, Known::First(repository)).await;
-                return Ok(Relation::Missing);
-            }
+            Err(Error::NoRepository(_)) => return Ok(self.relate_to_missing(archive, driver, store, repository).await),
             Err(e @ Error::ForeignCluster { .. }) => return Ok(Relation::Foreign(e.to_string())),
             Err(e @ Error::Store { .. }) => return Err(e),
             Err(e) => Some(Relation::Unreadable(e.to_string())),
@@ -239,7 +244,7 @@ impl Comparison {
             return if let Some(unreadable) = unreadable {
                 Ok(unreadable)
             } else {
-                self.relate_to_parent(repository, store, leads).await
+                self.relate_unlisted(archive, repository, store, leads).await
             };
         };
         // The cluster that took over may have changed the key. The names of the objects can still be read.
@@ -290,37 +295,54 @@ impl Comparison {
         self.with_copy.insert((own.timeline, lacks)).1.clone()
     }
 
-    async fn relate_to_parent(
+    /// Finds the relation if the repository has not got this timeline yet.
+    async fn relate_unlisted(
         &mut self,
+        archive: &Archive,
         repository: &Repository,
-        store: &Arc<Store>,
+        store: &Store,
         leads: bool,
     ) -> Result<Relation, Error> {
-        let own = store.identity();
-        let Some(start) = store.tree().timeline().filter(|t| t.timeline == own.timeline) else {
+        let Some((start, began_us)) = timeline_start(store).await else {
             return Ok(if leads { Relation::Newest } else { Relation::NotReady });
         };
-        // There is none if this is the first timeline, or if only the repository is new.
-        let Some((_, written)) = last_upload(&repository.access().await?, own.cluster, start.parent).await? else {
+        // This cluster is the successor already, or has begun the timeline itself, after an operator accepted a loss.
+        if self.was_newest {
             return Ok(Relation::Newest);
-        };
-        // Commit timestamps continue those of the cluster, so they do not say when this node began the timeline.
-        let dir = store.dir().to_owned();
-        let began = tokio::task::spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX);
-        // The clock of this machine may be wrong, so all moments are converted to that of the store.
-        let wall = || store.env().clock.wall().0;
-        let ahead_us = match self.store_ahead_us {
-            Some(known) => known,
-            None => *self.store_ahead_us.insert(repository.store_time_us().await?.cast_signed() - wall().cast_signed()),
-        };
-        let ahead_us = if ahead_us.abs() > CLOCK_NOISE_US { ahead_us } else { 0 };
-        let began = began.saturating_add_signed(ahead_us);
-        let quiet = Duration::from_micros(wall().saturating_add_signed(ahead_us).saturating_sub(written));
-        Ok(match written > began {
-            true => Relation::ParentIsWritten(start.parent, written),
-            false if quiet < scaled(QUIET_TIME) => Relation::ParentMayBeIdle(start.parent),
-            false => Relation::Newest,
+        }
+        let first = self.first.last_write(repository, &start, began_us);
+        let (first, copy) = join!(first, archive.last_write_to_copy(&mut self.copy, store));
+        Ok(match (first?, copy) {
+            (None, None) => Relation::Newest,
+            (first, copy) => Relation::Unlisted(first, copy),
         })
+    }
+
+    /// Finds the relation if there is no repository.
+    async fn relate_to_missing(
+        &mut self,
+        archive: &Archive,
+        driver: &Driver,
+        store: &Arc<Store>,
+        repository: &Repository,
+    ) -> Relation {
+        if recall(store, Known::First(repository)).await {
+            // Its disk may only be unmounted, so it says nothing about the old cluster.
+            return match archive.succession(driver) {
+                Some(Succession::Undecided(_)) => {
+                    Relation::Unreadable(Error::RepositoryGone(repository.url().to_owned()).to_string())
+                }
+                _ => Relation::Missing,
+            };
+        }
+        if !self.was_newest
+            && let Some(write) = archive.last_write_to_copy(&mut self.copy, store).await
+        {
+            return Relation::Unlisted(None, Some(write));
+        }
+        // No cluster can have taken over from one that is only about to create its repository.
+        self.was_newest = true;
+        Relation::Missing
     }
 }
 
@@ -359,24 +381,30 @@ impl Archive {
     /// Keeps a node with data from leading until it has compared its log with the archive. Call this before the driver runs.
     /// `was_promoted`: an operator has made this node the primary just before this start.
     pub(crate) fn hold_back(&self, driver: &Arc<Driver>, was_promoted: bool) {
+        if self.standby().is_some() {
+            return;
+        }
+        self.inner.standing.send_modify(|s| s.origin = Origin::Unknown);
         if was_promoted {
             self.inner.standing.send_modify(|s| s.decided_after = Some(TimelineId(0)));
-        } else if self.standby().is_none() {
+        } else {
             driver.set_claim(Claim::Unchecked);
         }
     }
 
     pub(super) fn lead_without_repository(&self, driver: &Arc<Driver>) {
+        let facts = Facts { repository: Seen::NotGiven, ..Facts::default() };
+        self.inner.standing.send_modify(|s| {
+            *s = Standing { whose: Whose::Own, is_answered: true, origin: s.origin, facts, ..Standing::default() };
+        });
         driver.set_claim(Claim::Undisputed);
-        self.inner.other_cluster.lock().clear();
-        self.inner.standing.send_replace(Standing { whose: Whose::Own, is_answered: true, ..Standing::default() });
     }
 
     /// Lets the node lead if the repository has not answered in time.
     pub(super) async fn lead_without_answer(&self, driver: &Arc<Driver>) {
         tokio::time::sleep(ANSWER_TIMEOUT).await;
         if !self.inner.standing.borrow().is_answered {
-            driver.set_claim(Claim::Undisputed);
+            driver.set_claim(UNANSWERED);
             self.inner.standing.send_modify(|s| {
                 s.obstacle = s.obstacle.take().or(Some(unanswered("cannot get an answer from the repository")))
             });
@@ -385,7 +413,7 @@ impl Archive {
 
     /// Compares again and again, on every node with data.
     pub(super) async fn compare_timelines(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
-        let mut comparison = Comparison { takes_over: self.inner.takes_over, ..Comparison::default() };
+        let mut comparison = Comparison::default();
         let (mut roles, began) = (driver.role(), driver.now());
         let mut last_compared = store.identity().timeline;
         loop {
@@ -409,7 +437,7 @@ impl Archive {
                 match (self.newer_in_copy(own), lacks) {
                     (Some(newer), _) => Ok(Relation::Replaced(newer)),
                     (None, Some(what)) => Ok(Relation::Behind(what)),
-                    (None, None) => comparison.relate(driver, store, repository, &role).await,
+                    (None, None) => comparison.relate(self, driver, store, repository, &role).await,
                 }
             };
             let related = tokio::select! {
@@ -450,9 +478,11 @@ impl Archive {
     /// What was found about another cluster does not hold for a new timeline. Keeping it until the repository answers would hide why
     /// it does not.
     fn forget_other_cluster(&self) {
-        if !std::mem::take(&mut *self.inner.other_cluster.lock()).is_empty() {
-            self.inner.standing.send_modify(|s| s.whose = Whose::Unknown);
-        }
+        self.inner.standing.send_modify(|s| {
+            if !std::mem::take(&mut s.other_cluster).is_empty() {
+                (s.whose, s.facts) = (Whose::Unknown, Facts::default());
+            }
+        });
     }
 
     /// Tells the other parts of the node what a relation means. Returns the time until the next comparison.
@@ -468,7 +498,7 @@ impl Archive {
         let own = store.identity().timeline;
         let leads = role.role == RoleName::Primary;
         comparison.has_seen_primary = driver.has_seen_primary();
-        comparison.takes_over |= self.is_decided(own);
+        let facts = relation.facts(self.decision(driver));
         let pause = match relation {
             Relation::Newest => scaled(INTERVAL),
             Relation::Replaced(_) | Relation::Disputed(_) => scaled(DISPUTED_INTERVAL),
@@ -481,34 +511,19 @@ impl Archive {
         // A replica may only be about to copy the newer timeline, so its primary raises the alert. It must not
         // lead either way: the primary that it remembers may be gone.
         let is_silent = is_replaced && role.role == RoleName::Replica && role.primary.is_some();
-        let may_be_pending = matches!(relation, Relation::ParentMayBeIdle(_) | Relation::NotReady);
-        let Verdict { claim, may_archive, whose, other_cluster, obstacle } = comparison.judge(relation, driver.now());
-        let is_pending = may_be_pending && !may_archive;
-        *self.inner.other_cluster.lock() = if is_silent { String::new() } else { other_cluster };
-        let standing = &self.inner.standing;
-        standing.send_modify(|s| *s = Standing { whose, is_answered: true, obstacle, is_behind, is_pending, ..*s });
+        let is_pending =
+            relation == Relation::NotReady || matches!(succession::judge(facts), Succession::Undecided(Wait::Quiet(_)));
+        let Verdict { claim, may_archive, whose, other_cluster, obstacle } = comparison.judge(relation, facts.decision);
+        let other_cluster = if is_silent { String::new() } else { other_cluster };
+        self.inner.standing.send_modify(|s| {
+            *s = Standing { whose, is_answered: true, obstacle, other_cluster, is_behind, is_pending, facts, ..*s };
+        });
         driver.set_claim(claim);
         self.inner.may_archive.send_replace((may_archive && leads).then_some((own, role.epoch)));
         if shows_life {
             show_life(store, role.epoch, repository).await;
         }
         pause
-    }
-
-    /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
-    pub(super) async fn check_own(&self) -> Result<(), Failure> {
-        let mut standing = self.inner.standing.subscribe();
-        let _ = tokio::time::timeout(QUIET_TIME + SHORT_INTERVAL * 3, standing.wait_for(|s| !s.is_pending)).await;
-        let Standing { whose, obstacle, .. } = standing.borrow().clone();
-        let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
-        match whose {
-            Whose::Other => Err(Failure::new(Code::Archive, Class::NeverRetry, obstacle.unwrap_or_else(other))),
-            Whose::Own | Whose::Unknown => Ok(()),
-        }
-    }
-
-    fn is_decided(&self, timeline: TimelineId) -> bool {
-        self.inner.standing.borrow().decided_after.is_some_and(|before| before != timeline)
     }
 
     /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
@@ -534,19 +549,10 @@ impl Archive {
         self.inner.standing.borrow().is_behind
     }
 
-    /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
-    /// the repository.
-    #[must_use]
-    pub fn may_announce(&self, driver: &Driver) -> bool {
-        let whose = self.inner.standing.borrow().whose;
-        let is_decided = driver.store().is_some_and(|store| self.is_decided(store.identity().timeline));
-        whose == Whose::Own || whose == Whose::Unknown && (is_decided || driver.followed_until().is_some())
-    }
-
     /// Another cluster that continues the same data, and what to do. Empty if there is none.
     #[must_use]
     pub fn other_cluster(&self) -> String {
-        let found = self.inner.other_cluster.lock().clone();
+        let found = self.inner.standing.borrow().other_cluster.clone();
         if found.is_empty() { self.inner.other_peer.lock().clone() } else { found }
     }
 
@@ -564,26 +570,13 @@ mod tests {
 
     #[test]
     fn only_a_cluster_that_was_dead_stops_leading() {
-        let at = Duration::from_secs;
-        let denied = Comparison::default().judge(Relation::Replaced(T), at(1));
+        let denied = Comparison::default().judge(Relation::Replaced(T), Decision::None);
         assert!(matches!(&denied.claim, Claim::Denied(why) if why.contains("--replace-data")), "{denied:?}");
         assert!(!denied.may_archive);
         // Production that nobody writes to goes on when somebody promotes a standby.
         let mut running = Comparison::default();
-        assert_eq!(running.judge(Relation::Newest, at(1)), Verdict::OWN);
-        let disputed = running.judge(Relation::Replaced(T), at(2));
+        assert_eq!(running.judge(Relation::Newest, Decision::None), Verdict::OWN);
+        let disputed = running.judge(Relation::Replaced(T), Decision::None);
         assert!(disputed.claim == Claim::Disputed && disputed.may_archive, "{disputed:?}");
-    }
-
-    #[test]
-    fn a_copy_archives_nothing_while_the_original_is_written() {
-        let mut copy = Comparison { takes_over: true, ..Comparison::default() };
-        let mut may_archive =
-            |written, now| copy.judge(Relation::ParentIsWritten(T, written), Duration::from_secs(now)).may_archive;
-        assert!(!may_archive(5, 0));
-        assert!(!may_archive(5, 59));
-        assert!(!may_archive(6, 60));
-        assert!(!may_archive(6, 119));
-        assert!(may_archive(6, 120));
     }
 }

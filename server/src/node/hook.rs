@@ -33,6 +33,11 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that a stopping node leaves the hook for the last events.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
+const TRIAL: &str = "this node is a trial of a restore, so it runs no hook. If it is meant to stay, give it a repository of its \
+                     own, or start it without one and run `mainstay backup off`";
+const WAITS: &str = "the hook for a new primary waits for the repository, which must show that no other cluster has taken over. \
+                     If none has, `mainstay cluster promote --accept-loss --node ADDRESS` with this node ends the wait";
+
 /// Why an attempt has failed.
 #[derive(Debug, PartialEq, Eq)]
 enum Failed {
@@ -80,6 +85,51 @@ impl<'a> Notice<'a> {
     }
 }
 
+/// Keeps events from the hook while they could send clients to the wrong cluster.
+struct Gate<'a> {
+    driver: &'a Driver,
+    archive: &'a Archive,
+    /// The event of a new primary waits until it is known that clients should use this cluster.
+    held_back: Option<Event>,
+    /// The last warning about that.
+    warned: Option<&'static str>,
+}
+
+impl Gate<'_> {
+    fn is_unconfirmed(&self) -> bool {
+        self.driver.role().borrow().role == RoleName::Primary && !self.archive.may_announce(self.driver)
+    }
+
+    /// Whether the hook gets an event now.
+    fn admits(&mut self, event: &Event) -> bool {
+        let is_role = event.event == Kind::RoleChanged.as_str();
+        if is_role {
+            self.held_back = self.is_unconfirmed().then(|| event.clone());
+            self.archive.set_hook_is_held(self.held_back.is_some());
+        }
+        self.warn();
+        !(is_role && self.held_back.is_some()) && self.archive.may_run_hook(self.driver)
+    }
+
+    /// Returns the event that was held back, if it need not wait any longer.
+    fn release(&mut self) -> Option<Event> {
+        if self.is_unconfirmed() {
+            self.warn();
+            return None;
+        }
+        self.held_back.take().map(|event| Event { time_us: time::now_us(), ..event })
+    }
+
+    fn warn(&mut self) {
+        let waits = || self.archive.hook_waits_for_repository(self.driver).then_some(WAITS);
+        let why = self.archive.is_trial(self.driver).then_some(TRIAL).or_else(waits);
+        if let Some(why) = why.filter(|why| self.warned != Some(why)) {
+            tracing::warn!("{why}");
+        }
+        self.warned = why;
+    }
+}
+
 /// Passes the chosen events to the hook, from this call on and until `end` is canceled.
 pub(super) fn call_for_events(
     config: &Config,
@@ -92,15 +142,14 @@ pub(super) fn call_for_events(
     async move {
         let Some((hook, mut new)) = hook else { return };
         let client = OnceCell::new();
-        let is_unconfirmed = || driver.role().borrow().role == RoleName::Primary && !archive.may_announce(&driver);
+        let mut gate = Gate { driver: &driver, archive: &archive, held_back: None, warned: None };
         let work = async {
-            // The event of a new primary waits until it is known that clients should use this cluster.
-            let mut held_back = None;
+            end.run_until_cancelled(archive.until_origin_is_known()).await;
             loop {
                 let received = tokio::select! {
                     received = new.recv() => received,
-                    () = sleep(CONFIRM_INTERVAL), if held_back.is_some() => match held_back.take_if(|_| !is_unconfirmed()) {
-                        Some(event) => Ok(Event { time_us: time::now_us(), ..event }),
+                    () = sleep(CONFIRM_INTERVAL), if gate.held_back.is_some() => match gate.release() {
+                        Some(event) => Ok(event),
                         None => continue,
                     },
                     () = end.cancelled() => match new.try_recv() {
@@ -110,13 +159,7 @@ pub(super) fn call_for_events(
                     },
                 };
                 let failure = match received {
-                    Ok(event) if chosen.contains(&event) => {
-                        if event.event == Kind::RoleChanged.as_str() {
-                            held_back = is_unconfirmed().then(|| event.clone());
-                            if held_back.is_some() {
-                                continue;
-                            }
-                        }
+                    Ok(event) if chosen.contains(&event) && gate.admits(&event) => {
                         let age = Duration::from_micros(time::now_us().saturating_sub(event.time_us));
                         let once = || attempt(&hook, &client, Notice::new(&event, &driver, &archive));
                         let Err(why) = retry(RETRY_FOR.saturating_sub(age), once).await else { continue };

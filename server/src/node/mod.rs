@@ -193,7 +193,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
         archive.hold_back(&driver, std::env::var_os(signs::RESTARTED).is_some_and(|why| why == PROMOTED));
     }
     let service = Service::new(config, Arc::clone(&driver), archive.archived().clone());
-    archive.inform(&service);
+    archive.inform(&driver, &service);
 
     let end = CancellationToken::new();
     let ending = end.clone().drop_guard();

@@ -42,6 +42,7 @@ pub(crate) use read::not_arrived;
 pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
 pub use watch::{Change, Changed};
+pub(crate) use write::Archiving;
 pub use write::{
     Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
     deadline, put_next_version,

@@ -350,8 +350,8 @@ async fn a_hook_announces_a_promoted_standby_but_no_exercise() {
         let calls = async || std::fs::read_to_string(&file).unwrap();
         if how == "--exercise" {
             standby.stop();
-            let calls = until("the hook", calls, |calls| calls.contains(&own)).await;
-            assert!(!calls.contains(&format!("primary {own}")), "{calls}");
+            let calls = calls().await;
+            assert!(!calls.contains(&own), "{calls}");
         } else {
             until("the hook", calls, |calls| calls.contains(&format!("primary {own}"))).await;
         }

@@ -10,6 +10,7 @@ use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
 use tokio::time::Instant;
 
+use super::admit::{Archiving, UNDECIDED};
 use super::request::Results;
 use crate::service::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
 
@@ -154,7 +155,22 @@ impl Service {
         Err(unknown(&write.position, why))
     }
 
-    /// Waits until a committed write is archived.
+    /// Waits until a restore could return a record. That takes a base backup, too. Returns the end of the archive.
+    async fn until_restorable(&self, lsn: Lsn) -> Result<Lsn, Closed> {
+        let end = self.archived.reached(lsn).await?;
+        self.limits.has_base.subscribe().wait_for(|has_base| *has_base).await.map_err(|_| Closed)?;
+        Ok(end)
+    }
+
+    /// Says why a restore could not return a record, unless the archive is only behind.
+    fn archive_obstacle(&self, lsn: Lsn) -> Option<&'static str> {
+        if self.limits.archiving() == Archiving::Undecided {
+            return Some(UNDECIDED);
+        }
+        (self.archived.get() >= lsn).then_some("no restore is possible until the first base backup is complete")
+    }
+
+    /// Waits until a restore could return a committed write.
     pub(super) async fn until_archived(
         &self,
         position: &Position,
@@ -163,34 +179,33 @@ impl Service {
     ) -> Result<(), Failure> {
         let why = tokio::select! {
             biased;
-            reached = self.archived.reached(position.lsn) => match reached {
+            reached = self.until_restorable(position.lsn) => match reached {
                 Ok(_) => return Ok(()),
                 Err(_) => "the node is stopping",
             },
             () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
-            () = tokio::time::sleep_until(deadline) => "it was not archived in time",
+            () = tokio::time::sleep_until(deadline) => self.archive_obstacle(position.lsn).unwrap_or("it was not archived in time"),
         };
         Err(unknown(position, why))
     }
 
-    /// Waits until everything that is acknowledged now is archived.
+    /// Waits until a restore could return everything that is acknowledged now.
     ///
     /// # Errors
     /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
     pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
-        if !self.limits.has_repository() {
+        if self.limits.archiving() == Archiving::Off {
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, "no repository is configured"));
         }
         let (store, _, _) = self.driver.require_primary()?;
         let target = store.committed().get().max(self.driver.acknowledged().get());
-        match tokio::time::timeout(timeout, self.archived.reached(target)).await {
-            Ok(Ok(at)) => Ok(at),
-            _ => Err(Failure::new(
-                Code::Archive,
-                Class::NotExecuted,
-                format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get()),
-            )),
+        if let Ok(Ok(at)) = tokio::time::timeout(timeout, self.until_restorable(target)).await {
+            return Ok(at);
         }
+        let behind =
+            || format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get());
+        let text = self.archive_obstacle(target).map_or_else(behind, str::to_owned);
+        Err(Failure::new(Code::Archive, Class::NotExecuted, text))
     }
 
     /// Waits until a record fulfills the condition for an acknowledgement.

@@ -11,7 +11,7 @@ use mainstay_engine::Epoch;
 use mainstay_engine::store::{Store, WriteId};
 use mainstay_replication::driver::RoleName;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::backlog::Backlog;
@@ -32,6 +32,21 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that the replicas or the archive hold back a write. Clients wait longer by default, so they learn that nothing
 /// was written.
 const HOLD_MAX: Duration = Duration::from_secs(4);
+
+/// Why a restored node holds back writes for the archive, and what to do.
+pub(super) const UNDECIDED: &str = "this restored node archives nothing until it is the successor of the old cluster. If that \
+                                    cluster is gone, start this node with --take-over; `mainstay status` says what it waits for";
+
+/// What the archive can do for writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Archiving {
+    /// Nothing: the node has no repository, or is a trial.
+    Off,
+    /// Nothing yet: the node is restored, and may become the successor of its cluster.
+    Undecided,
+    /// It archives them while this node is the primary.
+    On,
+}
 
 /// Where a write comes from. This alone decides which checks apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +121,9 @@ pub(in crate::service) struct Limits {
     /// One permit for each KiB of unacknowledged writes.
     memory: Arc<Semaphore>,
     archive_waits: Arc<Semaphore>,
-    has_repository: AtomicBool,
+    archiving: Mutex<Archiving>,
+    /// Whether the repository has a base backup from which a restore reaches what this node archives.
+    pub(super) has_base: watch::Sender<bool>,
     /// Set if writes wait for an archive that is behind.
     backlog: Mutex<Option<Backlog>>,
     /// Whether `backlog` is set, so that writes need not lock it.
@@ -120,14 +137,15 @@ impl Limits {
         Self {
             memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
             archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
-            has_repository: AtomicBool::new(false),
+            archiving: Mutex::new(Archiving::Off),
+            has_base: watch::Sender::new(false),
             backlog: Mutex::default(),
             has_backlog: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn has_repository(&self) -> bool {
-        self.has_repository.load(Ordering::Relaxed)
+    pub(super) fn archiving(&self) -> Archiving {
+        *self.archiving.lock()
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
@@ -145,8 +163,8 @@ impl Limits {
     }
 
     fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        if !self.has_repository() {
-            let text = "the server has no repository, so it cannot acknowledge a write as archived; use another level";
+        if self.archiving() == Archiving::Off {
+            let text = "the server has no repository of its own, so it cannot acknowledge a write as archived; use another level";
             return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
         }
         let text = "too many writes are waiting for the archive; try again later, or use another level";
@@ -159,11 +177,19 @@ fn overloaded(text: &str) -> Failure {
 }
 
 impl Service {
-    /// Says whether this node has a repository, and how far writes may be ahead of the archive.
-    pub(crate) fn set_archive(&self, has_repository: bool, enforced_rpo: Option<Duration>) {
-        *self.limits.backlog.lock() = enforced_rpo.map(Backlog::new);
+    /// Says whether this node archives, and how far writes may be ahead of the archive.
+    pub(crate) fn set_archive(&self, archiving: Archiving, enforced_rpo: Option<Duration>) {
+        let mut backlog = self.limits.backlog.lock();
+        if backlog.as_ref().map(Backlog::rpo) != enforced_rpo {
+            *backlog = enforced_rpo.map(Backlog::new);
+        }
         self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
-        self.limits.has_repository.store(has_repository, Ordering::Relaxed);
+        *self.limits.archiving.lock() = archiving;
+    }
+
+    /// Says whether the repository has a base backup from which a restore reaches what this node archives.
+    pub(crate) fn set_has_base(&self, has_base: bool) {
+        self.limits.has_base.send_replace(has_base);
     }
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
@@ -261,6 +287,10 @@ impl Service {
                 }
             };
             if !matches!(progress, Ok(Ok(_))) {
+                if self.limits.archiving() == Archiving::Undecided {
+                    let text = format!("recovery.enforce_rpo holds back writes, and {UNDECIDED}");
+                    return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                }
                 let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
                 return Err(overloaded(text));
             }

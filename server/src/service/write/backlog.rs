@@ -42,6 +42,10 @@ impl Backlog {
         Self { rpo, waiting: VecDeque::new(), waiting_bytes: 0, archived: VecDeque::new(), archived_bytes: 0 }
     }
 
+    pub(super) const fn rpo(&self) -> Duration {
+        self.rpo
+    }
+
     /// Adds a write, unless it has to wait. `last` is the end of the log, and `archived` that of the archive.
     pub(super) fn try_add(&mut self, bytes: usize, last: Lsn, archived: Lsn, now: Instant) -> bool {
         // A write whose condition has failed has no record, so the archive may never get beyond `after`.

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::{Class, Failure, Service};
 pub use acknowledge::{Outcome, Unacknowledged, Written};
+pub(crate) use admit::Archiving;
 pub(super) use admit::Limits;
 use admit::{Admitted, Permits};
 pub use admit::{Demand, Source};

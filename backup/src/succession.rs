@@ -1,0 +1,142 @@
+//! Decides whether restored data succeeds the cluster that it was restored from, or is only a trial.
+//!
+//! Only the successor may write to the repository, or send clients to itself. [`judge`] is the one place that decides this, and it
+//! does no I/O. An [`Observer`] reads the facts from a repository.
+
+mod observer;
+
+use std::time::Duration;
+
+use mainstay_engine::TimelineId;
+
+use crate::timers::scaled;
+pub use observer::Observer;
+
+/// A cluster that has not written for this long counts as stopped. A running one writes at least twice in that time.
+pub const QUIET_TIME: Duration = Duration::from_secs(60);
+
+/// The last write of another timeline to a repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastWrite {
+    /// The timeline that was written.
+    pub timeline: TimelineId,
+    /// Whether it came after the restore. Then its cluster has outlived the restore, whatever the operator believes.
+    pub is_after_restore: bool,
+    /// For how long nothing is known to have followed.
+    pub quiet: Duration,
+}
+
+/// What is known about the repository that the restored data was given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Seen {
+    /// There is none.
+    NotGiven,
+    /// It belongs to another cluster ID: the data got a new one, from a restore or from an exercise.
+    Foreign,
+    /// It has not answered, or cannot be read.
+    #[default]
+    Unanswered,
+    /// It has answered. There is no last write if it has no other timeline, or has the restored one already.
+    Answered(Option<LastWrite>),
+}
+
+/// What the operator has said about the old cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Decision {
+    /// Nothing.
+    #[default]
+    None,
+    /// A setting says that it is gone. A setting can be copied to a trial, so it counts only when the repository has answered.
+    TakeOver,
+    /// The operator has promoted this very node, and accepted a loss.
+    Promoted,
+}
+
+/// Everything that the judgment depends on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Facts {
+    /// The first repository.
+    pub repository: Seen,
+    /// The last write to the second repository. There is none if that does not answer, so that it cannot block a recovery.
+    pub copy: Option<LastWrite>,
+    /// What the operator has said.
+    pub decision: Decision,
+}
+
+/// What restored data is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Succession {
+    /// It changes nothing outside its directory.
+    Trial,
+    /// It may become the successor. Until then, it archives and announces nothing.
+    Undecided(Wait),
+    /// It replaces the old cluster.
+    Successor,
+}
+
+/// What an undecided node waits for. A later variant takes more to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Wait {
+    /// An answer of the repository, or a promotion.
+    Answer,
+    /// The end of the quiet time on this timeline, or any decision. Its cluster may only be idle.
+    Quiet(TimelineId),
+    /// The end of the cluster that still writes this timeline, and the quiet time after that.
+    Stop(TimelineId),
+}
+
+/// Says what restored data is.
+#[must_use]
+pub fn judge(Facts { repository, copy, decision }: Facts) -> Succession {
+    let first = match repository {
+        Seen::NotGiven | Seen::Foreign => return Succession::Trial,
+        Seen::Unanswered if decision == Decision::Promoted => None,
+        Seen::Unanswered => return Succession::Undecided(Wait::Answer),
+        Seen::Answered(write) => write,
+    };
+    let wait = |write: LastWrite| match decision {
+        _ if write.quiet >= scaled(QUIET_TIME) => None,
+        _ if write.is_after_restore => Some(Wait::Stop(write.timeline)),
+        Decision::None => Some(Wait::Quiet(write.timeline)),
+        Decision::TakeOver | Decision::Promoted => None,
+    };
+    first.into_iter().chain(copy).filter_map(wait).max().map_or(Succession::Successor, Succession::Undecided)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Succession::{Successor, Trial, Undecided};
+    use super::*;
+
+    #[test]
+    fn restored_data_is_a_trial_undecided_or_the_successor() {
+        let timeline = TimelineId(7);
+        let write = |is_after_restore, s| Some(LastWrite { timeline, is_after_restore, quiet: Duration::from_secs(s) });
+        let (before, after) = (|s| write(false, s), |s| write(true, s));
+        let [answer, quiet, stop] = [Wait::Answer, Wait::Quiet(timeline), Wait::Stop(timeline)].map(Undecided);
+        for (repository, copy, expected) in [
+            // The results are for no decision, for the setting, and for a promotion.
+            (Seen::NotGiven, None, [Trial; 3]),
+            (Seen::Foreign, None, [Trial; 3]),
+            (Seen::Foreign, after(0), [Trial; 3]),
+            (Seen::Unanswered, None, [answer, answer, Successor]),
+            (Seen::Unanswered, before(60), [answer, answer, Successor]),
+            (Seen::Unanswered, after(0), [answer, answer, stop]),
+            (Seen::Answered(None), None, [Successor; 3]),
+            (Seen::Answered(before(59)), None, [quiet, Successor, Successor]),
+            (Seen::Answered(before(60)), None, [Successor; 3]),
+            (Seen::Answered(after(59)), None, [stop; 3]),
+            (Seen::Answered(after(60)), None, [Successor; 3]),
+            // A cluster that was restored from the copy writes only there.
+            (Seen::Answered(before(60)), before(0), [quiet, Successor, Successor]),
+            (Seen::Answered(before(0)), after(0), [stop; 3]),
+            (Seen::Answered(None), after(0), [stop; 3]),
+            (Seen::Answered(after(0)), before(60), [stop; 3]),
+            (Seen::Answered(before(60)), after(60), [Successor; 3]),
+        ] {
+            let decisions = [Decision::None, Decision::TakeOver, Decision::Promoted];
+            let judged = decisions.map(|decision| judge(Facts { repository, copy, decision }));
+            assert_eq!(judged, expected, "{repository:?}, copy {copy:?}");
+        }
+    }
+}
