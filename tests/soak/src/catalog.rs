@@ -125,7 +125,7 @@ pub(crate) const EVENTS: &[Event] = &[
     event(
         "prune",
         &["repository"],
-        "run @ {backup prune --keep 1s|backup prune --keep 1s &|backup copy --to $scratch|backup verify|backup off --yes}",
+        "run @ {backup prune --keep 1s -o json|backup prune --keep 1s &|backup copy --to $scratch|backup verify|backup off --yes}",
     ),
     event("change-key", &["repository", "encrypted"], "change-key @"),
     event("compare", &["links"], "run @ link compare $other{| &}"),
@@ -138,7 +138,7 @@ pub(crate) const EVENTS: &[Event] = &[
     event(
         "users",
         &["tls"],
-        "run @ user create other --role admin; run @ {user quota app --requests 20|user revoke other|user delete other}",
+        "run @ user create other --role admin; run @ user token other; run @ {user quota app --requests 20|user revoke other|user delete other}",
     ),
     event("import", &[], "import @; wait 1s"),
     event("undo", &[], "undo @"),

@@ -14,6 +14,7 @@ use mainstay_bucket::{Behavior, Bucket};
 use mainstay_client::{Client, Tls};
 use tokio::time::Instant;
 
+use crate::judge::broken;
 use crate::ledger::Ledger;
 use crate::load::{Doors, Load, User};
 use crate::machine::SHORT_TIMERS;
@@ -75,6 +76,8 @@ pub(crate) struct Cluster {
     pub(crate) may_be_off: bool,
     /// When something last failed.
     pub(crate) failed_at: Instant,
+    /// When the disks of all members were copied.
+    pub(crate) saved_at: Option<Instant>,
     /// The timelines that `status` has named, oldest first.
     pub(crate) timelines: Vec<String>,
     pub(crate) ledger: Arc<Ledger>,
@@ -112,6 +115,7 @@ impl Cluster {
             is_harmed: false,
             may_be_off: false,
             failed_at: Instant::now(),
+            saved_at: None,
             timelines: Vec::new(),
             ledger: Arc::clone(ledger),
             load: Load::new(setup.cluster(), index, ledger),
@@ -385,7 +389,11 @@ impl Cluster {
     }
 
     pub(crate) async fn status(&mut self) -> anyhow::Result<Status> {
+        let missing = self.must_miss();
         let status = self.shell().status().await?;
+        if let Some(id) = missing.filter(|_| status.is_fine) {
+            return Err(broken("status", format!("`status` is fine, but node {id} is dead: {}", status.sentences())));
+        }
         if let Some(timeline) = status.json["timeline"].as_str().filter(|_| status.primary().is_some())
             && !self.timelines.iter().any(|known| known == timeline)
         {

@@ -84,6 +84,8 @@ pub(crate) struct Excuse {
     pub(crate) until: Option<Instant>,
     /// Whether it must still keep the writes that were acknowledged as archived.
     pub(crate) keeps_archived: bool,
+    /// It must still keep the writes that were committed before this moment.
+    pub(crate) saved_at: Option<Instant>,
 }
 
 /// The contents of the [`Ledger`].
@@ -136,12 +138,17 @@ impl Ledger {
 
     /// Lets a cluster lose what it had at some moment.
     pub(crate) fn excuse(&self, cluster: usize, at: Instant, keeps_archived: bool) {
-        self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived });
+        self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived, saved_at: None });
+    }
+
+    /// Lets a cluster lose what it has got since all its disks were copied, until they were set back.
+    pub(crate) fn excuse_since(&self, cluster: usize, saved_at: Option<Instant>, at: Instant) {
+        self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived: false, saved_at });
     }
 
     /// Lets a cluster lose everything until [`Ledger::close_excuses`]. A primary that was given up may still take writes.
     pub(crate) fn open_excuse(&self, cluster: usize) {
-        self.entries().excuses.push(Excuse { cluster, until: None, keeps_archived: false });
+        self.entries().excuses.push(Excuse { cluster, until: None, keeps_archived: false, saved_at: None });
     }
 
     pub(crate) fn close_excuses(&self, cluster: usize) {
@@ -152,20 +159,25 @@ impl Ledger {
 }
 
 impl Entries {
+    fn excuses_at(&self, cluster: usize, at: Instant) -> impl Iterator<Item = &Excuse> {
+        let applies = move |e: &&Excuse| e.cluster == cluster && e.until.is_none_or(|until| at <= until);
+        self.excuses.iter().filter(applies).filter(|_| !self.is_strict)
+    }
+
     /// Whether a cluster may have lost something that it got at this moment.
-    pub(crate) fn is_excused(&self, cluster: usize, at: Instant, is_archived: bool) -> bool {
-        let applies = |e: &Excuse| e.until.is_none_or(|until| at <= until) && !(is_archived && e.keeps_archived);
-        !self.is_strict && self.excuses.iter().any(|e| e.cluster == cluster && applies(e))
+    pub(crate) fn is_excused(&self, cluster: usize, at: Instant) -> bool {
+        self.excuses_at(cluster, at).next().is_some()
     }
 
     /// Whether a cluster must have this write, by what was known before `now`.
     pub(crate) fn is_binding(&self, attempt: &Attempt, cluster: usize, now: Instant) -> bool {
         let is_promised = matches!(attempt.outcome, Outcome::Acked { at, epoch, .. } if at <= now
             && (attempt.outcome.is_committed() || self.is_strict || self.handed_over.contains(&(cluster, epoch))));
-        let is_own = attempt.cluster == cluster
-            && is_promised
-            && !self.is_excused(cluster, attempt.sent, attempt.outcome.has_level("archived"));
-        is_own
-            || attempt.seen.iter().any(|(by, at)| *by == cluster && *at <= now && !self.is_excused(cluster, *at, false))
+        let keeps = |excuse: &Excuse| {
+            let is_saved = matches!(attempt.outcome, Outcome::Acked { at, .. } if Some(at) < excuse.saved_at);
+            is_saved && attempt.outcome.is_committed() || excuse.keeps_archived && attempt.outcome.has_level("archived")
+        };
+        let is_own = attempt.cluster == cluster && is_promised && self.excuses_at(cluster, attempt.sent).all(keeps);
+        is_own || attempt.seen.iter().any(|(by, at)| *by == cluster && *at <= now && !self.is_excused(cluster, *at))
     }
 }

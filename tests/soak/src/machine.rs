@@ -37,6 +37,9 @@ impl Machine {
         let binary = binary.unwrap_or_else(|| this.with_file_name("mainstay"));
         let help = Command::new(&binary).args(["server", "--help"]).output();
         let help = help.with_context(|| format!("cannot run {}; build it, or pass --binary", binary.display()))?;
+        if let Some(old) = &old {
+            Command::new(old).arg("--version").output().with_context(|| format!("cannot run {}", old.display()))?;
+        }
         Ok(Self { binary, old, help: String::from_utf8_lossy(&help.stdout).into_owned() })
     }
 

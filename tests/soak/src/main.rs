@@ -35,7 +35,7 @@ use play::play;
 use search::Search;
 use story::{Story, parse_duration};
 
-/// Search for broken promises, or replay stories. Exits with 1 after a finding, and with 2 if a story could not be played
+/// Search for broken promises, or replay stories. Exits with 1 after a finding, and with 2 if it could not play everything
 #[derive(Debug, Parser)]
 struct Args {
     /// Stories to replay instead of searching
@@ -96,9 +96,15 @@ struct Soak {
 
 impl Soak {
     async fn replay(&self) -> anyhow::Result<()> {
-        let replay = async |path: &PathBuf| {
-            let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-            let (name, story) = (path.file_stem().unwrap_or_default().to_string_lossy(), Story::parse(&text));
+        let read = |path: &PathBuf| {
+            let story = Story::parse(&fs::read_to_string(path)?);
+            let needs_old = story.0.iter().any(|line| line.has("old-node"));
+            anyhow::ensure!(!needs_old || self.machine.old.is_some(), "`old-node` needs --old");
+            Ok((path.file_stem().unwrap_or_default().to_string_lossy().into_owned(), story))
+        };
+        let read = |path| read(path).with_context(|| format!("cannot read {}", path.display()));
+        let stories = self.args.stories.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
+        let replay = async |(name, story): (String, Story)| {
             let is_required = std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_some();
             if story.0.iter().any(|line| line.has("small-disks")) && !machine::can_mount() && !is_required {
                 println!("{name}: skipped, because small disks need root or user namespaces");
@@ -106,7 +112,7 @@ impl Soak {
             }
             self.judge(&name, &story).await.map(drop)
         };
-        stream::iter(&self.args.stories).map(Ok).try_for_each_concurrent(self.args.jobs, replay).await
+        stream::iter(stories).map(Ok).try_for_each_concurrent(self.args.jobs, replay).await
     }
 
     async fn search(&self) -> anyhow::Result<()> {
@@ -131,8 +137,11 @@ impl Soak {
         let began = Instant::now();
         let played = play(story, &self.machine).await?;
         let Err(error) = played.result else {
+            // In a replay, these may be the point of the story.
+            let idle = story.0.iter().zip(&played.happened).filter(|(_, happened)| !**happened);
+            let idle: String = idle.map(|(line, _)| format!("; `{line}` had no effect")).collect();
             self.tally.lock().passed += 1;
-            println!("{name}: ok, {:.0?}", began.elapsed());
+            println!("{name}: ok, {:.0?}{idle}", began.elapsed());
             return Ok(Some((played.happened, true)));
         };
         let file = self.args.findings.join(format!("{name}.story"));
@@ -176,18 +185,27 @@ impl Soak {
     }
 }
 
-fn main() -> anyhow::Result<ExitCode> {
+fn main() -> ExitCode {
+    run().unwrap_or_else(|error| {
+        eprintln!("error: {error:#}");
+        ExitCode::from(2)
+    })
+}
+
+fn run() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     let machine = Arc::new(Machine::prepare(args.binary.clone(), args.old.clone())?);
     let _ = rustls::crypto::ring::default_provider().install_default();
     let soak = Soak { args, machine, tally: Mutex::default() };
     let ended = tokio::runtime::Runtime::new()?.block_on(async {
-        let (mut term, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let [term, interrupt, hangup] = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+        let (mut term, mut interrupt, mut hangup) = (term?, interrupt?, hangup?);
         // Dropping a story ends its processes.
         tokio::select! {
             done = async { if soak.args.stories.is_empty() { soak.search().await } else { soak.replay().await } } => done,
             _ = term.recv() => anyhow::bail!("interrupted"),
             _ = interrupt.recv() => anyhow::bail!("interrupted"),
+            _ = hangup.recv() => anyhow::bail!("interrupted"),
         }
     });
     let Tally { passed, found, unplayed, share, .. } = *soak.tally.lock();
@@ -195,6 +213,8 @@ fn main() -> anyhow::Result<ExitCode> {
         println!("{} % of the pairs were tried: {tried} of {all}", tried * 100 / all);
     }
     println!("{passed} stories passed, {found} broke a promise, {unplayed} could not be played");
-    ended?;
-    Ok(ExitCode::from(if found > 0 { 1 } else { 2 * u8::from(unplayed > 0) }))
+    if found > 0 {
+        return Ok(ExitCode::from(1));
+    }
+    ended.map(|()| ExitCode::from(2 * u8::from(unplayed > 0)))
 }

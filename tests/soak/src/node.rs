@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::Child;
+use tokio::time::Instant;
 
 use crate::judge::broken;
 
@@ -55,6 +56,8 @@ pub(crate) struct Node {
     pub(crate) is_spoiled: bool,
     /// Whether a command may have removed it.
     pub(crate) may_be_removed: bool,
+    /// When it was killed, unless it has been started since.
+    pub(crate) killed_at: Option<Instant>,
     /// Its key, its log and its snapshot.
     dir: PathBuf,
     is_mounted: bool,
@@ -73,6 +76,7 @@ impl Node {
             flags: Vec::new(),
             backup_flags: Vec::new(),
             env: Vec::new(),
+            killed_at: None,
             pid: Arc::default(),
             is_odd: false,
             is_paused: false,
@@ -136,7 +140,7 @@ impl Node {
         }
         let process = command.spawn().with_context(|| format!("cannot run {}", self.binary.display()))?;
         self.pid.store(process.id().unwrap_or(0), Relaxed);
-        (self.process, self.is_paused, self.is_odd) = (Some(process), false, false);
+        (self.process, self.is_paused, self.is_odd, self.killed_at) = (Some(process), false, false, None);
         Ok(())
     }
 
@@ -158,6 +162,7 @@ impl Node {
         self.signal(Signal::KILL);
         if let Some(mut process) = self.process.take() {
             let _ = process.kill().await;
+            self.killed_at = Some(Instant::now());
         }
         self.pid.store(0, Relaxed);
         self.is_paused = false;

@@ -69,7 +69,11 @@ impl Shell {
 
     pub(crate) async fn status(&self) -> anyhow::Result<Status> {
         let ran = self.run("status -o json --timeout 2s").await?;
-        Ok(Status { is_fine: ran.code == 0, json: ran.json(), err: ran.err })
+        let mut status = Status { is_fine: ran.code == 0, json: ran.json(), err: ran.err };
+        if !status.is_fine && status.complaints().is_empty() {
+            status.err = format!("`status` exits with {}: {}\n", ran.code, ran.out.trim());
+        }
+        Ok(status)
     }
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::Instant;
 
-use super::broken;
+use super::{broken, history};
+use crate::catalog::NAMES;
 use crate::ledger::{Attempt, Change, Entries, Outcome};
-use crate::load::{COUNTER, Data, SHARED};
+use crate::load::{COUNTER, Data, SHARED, pair};
 
 /// A key with a short TTL is gone after this time.
 const EXPIRED_AFTER: Duration = Duration::from_secs(10);
@@ -74,9 +75,14 @@ pub(super) fn describe(lost: &[(&str, &Attempt)]) -> Option<String> {
     Some(format!("{} keys, first the {what} of {key}, {answer} {:.1?} ago", lost.len(), attempt.sent.elapsed()))
 }
 
-/// Checks the keys of a cluster. `group` has the clusters that are linked to it, and itself.
-pub(super) fn check(entries: &Entries, cluster: usize, group: &[usize], data: &Data) -> anyhow::Result<()> {
-    let now = Instant::now();
+/// Checks the keys of a cluster or its repository, which were read after `now`. `group` has the clusters whose increments it must have.
+pub(super) fn check_keys(
+    entries: &Entries,
+    cluster: usize,
+    group: &[usize],
+    data: &Data,
+    now: Instant,
+) -> anyhow::Result<()> {
     if let Some(what) = describe(&lost(entries, data, |attempt| entries.is_binding(attempt, cluster, now))) {
         return Err(broken("lost", format!("cluster {} lacks {what}", cluster + 1)));
     }
@@ -94,9 +100,36 @@ pub(super) fn check(entries: &Entries, cluster: usize, group: &[usize], data: &D
             missing.is_none(),
             broken("batch", format!("{key} exists, but {missing:?} of the same batch does not"))
         );
-        let is_overdue = matches!(source.outcome, Outcome::Acked { at, .. } if at.elapsed() > EXPIRED_AFTER);
-        let must_be_gone = key.contains("/ttl/short/") && is_overdue && !entries.had_wrong_clock;
-        ensure!(!must_be_gone, broken("expiry", format!("{key} has not expired")));
+    }
+    if let Some([first, last]) = NAMES.map(pair).iter().find(|[first, last]| data.get(first) != data.get(last)) {
+        let [a, z] = [first, last].map(|key| show(data.get(key)));
+        return Err(broken("batch", format!("{first} is {a}, and {last} of the same batch is {z}")));
+    }
+    let increments = || entries.attempts.iter().filter(|attempt| attempt.change == Change::Increment);
+    let least = increments().filter(|a| group.contains(&a.cluster) && entries.is_binding(a, a.cluster, now)).count();
+    let most = increments().filter(|attempt| attempt.outcome != Outcome::Refused).count();
+    let counter = data.get(COUNTER).map_or(Ok(0), |number| number.parse());
+    let is_exact = counter.as_ref().is_ok_and(|counter| (least..=most).contains(counter));
+    ensure!(is_exact, broken("counter", format!("it is {} and must be {least} to {most}", show(data.get(COUNTER)))));
+    history::check(entries, cluster, data, now)
+}
+
+/// Checks the keys of a running cluster, and what its clients have seen. `group` has the clusters that are linked to it, and itself.
+pub(super) fn check(
+    entries: &Entries,
+    cluster: usize,
+    group: &[usize],
+    data: &Data,
+    now: Instant,
+) -> anyhow::Result<()> {
+    check_keys(entries, cluster, group, data, now)?;
+    let is_overdue = |attempt: &&Attempt| {
+        let key = &attempt.keys[0];
+        let is_old = matches!(attempt.outcome, Outcome::Acked { at, .. } if at + EXPIRED_AFTER < now);
+        is_old && key.contains("/ttl/short/") && data.contains_key(key) && !entries.had_wrong_clock
+    };
+    if let Some(attempt) = entries.attempts.iter().find(is_overdue) {
+        return Err(broken("expiry", format!("{} has not expired", attempt.keys[0])));
     }
     if let Some((_, what)) = entries.torn.iter().find(|(by, _)| *by == cluster) {
         return Err(broken("batch", format!("a read has seen half of a batch: {what}")));
@@ -106,12 +139,6 @@ pub(super) fn check(entries: &Entries, cluster: usize, group: &[usize], data: &D
     if let Some(what) = describe(&stale.map(|attempt| (&*attempt.keys[0], attempt)).collect::<Vec<_>>()) {
         return Err(broken("cache", format!("a cache was older than it said, and lacked {what}")));
     }
-    let increments = || entries.attempts.iter().filter(|attempt| attempt.change == Change::Increment);
-    let least = increments().filter(|a| group.contains(&a.cluster) && entries.is_binding(a, a.cluster, now)).count();
-    let most = increments().filter(|attempt| attempt.outcome != Outcome::Refused).count();
-    let counter = data.get(COUNTER).map_or(Ok(0), |number| number.parse());
-    let is_exact = counter.as_ref().is_ok_and(|counter| (least..=most).contains(counter));
-    ensure!(is_exact, broken("counter", format!("it is {} and must be {least} to {most}", show(data.get(COUNTER)))));
     Ok(())
 }
 
@@ -127,7 +154,8 @@ mod tests {
 
     fn verdict(ledger: &Ledger, data: &[(&str, &str)]) -> &'static str {
         let data = data.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        check(&ledger.entries(), 0, &[0], &data).map_or_else(|e| e.downcast::<Broken>().unwrap().kind, |()| "")
+        check(&ledger.entries(), 0, &[0], &data, Instant::now())
+            .map_or_else(|e| e.downcast::<Broken>().unwrap().kind, |()| "")
     }
 
     fn put() -> Change {
@@ -154,6 +182,19 @@ mod tests {
     }
 
     #[test]
+    fn disks_that_are_set_back_keep_what_they_had() {
+        let ledger = Ledger::default();
+        write(&ledger, &["before"], put(), Outcome::acked("committed", 1));
+        let saved_at = Instant::now() + Duration::from_secs(1);
+        let later = Outcome::Acked { at: saved_at, level: "committed".to_owned(), epoch: 1 };
+        write(&ledger, &["after"], put(), later);
+        ledger.excuse_since(0, Some(saved_at), saved_at);
+        let entries = ledger.entries();
+        let binding: Vec<_> = entries.attempts.iter().map(|a| entries.is_binding(a, 0, saved_at)).collect();
+        assert_eq!(binding, [true, false]);
+    }
+
+    #[test]
     fn wrong_keys_are_found() {
         let ledger = Ledger::default();
         write(&ledger, &["deleted"], put(), Outcome::acked("committed", 1));
@@ -166,6 +207,7 @@ mod tests {
         assert_eq!(verdict(&ledger, &[("deleted", "1")]), "lost");
         assert_eq!(verdict(&ledger, &[("refused", "1")]), "invented");
         assert_eq!(verdict(&ledger, &[("a", "1")]), "batch");
+        assert_eq!(verdict(&ledger, &[(&pair("eu")[1], "1")]), "batch");
         assert_eq!(verdict(&ledger, &[(COUNTER, "2")]), "counter");
         ledger.entries().uncached.insert(0);
         assert_eq!(verdict(&ledger, &[]), "cache");

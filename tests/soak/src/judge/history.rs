@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 use todc_utils::{Action, History, Specification, WGLChecker};
+use tokio::time::Instant;
 
 use super::broken;
 use crate::ledger::{Access, Entries, Visit};
+use crate::load::{Data, register_value};
 
 struct Register;
 
@@ -43,21 +45,38 @@ fn is_linearizable(visits: &[&Visit]) -> bool {
     actions.is_empty() || WGLChecker::<Register>::is_linearizable(History::from_actions(actions))
 }
 
-pub(super) fn check(entries: &Entries, cluster: usize) -> anyhow::Result<()> {
-    let mut registers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+/// `data` was read after `asked`, and is the last read of each register.
+pub(super) fn check(entries: &Entries, cluster: usize, data: &Data, asked: Instant) -> anyhow::Result<()> {
+    let is_unknown =
+        |key: &&String| key.contains("/register/") && entries.visits.iter().all(|visit| visit.key != **key);
+    let mut registers: BTreeMap<_, Vec<_>> = data.keys().filter(is_unknown).map(|key| (key, Vec::new())).collect();
     for visit in entries.visits.iter().filter(|visit| visit.cluster == cluster) {
         registers.entry(&visit.key).or_default().push(visit);
     }
     for (key, visits) in registers {
-        let is_excused = visits.iter().any(|visit| entries.is_excused(cluster, visit.sent, false));
+        let value = register_value(data.get(key).map(String::as_bytes));
+        let is_written =
+            |visit: &&Visit| matches!(visit.access, Access::Write(to) | Access::Swap { to, .. } if to == value);
+        ensure!(
+            value == 0 || visits.iter().any(is_written),
+            broken("invented", format!("{key} is {:?}, which was not written", data[key]))
+        );
+        let last = Visit {
+            cluster,
+            key: key.clone(),
+            access: Access::Read(value),
+            sent: asked,
+            answered: Some(Instant::now()),
+        };
+        let visits: Vec<_> = visits.into_iter().chain([&last]).collect();
+        let is_excused = visits.iter().any(|visit| entries.is_excused(cluster, visit.sent));
         let accesses: Vec<_> = visits.iter().map(|visit| (visit.access, visit.answered.is_some())).collect();
         ensure!(
             is_excused || is_linearizable(&visits),
             broken("order", format!("{key} is not linearizable: {accesses:?}"))
         );
     }
-    let is_promised =
-        |hold: &&crate::ledger::Hold| hold.cluster == cluster && !entries.is_excused(cluster, hold.from, false);
+    let is_promised = |hold: &&crate::ledger::Hold| hold.cluster == cluster && !entries.is_excused(cluster, hold.from);
     let mut holds: Vec<_> = entries.holds.iter().filter(is_promised).collect();
     holds.sort_by_key(|hold| hold.from);
     ensure!(holds.windows(2).all(|two| two[0].to <= two[1].from), broken("lock", "it had two holders".to_owned()));
@@ -68,33 +87,37 @@ pub(super) fn check(entries: &Entries, cluster: usize) -> anyhow::Result<()> {
 mod tests {
     use std::time::Duration;
 
-    use tokio::time::Instant;
-
     use super::*;
 
-    /// Plays accesses one after the other, each with whether it was answered.
-    fn is_right(accesses: &[(Access, bool)]) -> bool {
-        let start = Instant::now();
-        let visit = |(&(access, is_answered), second): (&(Access, bool), u64)| {
-            let sent = start + Duration::from_secs(2 * second);
-            Visit {
-                cluster: 0,
-                key: String::new(),
-                access,
-                sent,
-                answered: is_answered.then(|| sent + Duration::from_secs(1)),
-            }
+    /// Plays accesses one after the other, each with whether it was answered. The register has the value `last` at the end.
+    fn is_right(accesses: &[(Access, bool)], last: u64) -> bool {
+        let (key, now) = ("k/eu/register/1".to_owned(), Instant::now());
+        let visit = |(&(access, is_answered), ago): (&(Access, bool), u64)| {
+            let sent = now - Duration::from_millis(2 * ago);
+            let answered = is_answered.then(|| sent + Duration::from_millis(1));
+            Visit { cluster: 0, key: key.clone(), access, sent, answered }
         };
-        check(&Entries { visits: accesses.iter().zip(0..).map(visit).collect(), ..Entries::default() }, 0).is_ok()
+        let entries = Entries { visits: accesses.iter().rev().zip(1..).map(visit).collect(), ..Entries::default() };
+        check(&entries, 0, &Data::from_iter((last > 0).then(|| (key.clone(), last.to_string()))), now).is_ok()
+    }
+
+    fn write(value: u64, is_answered: bool) -> (Access, bool) {
+        (Access::Write(value), is_answered)
     }
 
     #[test]
     fn a_stale_read_and_a_wrong_swap_are_found() {
-        let (read, write) =
-            (|value| (Access::Read(value), true), |value, is_answered| (Access::Write(value), is_answered));
-        assert!(is_right(&[write(1, true), write(2, false), read(1), read(2)]));
-        assert!(!is_right(&[write(1, true), write(2, true), read(1)]));
-        assert!(!is_right(&[write(1, true), write(2, false), read(2), read(1)]));
-        assert!(!is_right(&[write(1, true), write(2, true), (Access::Swap { from: 1, to: 3 }, true)]));
+        let read = |value| (Access::Read(value), true);
+        assert!(is_right(&[write(1, true), write(2, false), read(1), read(2)], 2));
+        assert!(!is_right(&[write(1, true), write(2, true), read(1)], 2));
+        assert!(!is_right(&[write(1, true), write(2, false), read(2), read(1)], 2));
+        assert!(!is_right(&[write(1, true), write(2, true), (Access::Swap { from: 1, to: 3 }, true)], 3));
+    }
+
+    #[test]
+    fn a_register_ends_with_its_last_write() {
+        let writes = [write(1, true), write(2, true), write(3, false)];
+        assert_eq!([0, 1, 2, 3, 4].map(|last| is_right(&writes, last)), [false, false, true, true, false]);
+        assert!(!is_right(&[], 1));
     }
 }

@@ -2,11 +2,14 @@
 
 mod conflicts;
 mod data;
+pub(crate) mod effects;
 mod history;
 mod recovery;
 mod trials;
 
 use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::load::{self, Data};
 use crate::node::Side;
@@ -40,11 +43,11 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
         trials::try_rivals(cluster).await?;
     }
     recovery::recover(world).await?;
+    let asked = Instant::now();
     let all = read_all(world).await?;
     for (at, data) in all.iter().enumerate() {
         let group: Vec<_> = world.partners(at).into_iter().chain([at]).collect();
-        data::check(&world.ledger.entries(), at, &group, data)?;
-        history::check(&world.ledger.entries(), at)?;
+        data::check(&world.ledger.entries(), at, &group, data, asked)?;
     }
     conflicts::check(world, &all).await?;
     for (cluster, data) in world.clusters.iter_mut().zip(&all) {
@@ -52,6 +55,20 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
         trials::try_timelines(cluster, data).await?;
         try_archive(cluster).await?;
         try_restore(cluster).await?;
+        // A cluster that has lost writes may have lost its user.
+        if !cluster.is_harmed {
+            trials::try_ports(cluster).await?;
+        }
+    }
+    for at in 0..world.clusters.len() {
+        let group: Vec<_> = world.partners(at).into_iter().chain([at]).collect();
+        let cluster = &mut world.clusters[at];
+        if try_failover(cluster).await? {
+            let asked = Instant::now();
+            if let Ok((data, _)) = load::scan(&cluster.client(Side::Member)?).await {
+                data::check(&world.ledger.entries(), at, &group, &data, asked)?;
+            }
+        }
     }
     Ok(())
 }
@@ -95,7 +112,7 @@ async fn check_watcher(cluster: &crate::cluster::Cluster, data: &Data) -> anyhow
     let (mut difference, mut data) = (None, data.clone());
     until(CATCH_UP_TIMEOUT, async || {
         let view = cluster.load.watcher.view();
-        let view = view.filter(|(_, began)| !cluster.ledger.entries().is_excused(cluster.index, *began, false));
+        let view = view.filter(|(_, began)| !cluster.ledger.entries().is_excused(cluster.index, *began));
         difference = view.and_then(|(view, _)| data::difference(&view, &data));
         // A write with an unknown outcome may have arrived since.
         if difference.is_some()

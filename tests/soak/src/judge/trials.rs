@@ -11,7 +11,7 @@ use super::{broken, data};
 use crate::cluster::{Cluster, Store};
 use crate::ledger::Attempt;
 use crate::load::{Data, PREFIX};
-use crate::node::Side;
+use crate::node::{Node, Side};
 use crate::until;
 
 /// Time in which `status` must notice a failed node.
@@ -30,13 +30,35 @@ impl Cluster {
     pub(crate) async fn wait_for_detection(&self) {
         sleep_until(self.failed_at + NODE_DETECTION).await;
     }
+
+    /// Returns a founder that has been dead for so long that `status` must not be fine. A spare may take its place.
+    pub(crate) fn must_miss(&self) -> Option<u32> {
+        let is_missed = |node: &&Node| {
+            let is_member =
+                node.side == Side::Member && !node.may_be_removed && node.flags.iter().any(|f| f == "--peers");
+            is_member && node.killed_at.is_some_and(|at| at.elapsed() > NODE_DETECTION)
+        };
+        let may_be_replaced = self.is_harmed || self.nodes.iter().any(|node| node.part == "spare");
+        self.nodes.iter().find(is_missed).filter(|_| !may_be_replaced).map(|node| node.id)
+    }
+}
+
+/// A healthy cluster takes the writes of its user at every port.
+pub(super) async fn try_ports(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut closed = None;
+    until(FAILOVER_TIMEOUT, async || {
+        closed = cluster.load.closed_door().await;
+        Ok(closed.is_none())
+    })
+    .await?;
+    closed.map_or(Ok(()), |door| Err(broken("status", format!("`status` is fine, but no write passes {door}"))))
 }
 
 /// Kills as many nodes as the cluster says it survives, the primary first.
 pub(crate) async fn try_failover(cluster: &mut Cluster) -> anyhow::Result<bool> {
     cluster.wait_for_detection().await;
     let status = cluster.status().await?;
-    let Some((primary, _)) = status.primary().filter(|_| status.survives() > 0 && cluster.has_only_dead_nodes()) else {
+    let Some((primary, _)) = status.primary().filter(|_| status.survives() > 0 && cluster.must_take_writes()) else {
         return Ok(false);
     };
     let mut victims: Vec<_> =
@@ -119,12 +141,8 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
         let said =
             format!("`status` says that the {} has everything, but", if is_copy { "copy" } else { "repository" });
         ensure!(matches!(ran.code, 0 | 3), broken("restore", format!("{said} a restore fails: {}", ran.err)));
-        let entries = cluster.ledger.entries();
-        let lost =
-            data::lost(&entries, &exported(&ran.out), |attempt| entries.is_binding(attempt, cluster.index, asked));
-        if let Some(what) = data::describe(&lost) {
-            return Err(broken("restore", format!("{said} a restore lacks {what}")));
-        }
+        data::check_keys(&cluster.ledger.entries(), cluster.index, &[cluster.index], &exported(&ran.out), asked)
+            .map_err(|e| broken("restore", format!("{said} a restore is wrong: {e}")))?;
         is_tried = true;
     }
     cluster.load.set_steady(has_load).await;
@@ -168,4 +186,22 @@ pub(super) async fn try_rivals(cluster: &mut Cluster) -> anyhow::Result<()> {
         node.side = Side::Gone;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_the_times_that_the_judge_allows() {
+        let page = include_str!("../../../../docs/internals/soak.md");
+        for (event, time) in [
+            ("| a node fails", NODE_DETECTION),
+            ("| a repository loses", REPOSITORY_DETECTION),
+            ("| a second cluster", RIVAL_DETECTION),
+        ] {
+            let row = page.lines().find(|row| row.starts_with(event)).expect(event);
+            assert!(row.contains(&format!(" {} s", time.as_secs())), "{row}");
+        }
+    }
 }

@@ -46,6 +46,7 @@ pub(crate) struct Load {
 struct Clients {
     /// The prefix of this cluster's keys.
     own: String,
+    name: String,
     cluster: usize,
     ledger: Arc<Ledger>,
     doors: watch::Sender<Option<Arc<Doors>>>,
@@ -56,7 +57,14 @@ impl Load {
     pub(crate) fn new(name: &str, cluster: usize, ledger: &Arc<Ledger>) -> Self {
         let (own, doors) = (format!("{PREFIX}{name}/"), watch::Sender::default());
         let watcher = Watcher::start(doors.subscribe());
-        let clients = Clients { own, cluster, ledger: Arc::clone(ledger), doors, operations: AtomicU64::new(1) };
+        let clients = Clients {
+            own,
+            name: name.to_owned(),
+            cluster,
+            ledger: Arc::clone(ledger),
+            doors,
+            operations: AtomicU64::new(1),
+        };
         Self { clients: Arc::new(clients), steady: JoinSet::new(), watcher }
     }
 
@@ -67,6 +75,18 @@ impl Load {
     /// Returns a key that nobody has used.
     pub(crate) fn new_key(&self, kind: &str) -> String {
         format!("{}{kind}/{}", self.clients.own, self.clients.operations.fetch_add(1, Relaxed))
+    }
+
+    /// Returns a port that takes no write now.
+    pub(crate) async fn closed_door(&self) -> Option<&'static str> {
+        let doors = self.clients.doors.borrow().clone()?;
+        let key = format!("probe-{}", self.clients.operations.fetch_add(1, Relaxed));
+        let outcomes = [
+            ("the client library", doors.write(Write::new().put("probe", "1")).await),
+            ("HTTP", doors.http_put("probe", "1").await),
+            ("etcd's API", doors.etcd_create(&[key], "1").await),
+        ];
+        outcomes.into_iter().find(|(_, outcome)| !matches!(outcome, Outcome::Acked { .. })).map(|(door, _)| door)
     }
 
     /// Runs about this many operations.
@@ -167,11 +187,13 @@ impl Clients {
         }
     }
 
-    /// Overwrites two keys together, and reads those of all clusters. They are far apart in key order.
+    /// Overwrites two keys together, and reads those of all clusters. They are far apart in key order. The first one counts as
+    /// a register.
     async fn use_pair(&self, doors: &Doors, n: u64) {
-        let [first, last] = ["a-pair", "z-pair"].map(|name| format!("{}{name}", self.own));
-        doors.write(Write::new().put(first, n.to_string()).put(last, n.to_string())).await;
-        let pairs = NAMES.map(|name| ["a", "z"].map(|end| format!("{PREFIX}{name}/{end}-pair")));
+        let [first, last] = pair(&self.name);
+        let write = Write::new().put(&*first, n.to_string()).put(last, n.to_string());
+        self.write_register(doors, &first, Access::Write(n), write).await;
+        let pairs = NAMES.map(pair);
         let Ok(read) = doors.native.get_many(pairs.concat(), Default::default()).await else { return };
         let value =
             |key: &String| read.iter().find(|entry| entry.key == key.as_bytes()).map(|entry| text(&entry.value));
@@ -212,26 +234,42 @@ impl Clients {
     /// Reads a register, and then may write it or swap its value.
     async fn use_register(&self, doors: &Doors, n: u64) {
         let key = format!("{}register/{}", self.own, n / REGISTER_LIFE);
-        let visit = |access, sent, answered| {
-            let visits = &mut self.ledger.entries().visits;
-            visits.push(Visit { cluster: self.cluster, key: key.clone(), access, sent, answered });
-            visits.len() - 1
-        };
         let sent = Instant::now();
         let Ok(entry) = doors.native.get(&*key).await else { return };
-        let from = entry.map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap_or(u64::MAX));
-        visit(Access::Read(from), sent, Some(Instant::now()));
+        let from = register_value(entry.as_ref().map(|entry| &entry.value[..]));
+        self.visit(&key, Access::Read(from), sent, Some(Instant::now()));
         let put = Write::new().put(&*key, n.to_string());
         let (access, write) = match fastrand::u8(..3) {
             0 => return,
             1 if from > 0 => (Access::Swap { from, to: n }, put.condition(Condition::value(&*key, from.to_string()))),
             _ => (Access::Write(n), put),
         };
-        let number = visit(access, Instant::now(), None);
+        self.write_register(doors, &key, access, write).await;
+    }
+
+    async fn write_register(&self, doors: &Doors, key: &str, access: Access, write: Write) {
+        let number = self.visit(key, access, Instant::now(), None);
         if doors.write(write).await.is_committed() {
             self.ledger.entries().visits[number].answered = Some(Instant::now());
         }
     }
+
+    /// Records an access, and returns its number.
+    fn visit(&self, key: &str, access: Access, sent: Instant, answered: Option<Instant>) -> usize {
+        let visits = &mut self.ledger.entries().visits;
+        visits.push(Visit { cluster: self.cluster, key: key.to_owned(), access, sent, answered });
+        visits.len() - 1
+    }
+}
+
+/// The two keys that a cluster always writes together.
+pub(crate) fn pair(cluster: &str) -> [String; 2] {
+    ["a", "z"].map(|end| format!("{PREFIX}{cluster}/{end}-pair"))
+}
+
+/// The number in a register. Nobody writes the one that stands for other contents.
+pub(crate) fn register_value(value: Option<&[u8]>) -> u64 {
+    value.map_or(0, |value| text(value).parse().ok().filter(|number| *number > 0).unwrap_or(u64::MAX))
 }
 
 /// Reads all keys of the load. Returns them with the LSN of that moment.

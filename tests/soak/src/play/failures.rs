@@ -62,6 +62,8 @@ impl Cluster {
 
     /// Copies the disks of all these nodes as of one moment.
     async fn save_disk(&mut self, ids: &[u32]) -> anyhow::Result<()> {
+        let is_whole = self.on(Side::Member).all(|node| ids.contains(&node.id));
+        self.saved_at = is_whole.then(Instant::now);
         let running: Vec<_> = self.nodes.iter().filter(|n| ids.contains(&n.id) && !n.is_paused).map(|n| n.id).collect();
         for id in &running {
             self.node(*id)?.pause(true);
@@ -150,6 +152,12 @@ impl Cluster {
         let bucket_fails = self.repository.as_ref().is_some_and(|store| store.fails);
         self.cuts.is_empty() && !self.is_hampered && !bucket_fails && self.nodes.iter().all(is_plain)
     }
+
+    /// Whether writes have to go on. `recovery.enforce_rpo` stops them a while after the repository has vanished.
+    pub(crate) fn must_take_writes(&self) -> bool {
+        let is_harmed = self.repository.as_ref().is_some_and(|store| store.harmed_at.is_some());
+        self.has_only_dead_nodes() && !(is_harmed && self.setup.has("objectives"))
+    }
 }
 
 impl World {
@@ -164,6 +172,9 @@ impl World {
 
     /// Ends all failures of a cluster. What a disk or a bucket has lost stays lost.
     pub(crate) async fn heal(&mut self, at: usize) -> anyhow::Result<()> {
+        if self.clusters[at].must_miss().is_some() {
+            self.clusters[at].status().await?;
+        }
         if self.clusters[at].nodes.iter().any(|node| node.is_odd) {
             judge::try_archive(&mut self.clusters[at]).await?;
         }
@@ -204,6 +215,8 @@ impl World {
         if ids.is_empty() || !(is_left || is_set_back || can_restore) {
             return Ok(false);
         }
+        let is_whole = |node: &mut crate::node::Node| ids.contains(&node.id) && !node.is_spoiled;
+        let saved_at = cluster.saved_at.filter(|_| is_set_back && cluster.on(Side::Member).all(is_whole));
         cluster.wait_for_detection().await;
         let members = cluster.on(Side::Member).filter(|node| ids.contains(&node.id) || node.is_spoiled).count();
         let mut is_promised = cluster.status().await?.survives() >= members && cluster.has_only_dead_nodes();
@@ -231,7 +244,7 @@ impl World {
         // A node that was set back votes with a wrong memory until it has caught up.
         is_promised = is_promised && (!is_set_back || cluster.settle(SETTLE_TIMEOUT).await?);
         if happened && !is_promised && members > 0 {
-            self.ledger.excuse(at, before_start, false);
+            self.ledger.excuse_since(at, saved_at, before_start);
         }
         Ok(happened)
     }

@@ -36,6 +36,8 @@ pub(crate) struct World {
     pub(crate) ledger: Arc<Ledger>,
     /// Commands that run while the story goes on.
     pub(crate) background: JoinSet<anyhow::Result<()>>,
+    /// The story says that its commands succeed.
+    expects_success: bool,
     /// The lines between clusters. The site of a cluster is its index.
     between: Network,
     cuts: Vec<Cut>,
@@ -65,6 +67,7 @@ pub(crate) async fn play(story: &Story, machine: &Arc<Machine>) -> anyhow::Resul
         taken: Vec::new(),
         ledger: Arc::default(),
         background: JoinSet::new(),
+        expects_success: false,
         between: Network::new(Duration::ZERO),
         cuts: Vec::new(),
         machine: Arc::clone(machine),
@@ -121,6 +124,7 @@ impl World {
             }
             ("wait", _) => sleep(line.duration(1)?).await,
             ("expect", "nothing-lost") => self.ledger.entries().is_strict = true,
+            ("expect", "success") => self.expects_success = true,
             _ => return self.step_in(self.index(line.cluster())?, line).await,
         }
         Ok(true)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::World;
 use crate::cluster::{Cluster, NODES_MAX};
-use crate::judge::broken;
+use crate::judge::{broken, effects};
 use crate::ledger::{Change, Outcome};
 use crate::load::SHARED;
 use crate::node::{CLIENT_PORT, Side};
@@ -19,8 +19,8 @@ const IMPORT_RECORDS: usize = 1000;
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Replaces `$primary`, `$replica` and `$extra` with the ID of such a node, `$other` with a linked cluster, and `$conflict`
-    /// with the ID of a conflict. Returns the words, or `None` if there is no such thing.
+    /// Replaces `$primary`, `$replica` and `$extra` with the ID of such a node, `$other` with a linked cluster, `$conflict`
+    /// with the ID of a conflict, and `$scratch` with a URL. Returns the words, or `None` if there is no such thing.
     async fn expand(&mut self, at: usize, line: &Line) -> anyhow::Result<Option<Vec<String>>> {
         let mut words = Vec::new();
         for word in line.rest() {
@@ -41,6 +41,9 @@ impl World {
     /// Runs a command. With `&` at its end, the story goes on meanwhile.
     pub(super) async fn run(&mut self, at: usize, line: &Line) -> anyhow::Result<bool> {
         let Some(words) = self.expand(at, line).await? else { return Ok(false) };
+        while let Some(finished) = self.background.try_join_next() {
+            finished??;
+        }
         let cluster = &mut self.clusters[at];
         let (shell, command) = (cluster.shell(), format!("{} --timeout 4s", words.join(" ").trim_end_matches('&')));
         if line.has("&") {
@@ -48,17 +51,24 @@ impl World {
             return Ok(true);
         }
         let words: Vec<_> = words.iter().map(String::as_str).collect();
-        let is_unasked = words[0] == "cluster" && !line.has("--yes") && cluster.has_only_dead_nodes();
+        let is_unasked = words[0] == "cluster" && !line.has("--yes") && cluster.must_take_writes();
         if is_unasked {
             cluster.wait_for_detection().await;
         }
         let has_worked = is_unasked && cluster.works(Side::Member, Duration::ZERO).await?;
-        let before = cluster.status().await?;
-        let primary = before.primary();
+        let before = effects::Before::command(cluster, &words).await?;
+        let primary = before.status.primary();
         let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
         let ran = shell.run(&command).await?;
         if ["unexpected argument", "unrecognized subcommand"].iter().any(|words| ran.err.contains(words)) {
             return Ok(false);
+        }
+        if self.expects_success && ran.code != 0 {
+            return Err(broken("command", format!("`{command}` exits with {}: {}{}", ran.code, ran.err, ran.out)));
+        }
+        // `backup off` succeeds only with nodes that were started without their backup settings.
+        if ran.code == 0 && self.background.is_empty() && (cluster.is_undisturbed() || line.has("off")) {
+            effects::check(cluster, &words, &before, &ran).await?;
         }
         if let Some(before) = voters.filter(|_| ran.code == 0)
             && let Some(after) = cluster.voters().await?.filter(|after| *after < before)
@@ -72,16 +82,14 @@ impl World {
                 self.ledger.entries().handed_over.extend(primary.map(|(_, epoch)| (at, epoch)));
             }
             ["cluster", "correct-time", ..] => self.ledger.entries().time_may_jump = true,
-            ["cluster", "mode", mode, ..] if ran.code == 0 && has_worked => {
-                let status = cluster.status().await?;
-                let is_set = status.primary().is_none() || status.sentences().contains(&format!("mode {mode}"));
-                anyhow::ensure!(is_set, broken("command", format!("after `{command}`: {}", status.sentences())));
-            }
             ["backup", "create" | "restore-point", ..] if ran.code == 0 => {
                 cluster.check_backup(&command, ran.json()).await?
             }
-            ["backup", "create", ..] if ran.code == 1 && before.is_fine && cluster.can_back_up() => {
-                return Err(broken("command", format!("`status` is fine, but `{command}` fails: {}", ran.err)));
+            ["backup", "create", ..] if ran.code == 1 && before.status.is_fine && cluster.can_back_up() => {
+                return Err(broken(
+                    "command",
+                    format!("`status` is fine, but `{command}` fails: {}{}", ran.err, ran.out),
+                ));
             }
             _ => {}
         }
@@ -196,8 +204,8 @@ impl World {
         let partners = self.partners(at);
         for other in &partners {
             for (here, there) in [(at, *other), (*other, at)] {
-                let words = format!("link remove {} --yes", self.clusters[there].name());
-                self.clusters[here].shell().run(&words).await?;
+                let (name, other) = (self.clusters[here].name(), self.clusters[there].name());
+                self.run(here, &Line::parse(&format!("run {name} link remove {other} --yes"))).await?;
             }
         }
         self.links.retain(|(a, b)| *a != at && *b != at);
@@ -294,6 +302,12 @@ impl Cluster {
             self.ledger.answer(number, Outcome::acked("committed", 0));
         }
         Ok(true)
+    }
+
+    /// Whether every node that answers knows the present state.
+    fn is_undisturbed(&self) -> bool {
+        let is_apart = |node: &crate::node::Node| node.is_paused || node.side == Side::Rival;
+        self.has_only_dead_nodes() && !self.nodes.iter().any(is_apart)
     }
 
     fn can_back_up(&self) -> bool {
