@@ -81,7 +81,18 @@ pub(crate) const EVENTS: &[Event] = &[
     ),
     event("cut-links", &["links"], "{cut @.links both|cut @.links from|slow @.links 2s}"),
     event("full-disk", &["small-disks"], "fill @.{primary|majority|all}"),
-    event("damage", &[], "write @ 150; damage @.{primary|majority}"),
+    event("damage", &[], "write @ 150; damage @.{primary|majority}; {scrub @|}"),
+    event(
+        "damage-log",
+        &[],
+        "write @ 60; damage @.{primary|primary|replica|majority} log; {restart @.all|restart @.primary|}",
+    ),
+    // A log segment that has ended stays only while a replica needs it.
+    event(
+        "damage-old-log",
+        &["replicas"],
+        "stop @.replica; bulk @; damage @.primary log; {scrub @; restart @.primary|scrub @||}; start @.all",
+    ),
     event("wipe", &["replicas"], "wipe @.{primary|primary|replica|majority}"),
     event("wrong-clock", &["faketime"], "{kill @.majority; |}restart @.{1|2} clock={+2h|+2h|-2h}"),
     // Accidents.
@@ -89,11 +100,15 @@ pub(crate) const EVENTS: &[Event] = &[
     event("set-back-all", &[], "snapshot @.all; write @ 40; wait 1s; set-back @.all"),
     event("clone", &["repository"], "{rest @; |}clone @; wait 3s"),
     event("take-over", &["repository"], "take-over @"),
+    event("roll-back", &["repository"], "mark @ {time|time|lsn|point}; write @ 30; take-over @ back"),
+    event("account-lost", &["repository", "copy"], "{mark @ time; |}write @ 20; take-over @ from-copy"),
     event("region-returns", &["repository"], "take-over @{| beside}; {change-key @; |}write @ 20; return @; wait 3s"),
     event("other-settings", &[], "restart @.{replicas|all|primary} {bare|bare|mode=sync}"),
     event("bucket-fails", &["repository"], "bucket @ {fails|fails|is-slow}"),
     event("bucket-forgets", &["repository", "audits"], "bucket @ forgets-{newest|old}"),
     event("bucket-freezes", &["repository", "audits"], "bucket @ freezes"),
+    event("bucket-damages", &["repository", "test-restores"], "bucket @ damages-{log|table|manifest}"),
+    event("copy-damages", &["repository", "copy", "test-restores"], "bucket @.copy damages-{log|table|manifest}"),
     event("bucket-forbids", &["repository"], "bucket @ forbids; run @ backup create -o json"),
     event(
         "copy-misbehaves",
@@ -144,6 +159,14 @@ pub(crate) const EVENTS: &[Event] = &[
     event("undo", &[], "undo @"),
     // Trials.
     event("try-failover", &["replicas"], "try @ failover"),
+    event("try-survival", &["replicas"], "{heal @; |}try @{|.primary|.replica} survival"),
+    event(
+        "rolling-restart",
+        &["replicas", "lines"],
+        "heal @; rest @; narrow @.replica 30000; stop @.replica; write @ 150; start @.all; try @ survival; heal @",
+    ),
+    // The judge restores each mark at the end, after all that has followed.
+    event("mark", &["repository"], "mark @ {time|time|lsn|point}; write @ 20; {try @ marks|try @ new-cluster|}"),
     event("try-restore", &["repository"], "try @ restore"),
 ];
 
@@ -155,7 +178,15 @@ pub(crate) const LASTING: [&str; 8] =
 pub(crate) const CHANGES_OF_PRIMARY: [&str; 4] = ["kill-primary", "stop", "switchover", "replace"];
 
 /// The last release has known faults with these events. So its node is upgraded first.
-pub(crate) const NEED_UPGRADE: [&str; 18] = [
+pub(crate) const NEED_UPGRADE: [&str; 26] = [
+    "damage-log",
+    "damage-old-log",
+    "roll-back",
+    "account-lost",
+    "bucket-damages",
+    "copy-damages",
+    "rolling-restart",
+    "mark",
     "stop",
     "slow",
     "narrow",

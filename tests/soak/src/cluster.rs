@@ -2,6 +2,7 @@
 //!
 //! Each node has a loopback address of its own, so no port has to be chosen, and a node finds its ports free when it returns.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,14 +15,14 @@ use mainstay_bucket::{Behavior, Bucket};
 use mainstay_client::{Client, Tls};
 use tokio::time::Instant;
 
-use crate::judge::broken;
+use crate::judge::{Mark, broken};
 use crate::ledger::Ledger;
 use crate::load::{Doors, Load, User};
 use crate::machine::SHORT_TIMERS;
 use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, Node, PEER_PORT, Side};
 use crate::shell::{Shell, Status};
 use crate::story::Line;
-use crate::{Machine, until};
+use crate::{Machine, printed, until};
 
 /// The token of administrators and nodes, in a cluster with users but without TLS.
 const ADMIN_TOKEN: &str = "a-token-that-is-only-good-for-a-test";
@@ -40,8 +41,12 @@ pub(crate) struct Store {
     pub(crate) bucket: Bucket,
     pub(crate) behavior: Behavior,
     pub(crate) fails: bool,
-    /// When it last lost or froze objects.
+    /// When it last lost, froze or changed objects.
     pub(crate) harmed_at: Option<Instant>,
+    /// Whether it has changed bytes, which only a test restore finds.
+    pub(crate) is_damaged: bool,
+    /// Since when it gets every archived write. `None` for a copy.
+    pub(crate) has_all_since: Option<Instant>,
     /// Whether it replaces another one.
     is_second: bool,
 }
@@ -68,12 +73,22 @@ pub(crate) struct Cluster {
     pub(crate) cuts: Vec<Cut>,
     /// The lines to the client ports. This program reaches a node from the site with that node's ID. All else is at site 0.
     pub(crate) front: Network,
-    /// Whether a line is slow, a node is hidden or a disk is full.
-    pub(crate) is_hampered: bool,
+    /// The steps `slow`, `narrow`, `hide` and `fill` that are in effect.
+    pub(crate) hampers: BTreeSet<String>,
     /// Whether a disk was destroyed, or another cluster has continued the data. Only then may an operator have to accept a loss.
     pub(crate) is_harmed: bool,
     /// Whether `backup off` may have ended its backups.
     pub(crate) may_be_off: bool,
+    /// Whether old moments may have been deleted from its repositories.
+    pub(crate) may_be_pruned: bool,
+    /// Whether a byte was changed on any of its disks.
+    pub(crate) was_damaged: bool,
+    /// The moments to which it can be restored, oldest first.
+    pub(crate) marks: Vec<Mark>,
+    /// The flags that `restore` has printed for the present members.
+    pub(crate) printed_flags: Option<Vec<String>>,
+    /// The printed commands that were checked.
+    advised: BTreeSet<String>,
     /// When something last failed.
     pub(crate) failed_at: Instant,
     /// When the disks of all members were copied.
@@ -93,11 +108,13 @@ impl Cluster {
     /// Prepares the cluster that a line describes.
     pub(crate) fn new(setup: &Line, index: usize, dir: PathBuf, machine: &Arc<Machine>, ledger: &Arc<Ledger>) -> Self {
         static NETS: AtomicU32 = AtomicU32::new(0);
-        let store = || Store {
+        let store = |has_all_since| Store {
             bucket: Bucket::start(),
             behavior: Behavior::default(),
             fails: false,
             harmed_at: None,
+            is_damaged: false,
+            has_all_since,
             is_second: false,
         };
         Self {
@@ -106,14 +123,19 @@ impl Cluster {
             dir,
             machine: Arc::clone(machine),
             nodes: Vec::new(),
-            repository: setup.has("repository").then(store),
-            copy: (setup.has("repository") && setup.has("copy")).then(store),
+            repository: setup.has("repository").then(|| store(Some(Instant::now()))),
+            copy: (setup.has("repository") && setup.has("copy")).then(|| store(None)),
             network: Network::new(Duration::ZERO),
             cuts: Vec::new(),
             front: Network::new(Duration::ZERO),
-            is_hampered: false,
+            hampers: BTreeSet::new(),
             is_harmed: false,
             may_be_off: false,
+            may_be_pruned: setup.has("retention"),
+            was_damaged: false,
+            marks: Vec::new(),
+            printed_flags: None,
+            advised: BTreeSet::new(),
             failed_at: Instant::now(),
             saved_at: None,
             timelines: Vec::new(),
@@ -269,24 +291,27 @@ impl Cluster {
         ] {
             node.add_flags(if self.setup.has(feature) { &flags } else { "" });
         }
-        node.backup_flags = self.backup_flags(&node)?;
         if self.setup.has("small-disks") {
             node.mount_small_disk()?;
         }
         self.nodes.push(node);
+        self.node(id)?.backup_flags = self.backup_flags(id)?;
         self.node(id)
     }
 
-    pub(crate) fn backup_flags(&self, node: &Node) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn store(&self, is_copy: bool) -> Option<&Store> {
+        if is_copy { self.copy.as_ref() } else { self.repository.as_ref() }
+    }
+
+    /// Returns the backup settings of a member. After a restore, they are those that it has printed.
+    pub(crate) fn backup_flags(&mut self, id: u32) -> anyhow::Result<Vec<String>> {
         let Some(repository) = &self.repository else { return Ok(Vec::new()) };
-        let mut words = format!("--repository {} --archive-interval-ms 200", repository.url());
-        if self.setup.has("encrypted") {
-            fs::copy(self.key_file(), node.key_file())?;
-            words += &format!(" --key-file {}", node.key_file().display());
+        if let Some(printed) = self.printed_flags.clone() {
+            return self.with_own_flags(&printed, id);
         }
+        let mut words = format!("--repository {}", repository.url());
         for (feature, flags) in [
-            ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
-            ("test-restores", " --set archive.test_restore_interval_s=4"),
+            ("encrypted", &*format!(" --key-file {}", self.key_file().display())),
             ("retention", " --set backup.keep=5s --set backup.schedule=*/10_*_*_*_*_*"),
             ("objectives", " --set recovery.rpo=20s --set recovery.enforce_rpo=true --set recovery.rto=10m"),
         ] {
@@ -296,7 +321,25 @@ impl Cluster {
             words += &format!(" --copy-to {}", copy.url());
             words += if self.setup.has("retention") { " --set copy.keep=5s" } else { "" };
         }
-        Ok(words.split_whitespace().map(|word| word.replace("_*", " *")).collect())
+        self.with_own_flags(&words.split_whitespace().map(|word| word.replace("_*", " *")).collect::<Vec<_>>(), id)
+    }
+
+    /// Adds the settings that no cluster stores to `flags`, and gives the node a key file of its own.
+    pub(crate) fn with_own_flags(&mut self, flags: &[String], id: u32) -> anyhow::Result<Vec<String>> {
+        let [shared, own] = [self.key_file(), self.node(id)?.key_file()].map(|file| file.display().to_string());
+        if self.setup.has("encrypted") {
+            fs::copy(&shared, &own)?;
+        }
+        let mut words = "--archive-interval-ms 200".to_owned();
+        for (feature, flags) in [
+            ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
+            ("test-restores", " --set archive.test_restore_interval_s=4"),
+        ] {
+            words += if self.setup.has(feature) { flags } else { "" };
+        }
+        let has_repository = flags.iter().any(|flag| flag == "--repository");
+        let added = words.split_whitespace().filter(|_| has_repository).map(str::to_owned);
+        Ok(added.chain(flags.iter().map(|flag| flag.replace(&shared, &own))).collect())
     }
 
     /// Gives up the buckets that have lost something, and their standby. The members use new ones from their next start on.
@@ -304,8 +347,10 @@ impl Cluster {
         for store in self.repository.iter_mut().chain(&mut self.copy).filter(|store| store.harmed_at.is_some()) {
             let old = store.url();
             (store.bucket, store.is_second) = (Bucket::start(), true);
-            for node in self.nodes.iter_mut().filter(|node| node.backup_flags.contains(&old)) {
-                node.backup_flags.iter_mut().filter(|flag| **flag == old).for_each(|flag| *flag = store.url());
+            let rename = |flag: &mut String| *flag = flag.replace(&old, &store.url());
+            self.printed_flags.iter_mut().flatten().for_each(rename);
+            for node in self.nodes.iter_mut().filter(|node| node.backup_flags.concat().contains(&old)) {
+                node.backup_flags.iter_mut().for_each(rename);
                 if node.side == Side::Standby {
                     node.kill().await;
                     node.side = Side::Gone;
@@ -400,10 +445,21 @@ impl Cluster {
             self.timelines.push(timeline.to_owned());
         }
         if status.is_fine && self.cuts.is_empty() {
-            self.on(Side::Member).for_each(|node| node.is_spoiled = false);
+            self.on(Side::Member).for_each(|node| node.is_spoiled = node.hidden.is_some());
             self.ledger.close_excuses(self.index);
         }
+        self.check_advice(&status.complaints()).await?;
         Ok(status)
+    }
+
+    /// Checks each command that a text names, the first time that it is seen.
+    pub(crate) async fn check_advice(&mut self, text: &str) -> anyhow::Result<()> {
+        for command in printed::commands(text) {
+            if self.advised.insert(command.to_owned()) {
+                self.shell().check_printed(command).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until `status` is fine. Returns whether it is.

@@ -141,7 +141,7 @@ impl Ledger {
         self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived, saved_at: None });
     }
 
-    /// Lets a cluster lose what it has got since all its disks were copied, until they were set back.
+    /// Lets a cluster lose what it has got between a snapshot or a mark, and its return there.
     pub(crate) fn excuse_since(&self, cluster: usize, saved_at: Option<Instant>, at: Instant) {
         self.entries().excuses.push(Excuse { cluster, until: Some(at), keeps_archived: false, saved_at });
     }

@@ -5,12 +5,14 @@
 
 mod catalog;
 mod cluster;
+mod damage;
 mod judge;
 mod ledger;
 mod load;
 mod machine;
 mod node;
 mod play;
+mod printed;
 mod search;
 mod shell;
 mod story;
@@ -58,7 +60,7 @@ struct Args {
     /// How long to look for a shorter story with the same finding [default: 5m, and 0s for a replay]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     shorten: Option<Duration>,
-    /// Directory for the story and the logs of each finding
+    /// Directory for the story and the logs of each finding, and the logs of each replay
     #[arg(long, value_name = "DIR", default_value = "target/soak")]
     findings: PathBuf,
 }
@@ -136,6 +138,11 @@ impl Soak {
     async fn judge(&self, name: &str, story: &Story) -> anyhow::Result<Option<(Vec<bool>, bool)>> {
         let began = Instant::now();
         let played = play(story, &self.machine).await?;
+        let file = self.args.findings.join(format!("{name}.story"));
+        if played.result.is_err() || !self.args.stories.is_empty() {
+            fs::create_dir_all(&self.args.findings)?;
+            fs::write(file.with_extension("log"), played.trace)?;
+        }
         let Err(error) = played.result else {
             // In a replay, these may be the point of the story.
             let idle = story.0.iter().zip(&played.happened).filter(|(_, happened)| !**happened);
@@ -144,11 +151,8 @@ impl Soak {
             println!("{name}: ok, {:.0?}{idle}", began.elapsed());
             return Ok(Some((played.happened, true)));
         };
-        let file = self.args.findings.join(format!("{name}.story"));
         let comment: String = format!("{error:#}").lines().map(|line| format!("# {line}\n")).collect();
-        fs::create_dir_all(&self.args.findings)?;
         fs::write(&file, format!("{comment}{story}"))?;
-        fs::write(file.with_extension("log"), played.trace)?;
         let Some(Broken { kind, what }) = error.downcast_ref() else {
             self.tally.lock().unplayed += 1;
             println!("{name}: cannot be played, see {}\n{comment}", file.display());

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::Child;
 use tokio::time::Instant;
 
+use crate::damage::Hidden;
 use crate::judge::broken;
 
 pub(crate) const CLIENT_PORT: u16 = 27400;
@@ -30,6 +31,8 @@ pub(crate) enum Side {
     Standby,
     /// It continues the same data elsewhere: as a restored copy, or in a region that was given up.
     Rival,
+    /// It was restored as a new cluster, to look at the data.
+    Trial,
     /// It was removed, and never starts again.
     Gone,
 }
@@ -54,10 +57,14 @@ pub(crate) struct Node {
     pub(crate) is_paused: bool,
     /// Whether its disk was wiped, set back or damaged since `status` was last fine.
     pub(crate) is_spoiled: bool,
+    /// Set while it may have damage that it cannot know of. It stays spoiled until then, whatever `status` says.
+    pub(crate) hidden: Option<Hidden>,
     /// Whether a command may have removed it.
     pub(crate) may_be_removed: bool,
     /// When it was killed, unless it has been started since.
     pub(crate) killed_at: Option<Instant>,
+    /// The damage that its snapshot may have.
+    saved_damage: Option<Hidden>,
     /// Its key, its log and its snapshot.
     dir: PathBuf,
     is_mounted: bool,
@@ -77,10 +84,12 @@ impl Node {
             backup_flags: Vec::new(),
             env: Vec::new(),
             killed_at: None,
+            saved_damage: None,
             pid: Arc::default(),
             is_odd: false,
             is_paused: false,
             is_spoiled: false,
+            hidden: None,
             may_be_removed: false,
             dir,
             is_mounted: false,
@@ -182,6 +191,7 @@ impl Node {
     pub(crate) async fn wipe(&mut self) {
         self.kill().await;
         let _ = fs::remove_dir_all(self.data());
+        self.hidden = None;
     }
 
     /// Gives the node a file system that can be filled.
@@ -209,7 +219,9 @@ impl Node {
     }
 
     /// Copies the data directory. The node must not write meanwhile.
-    pub(crate) async fn save_disk(&self) -> anyhow::Result<()> {
+    pub(crate) async fn save_disk(&mut self) -> anyhow::Result<()> {
+        // The node may have found its damage, and not repaired it yet.
+        self.saved_damage = self.is_spoiled.then_some(Hidden::UntilStart);
         let _ = fs::remove_dir_all(self.dir.join("snapshot"));
         if self.data().exists() { copy(&self.data(), &self.dir.join("snapshot")).await } else { Ok(()) }
     }
@@ -222,24 +234,13 @@ impl Node {
     pub(crate) async fn set_back(&mut self) -> anyhow::Result<()> {
         self.kill().await;
         self.fill(false);
+        self.hidden = self.saved_damage;
         for path in fs::read_dir(self.data()).into_iter().flatten().flatten().map(|entry| entry.path()) {
             if !path.to_string_lossy().ends_with("LOCK") {
                 fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
             }
         }
         copy(&self.dir.join("snapshot"), &self.data()).await
-    }
-
-    /// Changes a byte in the middle of the largest table. Returns whether there is one.
-    pub(crate) fn damage(&self) -> bool {
-        use std::os::unix::fs::FileExt;
-        let tables = fs::read_dir(self.data().join("tables")).into_iter().flatten().flatten();
-        let largest = tables.filter_map(|entry| Some((entry.metadata().ok()?.len(), entry.path()))).max();
-        largest.is_some_and(|(bytes, path)| {
-            let mut byte = [0];
-            let file = fs::File::options().read(true).write(true).open(path);
-            file.and_then(|f| f.read_exact_at(&mut byte, bytes / 2).and(f.write_all_at(&[!byte[0]], bytes / 2))).is_ok()
-        })
     }
 }
 

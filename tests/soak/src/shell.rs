@@ -29,6 +29,16 @@ pub(crate) struct Ran {
 }
 
 impl Ran {
+    /// Exit code 3 is a success with a warning.
+    pub(crate) fn has_succeeded(&self) -> bool {
+        matches!(self.code, 0 | 3)
+    }
+
+    /// Whether the binary lacks the command or one of its flags.
+    pub(crate) fn is_unknown(&self) -> bool {
+        ["unexpected argument", "unrecognized subcommand"].iter().any(|words| self.err.contains(words))
+    }
+
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_default()
     }
@@ -48,8 +58,12 @@ impl Shell {
     /// Runs a command, whose words are separated by spaces and may end with `< FILE`. Fails only if it crashes or hangs.
     pub(crate) async fn run(&self, words: &str) -> anyhow::Result<Ran> {
         let (words, input) = words.split_once(" < ").unwrap_or((words, "/dev/null"));
-        let mut command = command(&self.binary);
-        command.args(words.split_whitespace()).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
+        self.run_words(&words.split_whitespace().map(str::to_owned).collect::<Vec<_>>(), input).await
+    }
+
+    pub(crate) async fn run_words(&self, arguments: &[String], input: &str) -> anyhow::Result<Ran> {
+        let (mut command, words) = (command(&self.binary), arguments.join(" "));
+        command.args(arguments).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
         let output = tokio::time::timeout(TIMEOUT, command.output()).await;
         let output = output.map_err(|_| broken("hang", format!("`mainstay {words}` does not end")))?;
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;

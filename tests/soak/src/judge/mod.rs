@@ -4,7 +4,9 @@ mod conflicts;
 mod data;
 pub(crate) mod effects;
 mod history;
+mod past;
 mod recovery;
+mod survival;
 mod trials;
 
 use std::time::Duration;
@@ -15,6 +17,8 @@ use crate::load::{self, Data};
 use crate::node::Side;
 use crate::play::World;
 use crate::until;
+pub(crate) use past::{Mark, try_marks, try_new_cluster};
+pub(crate) use survival::try_survival;
 pub(crate) use trials::{try_archive, try_failover, try_restore};
 
 /// Maximum time until linked clusters and watches have caught up with a healthy cluster.
@@ -55,6 +59,7 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
         trials::try_timelines(cluster, data).await?;
         try_archive(cluster).await?;
         try_restore(cluster).await?;
+        try_marks(cluster).await?;
         // A cluster that has lost writes may have lost its user.
         if !cluster.is_harmed {
             trials::try_ports(cluster).await?;
@@ -63,7 +68,7 @@ pub(crate) async fn at_the_end(world: &mut World) -> anyhow::Result<()> {
     for at in 0..world.clusters.len() {
         let group: Vec<_> = world.partners(at).into_iter().chain([at]).collect();
         let cluster = &mut world.clusters[at];
-        if try_failover(cluster).await? {
+        if cluster.on(Side::Member).count() > 2 && try_survival(cluster, "").await? {
             let asked = Instant::now();
             if let Ok((data, _)) = load::scan(&cluster.client(Side::Member)?).await {
                 data::check(&world.ledger.entries(), at, &group, &data, asked)?;

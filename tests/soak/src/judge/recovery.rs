@@ -1,14 +1,16 @@
 //! A minute after the last event, a cluster is healthy or names a next step. The judge takes that step, and it must help.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use super::broken;
+use super::{broken, trials};
 use crate::cluster::{Cluster, last_error};
 use crate::node::{CLIENT_PORT, Side};
-use crate::play::World;
+use crate::play::{Takeover, World};
+use crate::printed;
 
 /// Time in which a cluster must become healthy, after the last event and after each step.
 const PATIENCE: Duration = Duration::from_secs(65);
@@ -20,13 +22,16 @@ const DEAD_PRUNE: Duration = Duration::from_secs(190);
 const POLL_PAUSE: Duration = Duration::from_millis(700);
 
 /// What an operator can be told to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     StartEmpty(u32),
     Rejoin(u32),
-    ReplaceData(u32),
+    /// With the timeline that the node has named.
+    ReplaceData(u32, String),
     Remove(u32),
-    Run(&'static str),
+    /// Stands for running each printed command that begins with the words of the advice.
+    AsPrinted,
+    Run(Cow<'static, str>),
     Restart,
     Wait(Duration),
     AddVoter,
@@ -41,13 +46,15 @@ enum Step {
 
 /// Words in `status`, with the step that they ask for. Those that give up writes come late.
 const ADVICE: &[(&str, Step)] = &[
-    ("mainstay user confirm", Step::Run("user confirm --yes")),
-    ("correct-time", Step::Run("cluster correct-time --yes")),
+    ("user confirm", Step::AsPrinted),
+    ("cluster correct-time", Step::AsPrinted),
     ("thaw it", Step::Thaw),
-    ("mainstay repair", Step::Run("repair")),
-    ("--accept-gap", Step::Run("backup create --accept-gap")),
-    ("mainstay backup create", Step::Run("backup create")),
-    ("runbook repository-damaged", Step::Run("backup create")),
+    ("repair", Step::AsPrinted),
+    ("scrub", Step::AsPrinted),
+    ("backup create", Step::AsPrinted),
+    ("cluster switchover", Step::AsPrinted),
+    ("runbook repository-damaged", Step::Run(Cow::Borrowed("backup create"))),
+    ("runbook data-damaged", Step::Run(Cow::Borrowed("repair"))),
     ("give all nodes the newest key", Step::Restart),
     ("with the new key file", Step::Restart),
     ("with the right key", Step::Restart),
@@ -69,8 +76,39 @@ const ADVICE: &[(&str, Step)] = &[
     ("runbook copy-behind", Step::Wait(DEAD_PRUNE)),
 ];
 
-/// Brings all clusters back to health.
+/// Brings all clusters back to health. They first have to cope with the damage that they have met by themselves.
 pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
+    follow_advice(world).await?;
+    let mut was_hidden = false;
+    for cluster in &mut world.clusters {
+        was_hidden |= cluster.reveal_damage().await?;
+    }
+    if was_hidden {
+        world.note("the nodes have read their hidden damage");
+        follow_advice(world).await?;
+    }
+    for cluster in &mut world.clusters {
+        let works = cluster.works(Side::Member, ADVICE_STANDS).await?;
+        ensure!(works, broken("status", format!("`status` is fine, but {} takes no write", cluster.name())));
+        trials::try_scrub(cluster).await?;
+    }
+    Ok(())
+}
+
+/// Returns the steps that a text asks for.
+fn advised(text: &str) -> Vec<Step> {
+    let steps = |(words, step): &(&str, Step)| match step {
+        Step::AsPrinted => printed::commands(text)
+            .filter(|command| command.starts_with(words) && !printed::has_placeholder(command))
+            .map(|command| Step::Run(command.to_owned().into()))
+            .collect(),
+        _ => Vec::from_iter(text.contains(words).then(|| step.clone())),
+    };
+    ADVICE.iter().flat_map(steps).collect()
+}
+
+/// Takes the steps that `status` names until it is fine.
+async fn follow_advice(world: &mut World) -> anyhow::Result<()> {
     let (mut taken, mut since) = (Vec::<(usize, Step)>::new(), Instant::now());
     // For each cluster, the errors of the commands that were advised. They may name the next step.
     let mut errors = vec![String::new(); world.clusters.len()];
@@ -87,20 +125,20 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
         // A time that is being corrected takes hours, and `status` says how many.
         let is_corrected = complaints.contains("it runs slow, and is right in");
         if complaints.lines().all(|line| is_corrected && line.contains("the time of th")) {
-            break;
+            return Ok(());
         }
         // Only a cluster that has lost something may need that, and the problem of a link may be that of the other cluster.
         steps.retain(|(_, step)| *step != Step::Relink || world.clusters.iter().any(|cluster| cluster.is_harmed));
         // The operator knows whether a link was removed on one side.
         steps.retain(|(_, step)| *step != Step::Unlink || world.was_unlinked);
         steps.sort_by_key(|(_, step)| (*step == Step::Relink, *step == Step::Unlink));
-        match steps.first().filter(|_| since.elapsed() > ADVICE_STANDS && taken.len() < STEPS_MAX) {
-            Some(&(at, step)) => {
+        match steps.into_iter().next().filter(|_| since.elapsed() > ADVICE_STANDS && taken.len() < STEPS_MAX) {
+            Some((at, step)) => {
                 world.note(format!("{complaints}  so: {step:?} in {}", world.clusters[at].name()));
                 if step == Step::Restore {
                     errors[at].clear();
                 }
-                errors[at] += &take(world, at, step).await?;
+                errors[at] += &take(world, at, step.clone()).await?;
                 taken.push((at, step));
                 since = Instant::now();
             }
@@ -110,11 +148,6 @@ pub(super) async fn recover(world: &mut World) -> anyhow::Result<()> {
         }
         sleep(POLL_PAUSE).await;
     }
-    for cluster in &mut world.clusters {
-        let works = cluster.works(Side::Member, ADVICE_STANDS).await?;
-        ensure!(works, broken("status", format!("`status` is fine, but {} takes no write", cluster.name())));
-    }
-    Ok(())
 }
 
 /// Returns what is wrong with a cluster, and the steps that it advises. Starts nodes that have exited, as a supervisor does.
@@ -123,33 +156,39 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
     let status = cluster.status().await?;
     let mut said = status.complaints();
     said += if said.is_empty() { "" } else { errors };
-    let can_lose = |step: &Step| cluster.is_harmed || !matches!(step, Step::Promote | Step::Confirm | Step::Restore);
-    let mut steps: Vec<_> =
-        ADVICE.iter().filter(|(words, _)| said.contains(words)).map(|(_, step)| *step).filter(can_lose).collect();
+    let (mut steps, mut for_nodes, mut for_all) = (Vec::new(), Vec::new(), said.clone());
     // An emptied node may have joined again between its removal and its end.
     let rejoined = cluster.on(Side::Gone).filter(|node| node.is_spoiled && said.contains(&node.address(CLIENT_PORT)));
     steps.extend(rejoined.map(|node| Step::Remove(node.id)));
     for id in cluster.in_use() {
         let node = cluster.node(id)?;
-        let own = match (node.is_running(), node.side) {
+        let side = node.side;
+        let own = match (node.is_running(), side) {
             (false, _) => last_error(node),
             (true, Side::Standby) => cluster.shell_of(Side::Standby).status().await?.complaints(),
             (true, _) => String::new(),
         };
+        // A node that cannot start may be the only one that can say what to do.
+        for_all += if side == Side::Member && status.primary().is_none() { &own } else { "" };
         let trouble = said.lines().filter(|line| line.starts_with(&format!("node {id}:"))).collect::<String>() + &own;
+        let after_flag = trouble.split_once("--replace-data ").map_or("", |(_, rest)| rest);
         let advice = [
-            ("--replace-data", Step::ReplaceData(id)),
+            ("--replace-data", Step::ReplaceData(id, after_flag.chars().take_while(char::is_ascii_hexdigit).collect())),
             ("empty data directory", Step::StartEmpty(id)),
             ("empty directory", Step::StartEmpty(id)),
             ("runbook standby-behind", Step::StartEmpty(id)),
             ("--rejoin", Step::Rejoin(id)),
         ];
-        steps.splice(..0, advice.into_iter().filter(|(words, _)| trouble.contains(words)).map(|(_, step)| step));
+        for_nodes.splice(..0, advice.into_iter().filter(|(words, _)| trouble.contains(words)).map(|(_, step)| step));
         said += &own;
         cluster.start_node(id, "", None)?;
     }
+    cluster.check_advice(&said).await?;
+    let can_lose = |step: &Step| cluster.is_harmed || !matches!(step, Step::Promote | Step::Confirm | Step::Restore);
+    steps.splice(..0, for_nodes.into_iter().chain(advised(&for_all).into_iter().filter(can_lose)));
+    steps.retain(|step| *step != Step::Restore || cluster.repository.is_some());
     // Only a primary can fill an emptied node.
-    steps.sort_by_key(|step| status.primary().is_none() && matches!(step, Step::StartEmpty(_) | Step::ReplaceData(_)));
+    steps.sort_by_key(|step| status.primary().is_none() && matches!(step, Step::StartEmpty(_) | Step::ReplaceData(..)));
     Ok((said.lines().map(|line| format!("{}: {line}\n", cluster.name())).collect(), steps))
 }
 
@@ -176,21 +215,22 @@ async fn restart(cluster: &mut Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+async fn start_with(cluster: &mut Cluster, id: u32, flags: &str) -> anyhow::Result<()> {
+    cluster.node(id)?.kill().await;
+    cluster.start_node(id, flags, None).map(drop)
+}
+
 /// Returns the error of a command that has failed.
 async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String> {
     let cluster = &mut world.clusters[at];
     match step {
         Step::StartEmpty(id) => cluster.node(id)?.wipe().await,
-        Step::Rejoin(id) | Step::ReplaceData(id) => {
-            let timeline = cluster.timelines.last().cloned().unwrap_or_default();
-            cluster.node(id)?.kill().await;
-            let flags =
-                if step == Step::Rejoin(id) { "--rejoin".to_owned() } else { format!("--replace-data {timeline}") };
-            cluster.start_node(id, &flags, None)?;
-        }
+        Step::Rejoin(id) => start_with(cluster, id, "--rejoin").await?,
+        Step::ReplaceData(id, timeline) => start_with(cluster, id, &format!("--replace-data {timeline}")).await?,
+        Step::AsPrinted => {}
         Step::Run(words) => {
             world.ledger.entries().time_may_jump |= words.contains("correct-time");
-            let ran = cluster.shell().run(words).await?;
+            let ran = cluster.shell().run_printed(&words).await?;
             return Ok(if ran.code == 0 { String::new() } else { ran.err });
         }
         Step::Remove(id) => drop(cluster.shell().run(&format!("cluster remove {id}")).await?),
@@ -236,7 +276,18 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
             cluster.primary().await?;
             cluster.confirm_users().await?;
         }
-        Step::Restore => drop(world.take_over(at, false).await?),
+        Step::Restore => drop(world.take_over(at, Takeover::default()).await?),
     }
     Ok(String::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_taken_with_its_printed_flags() {
+        let text = "repair the disk, see `mainstay status`, and run `mainstay repair --node a:1` or `mainstay repair --data DIR`";
+        assert_eq!(advised(text), [Step::Run("repair --node a:1".into())]);
+    }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
 use super::{broken, data};
-use crate::cluster::{Cluster, Store};
+use crate::cluster::Cluster;
 use crate::ledger::Attempt;
 use crate::load::{Data, PREFIX};
 use crate::node::{Node, Side};
@@ -21,7 +21,7 @@ const REPOSITORY_DETECTION: Duration = Duration::from_secs(20);
 /// The same for another cluster that continues the same data.
 const RIVAL_DETECTION: Duration = Duration::from_secs(70);
 /// Maximum time until a cluster works after a failure that it survives.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for the promise that a repository has everything.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,6 +54,15 @@ pub(super) async fn try_ports(cluster: &Cluster) -> anyhow::Result<()> {
     closed.map_or(Ok(()), |door| Err(broken("status", format!("`status` is fine, but no write passes {door}"))))
 }
 
+/// While `status` is fine, no node has damage that it has met before.
+pub(super) async fn try_scrub(cluster: &mut Cluster) -> anyhow::Result<()> {
+    if cluster.was_damaged && cluster.on(Side::Member).all(|node| node.hidden.is_none()) {
+        let ran = cluster.shell().run("scrub").await?;
+        ensure!(ran.code != 4, broken("status", format!("`status` is fine, but known damage remains: {}", ran.out)));
+    }
+    Ok(())
+}
+
 /// Kills as many nodes as the cluster says it survives, the primary first.
 pub(crate) async fn try_failover(cluster: &mut Cluster) -> anyhow::Result<bool> {
     cluster.wait_for_detection().await;
@@ -75,7 +84,7 @@ pub(crate) async fn try_failover(cluster: &mut Cluster) -> anyhow::Result<bool> 
     Ok(true)
 }
 
-fn exported(lines: &str) -> Data {
+pub(super) fn exported(lines: &str) -> Data {
     let field = |line: &Value, name: &str| line[name].as_str().unwrap_or_default().to_owned();
     lines
         .lines()
@@ -84,14 +93,14 @@ fn exported(lines: &str) -> Data {
         .collect()
 }
 
-fn export_flags(cluster: &Cluster) -> String {
+pub(super) fn export_flags(cluster: &Cluster) -> String {
     format!("--data {} --prefix {PREFIX}", cluster.dir.join("trial").display())
 }
 
 /// While `status` is fine, a cluster with a repository archives its writes.
 pub(crate) async fn try_archive(cluster: &mut Cluster) -> anyhow::Result<()> {
     let can_archive = cluster.repository.as_ref().is_some_and(|store| !store.fails && store.harmed_at.is_none());
-    if !can_archive || cluster.may_be_off || cluster.is_hampered || !cluster.cuts.is_empty() {
+    if !can_archive || cluster.may_be_off || !cluster.hampers.is_empty() || !cluster.cuts.is_empty() {
         return Ok(());
     }
     let mut error = None;
@@ -113,16 +122,10 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
     let has_load = cluster.load.set_steady(false).await;
     let mut is_tried = false;
     for is_copy in [false, true] {
-        fn store(cluster: &Cluster, is_copy: bool) -> Option<&Store> {
-            if is_copy { cluster.copy.as_ref() } else { cluster.repository.as_ref() }
-        }
-        let Some(harmed_at) = store(cluster, is_copy).filter(|store| !store.fails).map(|store| store.harmed_at) else {
-            continue;
-        };
-        match harmed_at {
-            Some(at) if cluster.setup.has("test-restores") || cluster.setup.has("short-timers") => {
-                sleep_until(at.max(cluster.failed_at) + REPOSITORY_DETECTION).await
-            }
+        let Some(store) = cluster.store(is_copy).filter(|store| !store.fails) else { continue };
+        let is_checked = cluster.setup.has("test-restores") || cluster.setup.has("short-timers") && !store.is_damaged;
+        match store.harmed_at {
+            Some(at) if is_checked => sleep_until(at.max(cluster.failed_at) + REPOSITORY_DETECTION).await,
             Some(_) => continue,
             None => {}
         }
@@ -136,11 +139,11 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
         if !is_promised.await? {
             continue;
         }
-        let Some(store) = store(cluster, is_copy) else { continue };
+        let Some(store) = cluster.store(is_copy) else { continue };
         let ran = cluster.restore(store, &export_flags(cluster)).await?;
         let said =
             format!("`status` says that the {} has everything, but", if is_copy { "copy" } else { "repository" });
-        ensure!(matches!(ran.code, 0 | 3), broken("restore", format!("{said} a restore fails: {}", ran.err)));
+        ensure!(ran.has_succeeded(), broken("restore", format!("{said} a restore fails: {}", ran.err)));
         data::check_keys(&cluster.ledger.entries(), cluster.index, &[cluster.index], &exported(&ran.out), asked)
             .map_err(|e| broken("restore", format!("{said} a restore is wrong: {e}")))?;
         is_tried = true;
@@ -152,7 +155,11 @@ pub(crate) async fn try_restore(cluster: &mut Cluster) -> anyhow::Result<bool> {
 /// A write that was acknowledged as archived can be restored from some timeline, even if the cluster was allowed to lose it.
 pub(super) async fn try_timelines(cluster: &Cluster, data: &Data) -> anyhow::Result<()> {
     let Some(store) = cluster.repository.as_ref().filter(|store| store.harmed_at.is_none()) else { return Ok(()) };
-    let is_archived = |attempt: &Attempt| attempt.cluster == cluster.index && attempt.outcome.has_level("archived");
+    let is_archived = |attempt: &Attempt| {
+        let is_here =
+            attempt.cluster == cluster.index && store.has_all_since.is_some_and(|since| since <= attempt.sent);
+        is_here && attempt.outcome.has_level("archived")
+    };
     let mut all = data.clone();
     let lost = |all: &Data| data::describe(&data::lost(&cluster.ledger.entries(), all, is_archived));
     for timeline in &cluster.timelines {

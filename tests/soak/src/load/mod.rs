@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use mainstay_client::{Ack, Client, Condition, Scan, Write};
+use mainstay_client::{Ack, Client, Condition, ReadOptions, Scan, Write};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -274,7 +274,13 @@ pub(crate) fn register_value(value: Option<&[u8]>) -> u64 {
 
 /// Reads all keys of the load. Returns them with the LSN of that moment.
 pub(crate) async fn scan(client: &Client) -> mainstay_client::Result<(Data, u64)> {
-    let (mut entries, mut data) = (client.scan(Scan::prefix(PREFIX)).await?, Data::new());
+    scan_at(client, 0).await
+}
+
+/// The same as of an LSN, where 0 means now.
+pub(crate) async fn scan_at(client: &Client, at_lsn: u64) -> mainstay_client::Result<(Data, u64)> {
+    let scan = Scan::prefix(PREFIX).read(ReadOptions { at_lsn, ..ReadOptions::default() });
+    let (mut entries, mut data) = (client.scan(scan).await?, Data::new());
     while let Some(entry) = entries.next().await? {
         data.insert(text(&entry.key), text(&entry.value));
     }

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
 use mainstay::drill::network::{Cut, Direction};
 use tokio::time::Instant;
 
 use super::{SETTLE_TIMEOUT, World};
 use crate::cluster::Cluster;
+use crate::damage::{self, Hidden};
 use crate::judge;
-use crate::node::{PEER_PORT, Side, faketime};
+use crate::node::{CLIENT_PORT, PEER_PORT, Side, faketime};
 use crate::story::Line;
+
+/// More than a log segment holds.
+const BULK_MIB: usize = 22;
 
 fn cut(site: u32, line: &Line) -> Cut {
     let direction = match line.word(2) {
@@ -55,7 +58,9 @@ impl Cluster {
             ids.iter().for_each(|id| self.network.drop_connections(*id));
         }
         self.network.cut(self.cuts.clone());
-        self.is_hampered |= matches!(line.verb(), "slow" | "narrow" | "hide" | "fill");
+        if matches!(line.verb(), "slow" | "narrow" | "hide" | "fill") {
+            self.hampers.insert(line.verb().to_owned());
+        }
         self.failed_at = Instant::now();
         Ok(true)
     }
@@ -103,9 +108,7 @@ impl Cluster {
                 "upgrade" => {
                     node.stop().await?;
                     node.binary.clone_from(&binary);
-                    let node = self.nodes.iter().find(|node| node.id == *id).context("no node")?;
-                    let flags = self.backup_flags(node)?;
-                    self.node(*id)?.backup_flags = flags;
+                    self.node(*id)?.backup_flags = self.backup_flags(*id)?;
                 }
                 _ => {}
             }
@@ -150,13 +153,62 @@ impl Cluster {
     pub(crate) fn has_only_dead_nodes(&self) -> bool {
         let is_plain = |node: &crate::node::Node| node.side != Side::Member || !node.is_odd && !node.is_spoiled;
         let bucket_fails = self.repository.as_ref().is_some_and(|store| store.fails);
-        self.cuts.is_empty() && !self.is_hampered && !bucket_fails && self.nodes.iter().all(is_plain)
+        self.cuts.is_empty() && self.hampers.is_empty() && !bucket_fails && self.nodes.iter().all(is_plain)
     }
 
-    /// Whether writes have to go on. `recovery.enforce_rpo` stops them a while after the repository has vanished.
+    /// Whether `recovery.enforce_rpo` may stop writes, because the repository fails or has vanished.
+    pub(crate) fn may_miss_rpo(&self) -> bool {
+        let is_unwell = self.repository.as_ref().is_some_and(|store| store.fails || store.harmed_at.is_some());
+        is_unwell && self.setup.has("objectives")
+    }
+
     pub(crate) fn must_take_writes(&self) -> bool {
-        let is_harmed = self.repository.as_ref().is_some_and(|store| store.harmed_at.is_some());
-        self.has_only_dead_nodes() && !(is_harmed && self.setup.has("objectives"))
+        self.has_only_dead_nodes() && !self.may_miss_rpo()
+    }
+
+    /// Scrubs the members that hide damage. Returns whether any has been scrubbed.
+    pub(crate) async fn scrub(&mut self) -> anyhow::Result<bool> {
+        let (shell, mut is_any) = (self.shell(), false);
+        for node in self.on(Side::Member).filter(|node| node.hidden.is_some()) {
+            let ran = shell.run(&format!("scrub --node {} --timeout 3s", node.address(CLIENT_PORT))).await?;
+            // 4 means that it has found damage.
+            if matches!(ran.code, 0 | 4) {
+                node.hidden.take_if(|hidden| *hidden == Hidden::UntilScrub);
+                is_any = true;
+            }
+        }
+        self.failed_at = Instant::now();
+        Ok(is_any)
+    }
+
+    /// Makes the members read all damage that they may hide. Returns whether there is any.
+    pub(crate) async fn reveal_damage(&mut self) -> anyhow::Result<bool> {
+        let ids: Vec<_> = self.on(Side::Member).filter(|node| node.hidden.is_some()).map(|node| node.id).collect();
+        if ids.is_empty() {
+            return Ok(false);
+        }
+        // This comes first, because a node does not answer while it starts.
+        self.scrub().await?;
+        for id in ids {
+            let node = self.node(id)?;
+            if node.hidden.take_if(|hidden| *hidden == Hidden::UntilStart).is_some() {
+                node.stop().await?;
+                self.start_node(id, "", None)?;
+            }
+        }
+        self.wait_for_detection().await;
+        Ok(true)
+    }
+
+    /// Writes enough to end a log segment. The values compress well, so they take little room anywhere else.
+    pub(super) async fn write_bulk(&self) -> anyhow::Result<bool> {
+        let client = self.client(Side::Member)?;
+        for _ in 0..BULK_MIB {
+            if client.put("bulk", vec![b'x'; 1 << 20]).await.is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -185,7 +237,7 @@ impl World {
         cluster.cuts.clear();
         cluster.network.cut(None);
         cluster.front.cut(None);
-        cluster.is_hampered = false;
+        cluster.hampers.clear();
         cluster.repository.iter_mut().chain(&mut cluster.copy).for_each(|store| store.set_failing(false));
         for id in 1..=cluster.nodes.len() as u32 {
             cluster.network.set_round_trip(id, Duration::ZERO);
@@ -227,8 +279,13 @@ impl World {
             match line.verb() {
                 "wipe" => node.wipe().await,
                 "set-back" => node.set_back().await?,
-                _ if node.damage() => {}
-                _ => continue,
+                _ => {
+                    let hidden = if line.has("log") { damage::log(&node.data()) } else { damage::table(&node.data()) };
+                    if hidden.is_none() {
+                        continue;
+                    }
+                    (node.hidden, cluster.was_damaged) = (node.hidden.max(hidden), true);
+                }
             }
             (node.is_spoiled, happened) = (true, true);
         }
@@ -236,10 +293,6 @@ impl World {
         let before_start = Instant::now();
         for id in ids {
             cluster.start_node(id, "", None)?;
-        }
-        if line.verb() == "damage" {
-            // Until a node has read the damage, nobody can know of it.
-            cluster.shell().run("scrub --timeout 3s").await?;
         }
         // A node that was set back votes with a wrong memory until it has caught up.
         is_promised = is_promised && (!is_set_back || cluster.settle(SETTLE_TIMEOUT).await?);

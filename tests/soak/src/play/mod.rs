@@ -3,6 +3,7 @@
 mod accidents;
 mod failures;
 mod operator;
+mod successors;
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ use crate::ledger::{Change, Ledger};
 use crate::node::Side;
 use crate::story::{Line, Story};
 use crate::{Machine, judge, load};
+pub(crate) use successors::Takeover;
 
 /// Maximum time of the step `settle`.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,9 +145,15 @@ impl World {
                 return cluster.fail(line).await;
             }
             "wipe" | "damage" | "set-back" => return self.spoil(at, line).await,
-            "bucket" => return cluster.misbehave(line),
+            "bucket" => return cluster.misbehave(line).await,
+            "bulk" => return cluster.write_bulk().await,
+            "scrub" => return cluster.scrub().await,
+            "mark" => return cluster.mark(line.word(2)).await,
             "clone" => return cluster.start_clone().await,
-            "take-over" => return self.take_over(at, line.has("beside")).await,
+            "take-over" => {
+                let [is_beside, is_back, is_from_copy] = ["beside", "back", "from-copy"].map(|word| line.has(word));
+                return self.take_over(at, Takeover { is_beside, is_back, is_from_copy }).await;
+            }
             "return" => return cluster.start_rivals(),
             "link" => return self.link(at, self.index(line.word(2))?, line.has("direct")).await,
             "unlink" => return self.unlink(at).await,
@@ -155,8 +163,16 @@ impl World {
             "change-key" => return cluster.change_key().await,
             "import" => self.import(at)?,
             "undo" => return cluster.undo().await,
-            "try" if line.word(2) == "failover" => return judge::try_failover(cluster).await,
-            "try" if line.word(2) == "restore" => return judge::try_restore(cluster).await,
+            "try" => {
+                return match line.word(2) {
+                    "failover" => judge::try_failover(cluster).await,
+                    "survival" => judge::try_survival(cluster, line.part()).await,
+                    "restore" => judge::try_restore(cluster).await,
+                    "marks" => judge::try_marks(cluster).await,
+                    "new-cluster" => judge::try_new_cluster(cluster).await,
+                    _ => bail!("unknown step: {line}"),
+                };
+            }
             _ => bail!("unknown step: {line}"),
         }
         Ok(true)
@@ -190,7 +206,7 @@ impl Cluster {
     }
 
     /// Returns the nodes that the part of a target names. Running ones come first.
-    async fn select(&mut self, part: &str) -> anyhow::Result<Vec<u32>> {
+    pub(crate) async fn select(&mut self, part: &str) -> anyhow::Result<Vec<u32>> {
         let needs_primary = matches!(part, "primary" | "replica" | "replicas" | "majority");
         let primary = if needs_primary { self.primary().await?.map(|(id, _)| id) } else { None };
         let mut ids = |side, which: &dyn Fn(&crate::node::Node) -> bool| {

@@ -46,6 +46,7 @@ impl World {
         }
         let cluster = &mut self.clusters[at];
         let (shell, command) = (cluster.shell(), format!("{} --timeout 4s", words.join(" ").trim_end_matches('&')));
+        cluster.may_be_pruned |= line.has("prune");
         if line.has("&") {
             self.background.spawn(async move { shell.run(&command).await.map(drop) });
             return Ok(true);
@@ -60,9 +61,10 @@ impl World {
         let primary = before.status.primary();
         let voters = if line.has("replace") && has_worked { cluster.voters().await? } else { None };
         let ran = shell.run(&command).await?;
-        if ["unexpected argument", "unrecognized subcommand"].iter().any(|words| ran.err.contains(words)) {
+        if ran.is_unknown() {
             return Ok(false);
         }
+        cluster.check_advice(&ran.err).await?;
         if self.expects_success && ran.code != 0 {
             return Err(broken("command", format!("`{command}` exits with {}: {}{}", ran.code, ran.err, ran.out)));
         }
@@ -114,9 +116,12 @@ impl World {
         let words = "cluster promote --accept-loss --yes";
         let mut ran = cluster.shell().run(words).await?;
         if ran.code != 0 && ran.err.contains("--destroyed") {
-            let lost = cluster
-                .on(Side::Member)
-                .filter_map(|n| (!n.is_running() || n.is_spoiled && !n.data().join("IDENTITY").exists()).then_some(n));
+            // A node that cannot open its files runs for a while. Without other failures, only such a node does not answer.
+            let is_clear = cluster.cuts.is_empty() && cluster.hampers.is_empty();
+            let lost = cluster.on(Side::Member).filter_map(|n| {
+                let may_lack_data = is_clear && !n.is_paused || !n.data().join("IDENTITY").exists();
+                (!n.is_running() || n.is_spoiled && may_lack_data).then_some(n)
+            });
             let mut ids: Vec<_> = lost.map(|node| node.id).collect();
             // A witness has no data, so it looks empty.
             loop {
@@ -318,14 +323,16 @@ impl Cluster {
 
     /// A new base backup can be restored.
     async fn check_backup(&mut self, command: &str, created: serde_json::Value) -> anyhow::Result<()> {
-        let Some((store, lsn)) = self.repository.as_ref().zip(created["lsn"].as_u64()) else { return Ok(()) };
+        // A base backup does not read the tables that the repository has already.
+        let store = self.repository.as_ref().filter(|store| !store.is_damaged);
+        let Some((store, lsn)) = store.zip(created["lsn"].as_u64()) else { return Ok(()) };
         let (url, data) = (store.url(), self.dir.join("trial"));
         let timeline = self.timelines.last().map(|timeline| format!("--timeline {timeline}")).unwrap_or_default();
         let words =
             format!("restore --repository {url} --data {} --to-lsn {lsn} {timeline} --prefix none", data.display());
         let ran = self.shell().run(&words).await?;
         anyhow::ensure!(
-            matches!(ran.code, 0 | 3),
+            ran.has_succeeded(),
             broken("command", format!("after `{command}`, a restore fails: {}", ran.err))
         );
         Ok(())
