@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstay_engine::table::TableFile;
-use mainstay_engine::tree::Checkpoint;
+use mainstay_engine::tree::{Checkpoint, CheckpointFiles};
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
@@ -31,8 +31,8 @@ const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 /// A checkpoint to upload.
 #[derive(Clone, Debug)]
 pub struct BaseSource {
-    /// The directory that contains `tables/`.
-    pub dir: PathBuf,
+    /// The files of the tables.
+    pub files: CheckpointFiles,
     /// Position of the checkpoint: it contains every record up to here.
     pub position: Position,
     /// The tables.
@@ -42,11 +42,11 @@ pub struct BaseSource {
 }
 
 impl BaseSource {
-    /// Describes the checkpoint that `Store::checkpoint` created in `dir`.
+    /// Describes the checkpoint that `Store::checkpoint` has created.
     #[must_use]
-    pub fn new(dir: &Path, checkpoint: Checkpoint) -> Self {
+    pub fn new(files: CheckpointFiles, checkpoint: Checkpoint) -> Self {
         let Checkpoint { position, tables, manifest } = checkpoint;
-        Self { dir: dir.to_owned(), position, tables, manifest }
+        Self { files, position, tables, manifest }
     }
 }
 
@@ -181,8 +181,7 @@ async fn upload_base(
         async move {
             let name = ObjectName::Table(ContentHash(table.blake3));
             let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
-            let path = table_path(&source.dir, table.id);
-            let send = |replace| upload_table(access, fs, path, &name, &table, replace, paced);
+            let send = |replace| upload_table(access, fs, &source.files, &name, &table, replace, paced);
             if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
                 uploaded.fetch_add(table.bytes, Ordering::Relaxed);
             } else {

@@ -1,11 +1,12 @@
 //! Uploads single tables to a repository, from a file or from another repository.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_engine::fs::{File, Fs, OpenMode, read_exact_at};
+use mainstay_engine::fs::Fs;
 use mainstay_engine::table::TableFile;
+use mainstay_engine::tree::{CheckpointFiles, TableCopy};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::blocking::blocking;
@@ -13,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::in_flight::TABLES_MAX;
 use crate::repository::access::{Access, Created};
 use crate::repository::documents::TableRef;
-use crate::repository::names::ObjectName;
+use crate::repository::names::{ContentHash, ObjectName};
 use crate::repository::parts::{PART_BYTES, Parts, SINGLE_PUT_BYTES};
 
 /// Number of calls of [`upload_table`] to run at the same time. They share a limit on their memory. A local directory gets one
@@ -31,35 +32,35 @@ pub(crate) const fn parallel_tables(access: &Access) -> usize {
 pub(crate) async fn upload_table<F: Future<Output = ()>>(
     access: &Access,
     fs: Arc<dyn Fs>,
-    path: PathBuf,
+    files: &CheckpointFiles,
     name: &ObjectName,
     table: &TableFile,
     replace: bool,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
-    let open =
-        blocking(move || Ok(Source::File(fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?, path)));
-    upload(access, open, name, (table.blake3, table.bytes), replace, advance).await
+    let (files, table) = (files.clone(), *table);
+    let open = blocking(move || Ok(Source::File(Arc::new(Mutex::new(files.open(&*fs, &table)?)))));
+    upload(access, open, name, table.bytes, replace, advance).await
 }
 
 /// As [`upload_table`], for a table in the repository `from`.
 pub(crate) async fn transfer_table(from: &Access, to: &Access, table: &TableRef, replace: bool) -> Result<()> {
     let name = ObjectName::Table(table.blake3);
-    let open = async { Ok(Source::Object(from.clone(), name)) };
-    upload(to, open, &name, (table.blake3.0, table.bytes), replace, |_| async {}).await
+    let open = async { Ok(Source::Object(from.clone(), table.blake3, Box::default())) };
+    upload(to, open, &name, table.bytes, replace, |_| async {}).await
 }
 
 async fn upload<F: Future<Output = ()>>(
     access: &Access,
     open: impl Future<Output = Result<Source>>,
     name: &ObjectName,
-    (blake3, bytes): ([u8; 32], u64),
+    bytes: u64,
     replace: bool,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
     let limits = &access.transfers().uploads;
     let _admitted = limits.admit_table(bytes).await;
-    let mut reader = TableReader { source: open.await?, blake3, bytes, offset: 0, hash: blake3::Hasher::new() };
+    let mut reader = TableReader { source: open.await?, bytes, offset: 0 };
     if bytes <= SINGLE_PUT_BYTES as u64 {
         let slot = limits.reserve(bytes).await;
         let whole = reader.read(bytes).await?;
@@ -112,17 +113,16 @@ async fn send_parts<F: Future<Output = ()>>(
 
 /// Where a table is.
 enum Source {
-    File(Arc<dyn File>, PathBuf),
-    Object(Access, ObjectName),
+    File(Arc<Mutex<TableCopy>>),
+    /// With the hash of the bytes so far.
+    Object(Access, ContentHash, Box<blake3::Hasher>),
 }
 
 /// Reads a table from its start, and verifies it.
 struct TableReader {
     source: Source,
-    blake3: [u8; 32],
     bytes: u64,
     offset: u64,
-    hash: blake3::Hasher,
 }
 
 impl TableReader {
@@ -132,28 +132,30 @@ impl TableReader {
 
     /// Returns the next bytes. The last ones of a damaged table are never returned, so that it cannot become an object.
     async fn read(&mut self, bytes: u64) -> Result<Bytes> {
-        let offset = self.offset;
-        let part = match &self.source {
-            Source::Object(access, name) => access.get_range(name, offset..offset + bytes).await?,
-            Source::File(file, path) => {
-                let (file, path) = (Arc::clone(file), path.clone());
-                let read = blocking(move || {
-                    let mut part = vec![0; bytes as usize];
-                    read_exact_at(&*file, &mut part, offset).map_err(Error::io("read", &path))?;
-                    Ok(Bytes::from(part))
+        let range = self.offset..self.offset + bytes;
+        self.offset = range.end;
+        let is_last = self.left() == 0;
+        match &mut self.source {
+            Source::File(copy) => {
+                let copy = Arc::clone(copy);
+                let read = blocking(move || match copy.lock().read(bytes as usize) {
+                    Err(mainstay_engine::Error::Corruption { path, what, .. }) => {
+                        Err(Error::damaged(path.display(), what))
+                    }
+                    read => Ok(Bytes::from(read?)),
                 });
-                read.await?
+                read.await
             }
-        };
-        let (mut hash, hashed) = (self.hash.clone(), part.clone());
-        self.hash = blocking(move || Ok(hash.update(&hashed).clone())).await?;
-        self.offset += bytes;
-        if self.left() > 0 || self.hash.finalize() == self.blake3 {
-            return Ok(part);
+            Source::Object(access, expected, hash) => {
+                let name = ObjectName::Table(*expected);
+                let part = access.get_range(&name, range).await?;
+                let (mut before, hashed) = (hash.clone(), part.clone());
+                **hash = blocking(move || Ok(before.update(&hashed).clone())).await?;
+                if is_last && hash.finalize() != expected.0 {
+                    return Err(Error::damaged(name, "its content does not match the hash in its name"));
+                }
+                Ok(part)
+            }
         }
-        Err(match &self.source {
-            Source::File(_, path) => Error::damaged(path.display(), "its hash differs from the hash in the checkpoint"),
-            Source::Object(_, name) => Error::damaged(name, "its content does not match the hash in its name"),
-        })
     }
 }

@@ -19,6 +19,7 @@ use mainstay_engine::restore::Builder;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::table::TableFile;
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 use object_store::memory::InMemory;
@@ -197,7 +198,7 @@ impl History {
         store.finish_seed(Identity { cluster: CLUSTER, timeline: T1 }).unwrap();
         let checkpoint = Store::open_embedded(env, &data, &Options::tiny()).unwrap().checkpoint(&to).unwrap();
         assert_eq!(checkpoint.position, self.position(lsn));
-        BaseSource::new(&to, checkpoint)
+        BaseSource::new(CheckpointFiles::detached(&to), checkpoint)
     }
 }
 
@@ -594,5 +595,5 @@ pub(crate) fn opaque_checkpoint(dir: &Path, position: Position, tables: &[(u128,
         TableFile { id: *id, bytes: bytes.len() as u64, blake3: *blake3::hash(bytes).as_bytes(), entries: 1 }
     };
     let tables = tables.iter().map(table).collect();
-    BaseSource { dir: dir.to_owned(), position, tables, manifest: b"manifest".to_vec() }
+    BaseSource { files: CheckpointFiles::detached(dir), position, tables, manifest: b"manifest".to_vec() }
 }

@@ -42,6 +42,25 @@ impl Finding {
             other => Err(other),
         }
     }
+
+    /// Returns the damage that a failed read has met, if any.
+    pub(crate) fn of_read(error: &Error) -> Option<Self> {
+        let path = error.damaged_file()?.to_owned();
+        match error {
+            Error::Corruption { offset, lsn, what, .. } => {
+                Some(Self { path, offset: *offset, lsn: *lsn, what: what.clone() })
+            }
+            Error::Io { source, .. } => {
+                Some(Self { path, offset: 0, lsn: None, what: format!("cannot be read: {source}") })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the file, without its directory.
+    pub(crate) fn file_name(&self) -> String {
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
 }
 
 impl fmt::Display for Finding {

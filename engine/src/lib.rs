@@ -27,6 +27,7 @@ pub mod restore;
 pub mod rng;
 pub mod space;
 pub mod store;
+mod suspects;
 pub mod table;
 pub mod tree;
 pub mod value;

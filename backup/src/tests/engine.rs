@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Durability, Identity, Store};
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::value::Value;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Env, Epoch, Lsn, Options};
@@ -73,7 +74,14 @@ async fn a_restored_store_has_the_content_of_its_target_and_can_be_backed_up_aga
     write(&store, &mut models, 60);
     let cut = root.path().join("cut");
     let checkpoint = store.checkpoint(&cut).unwrap();
-    create_base(&repository(&bucket), &BaseSource::new(&cut, checkpoint), &WRITER, |_, _| ()).await.unwrap();
+    create_base(
+        &repository(&bucket),
+        &BaseSource::new(CheckpointFiles::detached(&cut), checkpoint),
+        &WRITER,
+        |_, _| (),
+    )
+    .await
+    .unwrap();
     write(&store, &mut models, 120);
     archive(&repository(&bucket), &store, store.log().last().epoch).await;
 
@@ -106,7 +114,14 @@ async fn a_restored_store_has_the_content_of_its_target_and_can_be_backed_up_aga
     let cut = root.path().join("second cut");
     let checkpoint = second.checkpoint(&cut).unwrap();
     let writer = WriterId { timeline: restored.timeline, ..WRITER };
-    create_base(&repository(&bucket), &BaseSource::new(&cut, checkpoint), &writer, |_, _| ()).await.unwrap();
+    create_base(
+        &repository(&bucket),
+        &BaseSource::new(CheckpointFiles::detached(&cut), checkpoint),
+        &writer,
+        |_, _| (),
+    )
+    .await
+    .unwrap();
     write(&second, &mut models, 10);
     archive(&repository(&bucket), &second, second.log().last().epoch).await;
     restore(&bucket, Target::Latest, &root.path().join("d")).await;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Durability, Identity, Store};
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Env, Epoch, Options, TimelineId};
 
@@ -62,7 +63,9 @@ async fn write_repository(repository: &Repository, root: &Path) {
     put(&store, 0..20, "in the base backup");
     let cut = root.join("cut");
     let checkpoint = store.checkpoint(&cut).unwrap();
-    create_base(repository, &BaseSource::new(&cut, checkpoint), &WRITER, |_, _| ()).await.unwrap();
+    create_base(repository, &BaseSource::new(CheckpointFiles::detached(&cut), checkpoint), &WRITER, |_, _| ())
+        .await
+        .unwrap();
     put(&store, 0..5, "after the base backup");
     let first = store.append_epoch_start(Epoch(5)).unwrap();
     store.log().sync_to(first.lsn).unwrap();

@@ -10,6 +10,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::{Fs, OpenMode};
 use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::{Env, Error, Lsn, Options};
 
 use super::engine::{Model, archive, content, write};
@@ -42,7 +43,14 @@ impl Restored {
         let cut = root.path().join("cut");
         let checkpoint = store.checkpoint(&cut).unwrap();
         assert!(checkpoint.tables.len() > 2, "{checkpoint:?}");
-        create_base(&repository(&bucket), &BaseSource::new(&cut, checkpoint), &WRITER, |_, _| ()).await.unwrap();
+        create_base(
+            &repository(&bucket),
+            &BaseSource::new(CheckpointFiles::detached(&cut), checkpoint),
+            &WRITER,
+            |_, _| (),
+        )
+        .await
+        .unwrap();
         write(&store, &mut models, 3);
         archive(&repository(&bucket), &store, store.log().last().epoch).await;
         let model = models.pop_last().unwrap().1;

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_bucket::Bucket;
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, Position};
 use object_store::aws::AmazonS3Builder;
@@ -145,8 +146,12 @@ async fn restore_latest(repository: &Repository) -> Result<u64> {
 fn the_futures_can_be_spawned() {
     const fn is_send<T: Send>(_: &T) {}
     let repository = repository(&FaultStore::new(1));
-    let source =
-        BaseSource { dir: "/nowhere".into(), position: Position::default(), tables: Vec::new(), manifest: Vec::new() };
+    let source = BaseSource {
+        files: CheckpointFiles::detached("/nowhere".as_ref()),
+        position: Position::default(),
+        tables: Vec::new(),
+        manifest: Vec::new(),
+    };
     is_send(&create_base(&repository, &source, &WRITER, |_, _| ()));
     is_send(&crate::plan(&repository, crate::Target::Latest, None));
     is_send(&repository.bases());

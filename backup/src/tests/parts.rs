@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_bucket::{Answer, Behavior, Bucket, Request};
+use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::{Epoch, Lsn, Position};
 
 use super::distance::noise;
 use super::in_bucket;
-use crate::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::access::Created;
 use crate::repository::names::{ContentHash, ObjectName, WalName};
@@ -38,7 +38,9 @@ async fn upload(repository: &Repository, content: &[u8], replace: bool) -> Resul
     let table = opaque_checkpoint(dir.path(), Position::default(), &[(1, content.to_vec())]).tables[0];
     let name = ObjectName::Table(ContentHash(table.blake3));
     let (access, fs) = (repository.access().await?, Arc::clone(&repository.env().fs));
-    upload_table(&access, fs, table_path(dir.path(), 1), &name, &table, replace, |_| async {}).await.map(|()| name)
+    upload_table(&access, fs, &CheckpointFiles::detached(dir.path()), &name, &table, replace, |_| async {})
+        .await
+        .map(|()| name)
 }
 
 /// This must hold for any server, whether it enforces the condition or not.

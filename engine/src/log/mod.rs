@@ -20,6 +20,7 @@ use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
 use crate::record::{Kind, Record, TimelineStart};
 use crate::space::Space;
+use crate::suspects::Suspects;
 use crate::watermark::Watermark;
 
 mod ahead;
@@ -100,6 +101,8 @@ struct Shared {
     /// Woken when the prepared segment has been taken.
     taken: OnceLock<Wake>,
     space: OnceLock<Arc<Space>>,
+    /// Where readers report damage.
+    suspects: OnceLock<Suspects>,
     /// Whether preparing the next segment waits for a file handle.
     segment_file: FileWait,
     stopped: OnceLock<String>,
@@ -134,6 +137,11 @@ impl Log {
     /// From now on, new segments are created only if `space` has room. Called once, on open.
     pub(crate) fn set_space(&self, space: Arc<Space>) {
         let _ = self.shared.space.set(space);
+    }
+
+    /// From now on, readers report damage to `suspects`. Called once, on open.
+    pub(crate) fn set_suspects(&self, suspects: Suspects) {
+        let _ = self.shared.suspects.set(suspects);
     }
 
     /// Appends a record with the next LSN and the commit timestamp `max(last + 1, wall)`. It can be read at once. It

@@ -226,7 +226,7 @@ impl Frames {
             }
             if read_again || !self.refill(frame::HEADER_BYTES)? {
                 let at = self.buf_at + self.at as u64;
-                return Err(Error::corruption(&self.segment.path, at, Some(self.passed.next()), what));
+                return Err(self.report(Error::corruption(&self.segment.path, at, Some(self.passed.next()), what)));
             }
             read_again = true;
         };
@@ -252,9 +252,17 @@ impl Frames {
         // `need` may come from a damaged frame, but `room` limits it.
         let mut buf = vec![0; need.max(READ_BYTES).min(room)];
         let read = crate::fs::read_exact_at(&*self.segment.file, &mut buf, from);
-        read.map_err(|e| Error::io("read", &self.segment.path, e))?;
+        read.map_err(|e| self.report(Error::io("read", &self.segment.path, e)))?;
         (self.buf, self.buf_at, self.at) = (buf, from, 0);
         Ok(true)
+    }
+
+    /// Every error of a read passes through here.
+    fn report(&self, error: Error) -> Error {
+        match self.shared.suspects.get() {
+            Some(suspects) => suspects.report(error),
+            None => error,
+        }
     }
 
     /// Moves on to the segment that continues after the last skipped record, if there is one.

@@ -528,6 +528,7 @@ impl<'a> LogScan<'a> {
             slots: Slots::default(),
             releasing: Mutex::default(),
             space: OnceLock::new(),
+            suspects: OnceLock::new(),
             segment_file: FileWait::default(),
             appended: Watermark::new(end),
             durable: Watermark::new(end),

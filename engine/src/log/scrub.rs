@@ -1,10 +1,11 @@
-//! Checks sealed segments of a running log, in steps.
+//! Checks segments of a running log, in steps.
 //!
-//! The newest segment is not checked, because it is still being written. A segment that is released or truncated
+//! A segment that is still being written is checked as far as it was durable. A segment that is released or truncated
 //! meanwhile is not reported as damaged.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::inspect::SegmentWalk;
@@ -13,19 +14,32 @@ use crate::error::{Error, Result};
 use crate::finding::{Finding, Scrubbed};
 use crate::lsn::{Lsn, Position};
 
-/// The check of one sealed segment.
+/// How far a segment must have valid records.
+#[derive(Clone, Copy, Debug)]
+enum End {
+    /// Exactly to this position, according to the next segment's header.
+    Sealed(Position),
+    /// At least to this LSN, unless the number of truncations changes.
+    Open { durable: Lsn, cuts: u64 },
+}
+
+/// The check of one segment.
 #[derive(Debug)]
 pub(crate) struct SegmentScrub {
     shared: Arc<Shared>,
     segment: Weak<Segment>,
     path: PathBuf,
     bytes: u64,
-    /// The end of the segment, according to the next segment's header.
-    end: Position,
+    end: End,
     walk: Option<SegmentWalk>,
 }
 
 impl SegmentScrub {
+    fn new(shared: &Arc<Shared>, segment: &Arc<Segment>, end: End) -> Self {
+        let (path, bytes) = (segment.path.clone(), segment.bytes);
+        Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, bytes, end, walk: None }
+    }
+
     /// The segment's file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
@@ -57,7 +71,7 @@ impl SegmentScrub {
             Err(e) => self.unreadable(e).map(Some),
         };
         // The segment was released, reused or truncated meanwhile, so the result is invalid.
-        if !self.is_sealed(&segment) {
+        if !self.is_unchanged(&segment) {
             return Scrubbed::Gone;
         }
         match found {
@@ -72,12 +86,16 @@ impl SegmentScrub {
     /// After the last valid frame: reports damage if the segment should continue.
     fn check_end(&self) -> Option<Finding> {
         let walk = self.walk.as_ref()?;
-        if walk.end == self.end {
+        let (is_whole, proof, durable) = match self.end {
+            End::Sealed(end) => (walk.end == end, "the next segment proves that ", end.lsn),
+            End::Open { durable, .. } => (walk.end.lsn >= durable, "", durable),
+        };
+        if is_whole {
             return None;
         }
         let breach = walk.breach();
         let why = breach.what.unwrap_or_else(|| "no record here".into());
-        let what = format!("{why}; the next segment proves that records up to LSN {} were durable", self.end.lsn);
+        let what = format!("{why}; {proof}records up to LSN {durable} were durable");
         Some(Finding { path: self.path.clone(), offset: breach.offset, lsn: Some(walk.end.lsn.next()), what })
     }
 
@@ -91,11 +109,13 @@ impl SegmentScrub {
         Finding::of(e, self.walk.as_ref().map_or(0, |w| w.breach().offset))
     }
 
-    fn is_sealed(&self, segment: &Arc<Segment>) -> bool {
+    fn is_unchanged(&self, segment: &Arc<Segment>) -> bool {
         let segments = lock(&self.shared.segments);
         let at = segments.iter().position(|s| Arc::ptr_eq(s, segment));
-        let next = at.and_then(|n| segments.get(n + 1));
-        next.is_some_and(|n| n.base == self.end)
+        match self.end {
+            End::Sealed(end) => at.and_then(|n| segments.get(n + 1)).is_some_and(|next| next.base == end),
+            End::Open { cuts, .. } => at.is_some() && self.shared.cuts.load(Ordering::SeqCst) == cuts,
+        }
     }
 }
 
@@ -104,15 +124,26 @@ impl Log {
     pub(crate) fn segments_to_scrub(&self) -> Vec<SegmentScrub> {
         let segments = lock(&self.shared.segments);
         let pairs = segments.iter().zip(segments.iter().skip(1)).filter(|(_, next)| next.header_synced());
-        pairs
-            .map(|(s, next)| SegmentScrub {
-                shared: Arc::clone(&self.shared),
-                segment: Arc::downgrade(s),
-                path: s.path.clone(),
-                bytes: s.bytes,
-                end: next.base,
-                walk: None,
-            })
-            .collect()
+        pairs.map(|(s, next)| SegmentScrub::new(&self.shared, s, End::Sealed(next.base))).collect()
+    }
+
+    /// Returns a check for the segment with this file name, sealed or not, if it has durable records.
+    pub(crate) fn segment_to_scrub(&self, name: &str) -> Option<SegmentScrub> {
+        // A truncation holds this lock, so the durable LSN and the number of truncations belong together.
+        let _head = lock(&self.shared.head);
+        let segments = lock(&self.shared.segments);
+        let mut from = segments.iter().skip_while(|s| s.path.file_name() != Some(name.as_ref()));
+        let (segment, durable) = (from.next()?, self.shared.durable.get());
+        let end = match from.next() {
+            Some(next) if next.header_synced() => End::Sealed(next.base),
+            _ if durable <= segment.base.lsn => return None,
+            next => End::Open { durable: next.map_or(durable, |n| n.base.lsn.min(durable)), cuts: self.cuts() },
+        };
+        Some(SegmentScrub::new(&self.shared, segment, end))
+    }
+
+    /// Whether this file is a segment of the log.
+    pub(crate) fn has_segment(&self, path: &Path) -> bool {
+        lock(&self.shared.segments).iter().any(|s| s.path == path)
     }
 }

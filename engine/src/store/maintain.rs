@@ -8,11 +8,14 @@ use crate::exec::Progress;
 
 impl Store {
     /// Does one bounded piece of all background work, for a store without background threads: flush, compaction,
-    /// preparing and releasing log segments.
+    /// preparing and releasing log segments, checking files in which a read has met damage.
     ///
     /// # Errors
     /// Those of the log and the tree. `DiskFull` and `TooManyFiles` are temporary: call again later.
     pub fn maintain_step(&self) -> Result<Progress> {
+        if self.damage_step()? == Progress::Worked {
+            return Ok(Progress::Worked);
+        }
         match self.housekeeping_step()? {
             Progress::Idle => self.compact_step(),
             worked => Ok(worked),
@@ -76,13 +79,5 @@ impl Store {
             return Ok(Progress::Worked);
         }
         Ok(progress)
-    }
-
-    /// Describes all known damage. Compaction skips damaged tables, and only reads that need a damaged part fail. A
-    /// damaged log segment affects readers of old log, and the next start if the segment is still needed for
-    /// recovery.
-    #[must_use]
-    pub fn damage(&self) -> Vec<String> {
-        self.tree.damage().into_iter().chain(self.damaged_log()).collect()
     }
 }

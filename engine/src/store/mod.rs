@@ -5,6 +5,7 @@
 
 mod apply;
 mod cluster_clock;
+mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
 mod evidence;
@@ -97,6 +98,7 @@ pub struct Store {
     space: Arc<Space>,
     headroom: headroom::Headroom,
     scrub: scrub::Scrub,
+    saved_damage: damage::Saved,
     wake_flush: Wake,
     wake_compaction: Wake,
     /// Wakes the additional compaction threads.
@@ -251,6 +253,7 @@ impl Store {
         for dir in [dir.to_owned(), dir.join("log"), dir.join("tables"), dir.join("manifest")] {
             env.fs.keep_dir(&dir).map_err(|e| Error::io("open", &dir, e))?;
         }
+        log.set_suspects(tree.suspects().clone());
         let log = Arc::new(log);
         let committed = flushed.lsn.max(evidence.committed.min(log.last().lsn));
         let store = Self {
@@ -271,6 +274,7 @@ impl Store {
             space: Arc::new(Space::new(&env.fs, dir, options)),
             headroom: headroom::Headroom::default(),
             scrub: scrub::Scrub::default(),
+            saved_damage: damage::Saved::default(),
             wake_flush: Wake::new(),
             wake_compaction: Wake::new(),
             wake_helpers: (1..options.merge_threads).map(|_| Wake::new()).collect(),
@@ -293,6 +297,7 @@ impl Store {
         // of it.
         let log = Arc::clone(&store.log);
         store.tree.set_barrier(move |lsn| log.sync_to(lsn));
+        store.recall_damage()?;
         Ok(store)
     }
 
@@ -481,6 +486,7 @@ impl Store {
     /// `DiskFull`, `Io`, `Stopped`.
     pub fn close(&self) -> Result<()> {
         self.tree.end();
+        self.save_damage(self.tree.suspects().names())?;
         self.log.close()?;
         self.apply_committed()?;
         self.save_evidence()

@@ -1,8 +1,8 @@
 //! The scrub: reads all data at rest in small steps and reports damage.
 //!
-//! A pass covers all tables and all sealed log segments that exist when it starts. It takes no lock that writers,
-//! flushes or compaction need, and it leaves the caches alone. The store keeps running after damage is found;
-//! compaction skips damaged tables until they are repaired.
+//! A pass covers all tables and all sealed log segments that exist when it starts, and the newest segment if it is
+//! known to be damaged. It reads without any lock that writers, flushes or compaction need, and it leaves the caches
+//! alone. The store keeps running after damage is found; compaction skips damaged tables until they are repaired.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::finding::{Finding, Scrubbed};
 use crate::log::SegmentScrub;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::parse_table_name;
-use crate::tree::TableScrub;
+use crate::tree::{TableScrub, Tree};
 
 /// Maximum bytes that the background scrub reads in one step.
 const STEP_BYTES: u64 = 1 << 20;
@@ -87,6 +87,13 @@ enum Item {
 }
 
 impl Item {
+    fn step(&mut self, tree: &Tree, bytes: u64) -> Scrubbed {
+        match self {
+            Self::Table(t) => t.step(tree, bytes),
+            Self::Segment(s) => s.step(bytes),
+        }
+    }
+
     fn path(&self) -> &Path {
         match self {
             Self::Table(t) => t.path(),
@@ -169,8 +176,8 @@ impl Store {
         }
     }
 
-    /// Reads one table completely, independently of any pass, after a read reported damage in it. Returns whether the
-    /// table is damaged, and records the damage like a pass does.
+    /// Reads one table completely, independently of any pass. Returns whether the table is damaged, and records the
+    /// result like a pass does.
     pub fn scrub_table(&self, id: u128) -> bool {
         self.check_table(id) == Some(true)
     }
@@ -178,6 +185,8 @@ impl Store {
     /// Handles a failed read: if `error` reports damage in a table, reads the whole table as [`Store::scrub_table`]
     /// does. If the table cannot be read at the moment, records the error itself as damage until a pass has read the
     /// table. Returns whether damage was recorded.
+    ///
+    /// Background work does this after every failed read. Call it only to get the result at once.
     pub fn scrub_after(&self, error: &Error) -> bool {
         let table = error.damaged_file().and_then(Path::file_name).and_then(|n| n.to_str()).and_then(parse_table_name);
         let Some(id) = table else { return false };
@@ -186,20 +195,47 @@ impl Store {
 
     /// Returns whether a table is damaged; `None` if it could not be read for another reason.
     fn check_table(&self, id: u128) -> Option<bool> {
-        let Some(mut table) = self.tree.table_to_scrub(id) else { return Some(false) };
+        let Some(table) = self.tree.table_to_scrub(id) else { return Some(false) };
+        let mut item = Item::Table(Box::new(table));
+        match self.read_whole(&mut item) {
+            (_pass, Scrubbed::Whole(found)) => {
+                let is_damaged = !found.is_empty();
+                self.record(&item, found);
+                Some(is_damaged)
+            }
+            (_, Scrubbed::Unread(_)) => None,
+            _ => Some(false),
+        }
+    }
+
+    /// Checks the file of this store that has the name of the suspect, and records its damage. If the file cannot be read
+    /// at the moment, the suspicion counts as damage until a pass has read the file.
+    pub(super) fn confirm(&self, suspect: Finding) {
+        let name = suspect.file_name();
+        let item = match parse_table_name(&name) {
+            Some(id) => self.tree.table_to_scrub(id).map(|t| Item::Table(Box::new(t))),
+            None => self.log.segment_to_scrub(&name).map(|s| Item::Segment(Box::new(s))),
+        };
+        let Some(mut item) = item else { return };
+        match self.read_whole(&mut item) {
+            (_pass, Scrubbed::Whole(found)) if !found.is_empty() => self.record(&item, found),
+            (_pass, Scrubbed::Unread(_)) => {
+                self.record(&item, vec![Finding { path: item.path().to_owned(), ..suspect }])
+            }
+            // Nothing is forgotten here. A compaction may have failed on this table, and would fail again and again.
+            _ => {}
+        }
+    }
+
+    /// Reads a file to its end. Returns the result of the last step. No repair can
+    /// finish while the caller holds the returned lock.
+    fn read_whole(&self, item: &mut Item) -> (MutexGuard<'_, Option<Pass>>, Scrubbed) {
         loop {
-            // Locked for one step at a time, so that passes and repairs do not wait for the whole table.
-            let _pass = lock(&self.scrub.pass);
-            match table.step(&self.tree, STEP_BYTES) {
+            // Locked for one step at a time, so that passes and repairs do not wait for the whole file.
+            let pass = lock(&self.scrub.pass);
+            match item.step(&self.tree, STEP_BYTES) {
                 Scrubbed::Read(_) => {}
-                Scrubbed::Gone => return Some(false),
-                Scrubbed::Unread(_) => return None,
-                Scrubbed::Whole(found) => {
-                    let damaged = !found.is_empty();
-                    self.inform_compaction(&table, &found);
-                    lock(&self.scrub.report).record(table.path(), found);
-                    return Some(damaged);
-                }
+                last => return (pass, last),
             }
         }
     }
@@ -233,9 +269,22 @@ impl Store {
     /// Descriptions of damaged log files.
     #[must_use]
     pub fn damaged_log(&self) -> Vec<String> {
+        self.log_findings().iter().map(text).collect()
+    }
+
+    /// Returns the first finding in each segment that the log still has.
+    pub(super) fn log_findings(&self) -> Vec<Finding> {
         let report = lock(&self.scrub.report);
-        let log = report.found.iter().filter(|(path, _)| path.extension().is_some_and(|e| e == "log"));
-        log.filter_map(|(_, found)| found.first().map(text)).collect()
+        let log = report.found.iter().filter(|(path, _)| self.log.has_segment(path));
+        log.filter_map(|(_, found)| found.first().cloned()).collect()
+    }
+
+    /// Drops the findings on files that the store no longer has.
+    pub(super) fn forget_gone_findings(&self) {
+        let table = |path: &Path| parse_table_name(path.file_name()?.to_str()?);
+        let exists =
+            |path: &Path| table(path).map_or_else(|| self.log.has_segment(path), |id| self.tree.has_table_id(id));
+        lock(&self.scrub.report).found.retain(|path, _| exists(path));
     }
 
     /// Drops the findings on a file that was replaced. A check of the old file that is still running ends without a
@@ -256,11 +305,7 @@ impl Store {
             self.end_pass(lsn);
             return None;
         };
-        let stepped = match item {
-            Item::Table(t) => t.step(&self.tree, bytes),
-            Item::Segment(s) => s.step(bytes),
-        };
-        let found = match stepped {
+        let found = match item.step(&self.tree, bytes) {
             Scrubbed::Read(n) => {
                 pass.read += n;
                 lock(&self.scrub.report).stats.bytes_done = pass.bytes_before + pass.read.min(item.bytes());
@@ -286,27 +331,17 @@ impl Store {
                 return Some(0);
             }
         };
-        // If the table still exists, the file was replaced by a repair, and the copy may have its own findings.
-        let forget = !matches!(&*item, Item::Table(t) if self.tree.has_table_id(t.id()));
-        if let (Item::Table(t), Some(found)) = (&*item, &found) {
-            self.inform_compaction(t, found);
+        let is_read = found.is_some();
+        match found {
+            Some(found) => self.record(item, found),
+            None => self.forget_gone_findings(),
         }
         pass.bytes_before += item.bytes();
         pass.read = 0;
         let mut report = lock(&self.scrub.report);
         report.stats.bytes_done = pass.bytes_before;
-        match found {
-            Some(found) => {
-                report.stats.files_done += 1;
-                report.record(item.path(), found);
-            }
-            None => {
-                report.stats.files_gone += 1;
-                if forget {
-                    report.found.remove(item.path());
-                }
-            }
-        }
+        report.stats.files_done += u64::from(is_read);
+        report.stats.files_gone += u64::from(!is_read);
         pass.remaining.pop_front();
         Some(0)
     }
@@ -314,12 +349,17 @@ impl Store {
     fn begin_pass(&self) -> Pass {
         let lsn = self.log.durable().get();
         let tables = self.tree.tables_to_scrub().into_iter().map(|t| Item::Table(Box::new(t)));
-        let segments = self.log.segments_to_scrub().into_iter().map(|s| Item::Segment(Box::new(s)));
+        let mut segments = self.log.segments_to_scrub();
+        for known in self.log_findings() {
+            if segments.iter().all(|s| s.path() != known.path) {
+                segments.extend(self.log.segment_to_scrub(&known.file_name()));
+            }
+        }
+        let segments = segments.into_iter().map(|s| Item::Segment(Box::new(s)));
         // Log segments first, because they are deleted sooner than tables.
         let remaining: VecDeque<(u32, Item)> = segments.chain(tables).map(|item| (0, item)).collect();
+        self.forget_gone_findings();
         let mut report = lock(&self.scrub.report);
-        // Files that no longer exist are no longer damaged.
-        report.found.retain(|path, _| remaining.iter().any(|(_, i)| i.path() == path));
         report.unread.clear();
         let stats = &mut report.stats;
         stats.running = true;
@@ -330,6 +370,8 @@ impl Store {
     }
 
     fn end_pass(&self, lsn: Lsn) {
+        // What a completed pass reports survives a crash. This fails only after it has stopped the store.
+        let _ = self.save_damage(Vec::new());
         let mut report = lock(&self.scrub.report);
         report.stats.running = false;
         report.stats.passes += 1;
@@ -341,12 +383,15 @@ impl Store {
         report.last = Some(ScrubPass { stats, unread: report.unread.clone() });
     }
 
-    /// Tells compaction whether to skip the table.
-    fn inform_compaction(&self, table: &TableScrub, found: &[Finding]) {
-        match found.first() {
-            Some(f) => self.tree.note_damage(table, text(f)),
-            None => self.tree.forget_damage(table.id()),
+    /// Records the result of reading a file, and tells compaction whether to skip a table.
+    fn record(&self, item: &Item, found: Vec<Finding>) {
+        match (item, found.first()) {
+            (Item::Table(table), Some(f)) => self.tree.note_damage(table, text(f)),
+            (Item::Table(table), None) => self.tree.forget_damage(table.id()),
+            (Item::Segment(_), _) => {}
         }
+        lock(&self.scrub.report).record(item.path(), found);
+        self.tree.suspects().wake().wake();
     }
 }
 

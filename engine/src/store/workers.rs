@@ -36,7 +36,7 @@ impl Store {
             spawn("flush", &self.wake_flush, housekeeping_step, Some(PAUSE))?,
         ];
         threads.extend(self.spawn_compaction()?);
-        threads.extend(self.spawn_scrub()?);
+        threads.extend(self.spawn_checks()?);
         Ok(Workers { _threads: threads })
     }
 
@@ -57,7 +57,7 @@ impl Store {
             WorkerThread::spawn("log-writer", self.wake_completer.clone(), self.completer()).map_err(failed)?,
         ];
         threads.extend(self.spawn_compaction()?);
-        threads.extend(self.spawn_scrub()?);
+        threads.extend(self.spawn_checks()?);
         Ok(Workers { _threads: threads })
     }
 }
@@ -84,11 +84,13 @@ impl Store {
         Ok(threads)
     }
 
-    /// The scrub thread, if the scrub is turned on.
-    fn spawn_scrub(self: &Arc<Self>) -> Result<Option<WorkerThread>> {
-        let spawn = |worker| WorkerThread::spawn_in_background("scrub", Wake::new(), worker);
-        let thread = Scrubber::new(self).map(spawn).transpose();
-        thread.map_err(|e| Error::io("start a thread for", &self.dir, e))
+    /// The thread that checks the files in which reads have met damage, and the scrub thread if the scrub is turned on.
+    fn spawn_checks(self: &Arc<Self>) -> Result<Vec<WorkerThread>> {
+        let worker = StoreWorker { store: Arc::clone(self), step: Store::damage_step, pause: Some(PAUSE) };
+        let damage = WorkerThread::spawn("damage", self.tree.suspects().wake().clone(), worker);
+        let scrub = Scrubber::new(self).map(|worker| WorkerThread::spawn_in_background("scrub", Wake::new(), worker));
+        let threads = std::iter::once(damage).chain(scrub);
+        threads.map(|thread| thread.map_err(|e| Error::io("start a thread for", &self.dir, e))).collect()
     }
 
     /// Decides how a background thread continues after an error.

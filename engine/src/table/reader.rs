@@ -14,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::fault::{Bug, planted};
 use crate::fs::{File, Fs, OpenMode, read_exact_at};
 use crate::lsn::{CommitTs, Lsn};
+use crate::suspects::Suspects;
 
 use super::block::Block;
 use super::cache::{BlockCache, Caching};
@@ -85,6 +86,8 @@ pub(crate) struct Table {
     unfiltered: OnceLock<bool>,
     ranges: Vec<RangeDelete>,
     crowded: AtomicBool,
+    /// Where reads report damage. `None` if the table does not belong to a tree.
+    suspects: Option<Suspects>,
 }
 
 impl Table {
@@ -95,7 +98,7 @@ impl Table {
             _ => Error::io("open", path, e),
         })?;
         let bytes = file.len().map_err(|e| Error::io("measure", path, e))?;
-        let raw = RawTable { file: &*file, path, bytes };
+        let raw = RawTable { file: &*file, path, bytes, suspects: None };
         let footer = raw.footer()?;
         let properties_at = footer.properties;
         let id = footer.id;
@@ -120,12 +123,14 @@ impl Table {
             unfiltered: OnceLock::new(),
             ranges,
             crowded: AtomicBool::new(false),
+            suspects: None,
             file,
         })
     }
 
-    /// Allows the table to remove its file when it is obsolete.
-    pub(crate) fn with_removal(mut self, removal: &Arc<FileRemoval>) -> Self {
+    /// Makes this a table of a tree: it removes its file when it is obsolete, and reports the damage that reads meet.
+    pub(crate) fn of_tree(mut self, removal: &Arc<FileRemoval>, suspects: &Suspects) -> Self {
+        self.suspects = Some(suspects.clone());
         // The table was just opened, so no other handle shares the path.
         if let Some(path) = Arc::get_mut(&mut self.path) {
             path.removal = Some(Arc::clone(removal));
@@ -249,11 +254,11 @@ impl Table {
     }
 
     pub(super) fn damaged(&self, offset: u64, m: Malformed) -> Error {
-        Error::corruption(self.path(), offset, None, m.0)
+        self.raw().damaged(offset, m)
     }
 
     fn raw(&self) -> RawTable<'_> {
-        RawTable { file: &*self.file, path: self.path(), bytes: self.bytes }
+        RawTable { file: &*self.file, path: self.path(), bytes: self.bytes, suspects: self.suspects.as_ref() }
     }
 
     /// Reads the commit timestamps of the records that the table was made from.
@@ -498,9 +503,23 @@ struct RawTable<'a> {
     file: &'a dyn File,
     path: &'a Path,
     bytes: u64,
+    suspects: Option<&'a Suspects>,
 }
 
 impl RawTable<'_> {
+    /// Every error of a read passes through here.
+    #[cold]
+    fn report(&self, error: Error) -> Error {
+        match self.suspects {
+            Some(suspects) => suspects.report(error),
+            None => error,
+        }
+    }
+
+    fn damaged(&self, offset: u64, m: Malformed) -> Error {
+        self.report(Error::corruption(self.path, offset, None, m.0))
+    }
+
     fn read(&self, at: Place) -> Result<Vec<u8>> {
         let mut out = vec![0; self.len_of(at)?];
         self.read_into(&mut out, at)?;
@@ -511,26 +530,26 @@ impl RawTable<'_> {
     fn len_of(&self, at: Place) -> Result<usize> {
         let fits = at.end().is_some_and(|end| end <= self.bytes);
         let len = usize::try_from(at.len).ok().filter(|_| fits);
-        len.ok_or_else(|| Error::corruption(self.path, at.offset, None, "the file is too short"))
+        len.ok_or_else(|| self.damaged(at.offset, Malformed("the file is too short")))
     }
 
     fn read_into(&self, out: &mut [u8], at: Place) -> Result<()> {
         let from_file = |out: &mut [u8]| read_exact_at(self.file, out, at.offset);
-        held::read(self.path, out, at.offset, from_file).map_err(|e| Error::io("read", self.path, e))
+        held::read(self.path, out, at.offset, from_file).map_err(|e| self.report(Error::io("read", self.path, e)))
     }
 
     fn footer(&self) -> Result<Footer> {
-        let short = || Error::corruption(self.path, 0, None, "the file is too short to be a table");
+        let short = || self.damaged(0, Malformed("the file is too short to be a table"));
         let offset = self.bytes.checked_sub(FOOTER_BYTES as u64).ok_or_else(short)?;
         let bytes = self.read(Place { offset, len: FOOTER_BYTES as u64 })?;
         Footer::decode(&bytes).map_err(|e| match e {
-            FooterError::Malformed(m) => Error::corruption(self.path, offset, None, m.0),
+            FooterError::Malformed(m) => self.damaged(offset, m),
             FooterError::Version(found) => Error::Format { path: self.path.to_owned(), found, known: VERSION },
         })
     }
 
     fn block(&self, at: Place, id: u128, kind: BlockKind) -> Result<Vec<u8>> {
-        let damaged = |m: Malformed| Error::corruption(self.path, at.offset, None, m.0);
+        let damaged = |m: Malformed| self.damaged(at.offset, m);
         if at.len > (RAW_BYTES_MAX + FRAME_BYTES) as u64 {
             return Err(damaged(Malformed("block too long")));
         }
@@ -559,8 +578,6 @@ impl RawTable<'_> {
         decode: impl FnOnce(Vec<u8>) -> std::result::Result<T, Malformed>,
     ) -> Result<T> {
         let bytes = self.read(at)?;
-        take_section(&bytes, id, at.offset, kind)
-            .and_then(decode)
-            .map_err(|m| Error::corruption(self.path, at.offset, None, m.0))
+        take_section(&bytes, id, at.offset, kind).and_then(decode).map_err(|m| self.damaged(at.offset, m))
     }
 }

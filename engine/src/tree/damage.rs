@@ -1,6 +1,6 @@
 //! The damaged tables of the tree.
 //!
-//! Reads, compactions and the scrub report damage here. Compaction leaves the reported tables unchanged until they are
+//! Compactions and the checks of the store note damage here. Compaction leaves these tables unchanged until they are
 //! repaired. The lock is never held during I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +11,7 @@ use super::manifest::HISTORY;
 use super::{TableScrub, Tree, lock};
 use crate::error::Error;
 use crate::lsn::Lsn;
+use crate::suspects::Suspects;
 use crate::table::TableFile;
 use crate::table::inspect::SpacedKey;
 use crate::table::inspect::spaced;
@@ -91,6 +92,16 @@ impl Tree {
     #[must_use]
     pub fn damage(&self) -> Vec<String> {
         lock(&self.damaged.0).values().cloned().collect()
+    }
+
+    /// Returns the ids of the damaged tables.
+    pub(crate) fn damaged_ids(&self) -> BTreeSet<u128> {
+        self.damaged.ids()
+    }
+
+    /// Returns the files in which reads have met damage.
+    pub(crate) const fn suspects(&self) -> &Suspects {
+        &self.suspects
     }
 
     /// Notes damage that a scrub found, unless the table was replaced or merged since.

@@ -21,6 +21,7 @@ use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::open_files::FileWait;
 use crate::record::{Record, RecordError, TimelineStart};
 use crate::space::Space;
+use crate::suspects::Suspects;
 use crate::table::cache::BlockCache;
 use crate::table::reader::{FileRemoval, Table};
 use crate::table::{parse_table_name, table_name};
@@ -28,6 +29,7 @@ use crate::table::{parse_table_name, table_name};
 mod changes;
 mod checkpoint;
 mod compaction;
+mod copy;
 mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
@@ -54,6 +56,7 @@ mod view;
 pub use changes::{Changes, KeyChange};
 pub use checkpoint::{Checkpoint, PinnedTables, install_manifest};
 pub(crate) use compaction::Swept;
+pub use copy::{CheckpointFiles, TableCopy};
 pub use damage::DamagedTable;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
@@ -98,6 +101,7 @@ pub struct Tree {
     compacting: Mutex<Compacting>,
     sweeper: Sweeper,
     damaged: Damage,
+    suspects: Suspects,
     counters: Counters,
     pressure: Pressure,
     barrier: Barrier,
@@ -221,9 +225,9 @@ impl Tree {
         let state = manifest.state();
         let pool = Memtable::pool(options.memtable_bytes);
         let active = Memtable::new(options.memtable_bytes, &pool);
-        let removal = Arc::default();
-        let version =
-            open_tables(&env, &tables_dir, &cache, &removal, state, active).map_err(|e| manifest.explain(e))?;
+        let (removal, suspects) = (Arc::default(), Suspects::default());
+        let version = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state, active)
+            .map_err(|e| manifest.explain(e))?;
         let applier = Applier { epochs: state.epochs.clone(), timeline: state.timeline };
         let sweeper = Sweeper::new(state.floor.0);
         let published = Published::new(version, state.flushed);
@@ -241,6 +245,7 @@ impl Tree {
             compacting: Mutex::default(),
             sweeper,
             damaged: Damage::default(),
+            suspects,
             counters: Counters::default(),
             pressure: Pressure::default(),
             barrier: Barrier::default(),
@@ -535,7 +540,7 @@ impl Tree {
     /// Opens a new table, or a new file of an existing one, at `path`. `bottom` is true for the deepest level.
     fn open_table(&self, placed: &Placed, path: &Path, bottom: bool) -> Result<Arc<Table>> {
         let id = placed.file.id;
-        let table = Table::open(&self.env.fs, path, &self.cache)?.with_removal(&self.removal);
+        let table = Table::open(&self.env.fs, path, &self.cache)?.of_tree(&self.removal, &self.suspects);
         let version = self.version();
         let table = match version.all_tables().find(|t| t.id() == id) {
             Some(old) => table.in_place_of(old),
@@ -553,6 +558,7 @@ fn open_tables(
     dir: &Path,
     cache: &Arc<BlockCache>,
     removal: &Arc<FileRemoval>,
+    suspects: &Suspects,
     state: &State,
     active: Memtable,
 ) -> Result<Version> {
@@ -560,7 +566,7 @@ fn open_tables(
     let mut tables = Vec::new();
     for Placed { level, file } in &state.tables {
         let path = dir.join(table_name(file.id));
-        let table = Table::open(&env.fs, &path, cache)?.with_removal(removal);
+        let table = Table::open(&env.fs, &path, cache)?.of_tree(removal, suspects);
         if table.id() != file.id || table.bytes() != file.bytes {
             return Err(Error::corruption(&path, 0, None, "the file is not the table in the manifest"));
         }

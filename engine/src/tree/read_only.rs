@@ -11,6 +11,7 @@ use crate::env::Env;
 use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{CommitTs, Lsn, Position};
+use crate::suspects::Suspects;
 use crate::table::cache::BlockCache;
 
 /// A tree that is opened for reading only. Do not open the directory of a running store, because that store removes
@@ -36,7 +37,8 @@ impl ReadOnly {
         let state = whole_state(manifest)?;
         let cache = Arc::new(BlockCache::of(options));
         let active = Memtable::new(options.memtable_bytes, &Memtable::pool(options.memtable_bytes));
-        let version = open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &state, active)?;
+        let version =
+            open_tables(env, &tables_dir(dir), &cache, &Arc::default(), &Suspects::default(), &state, active)?;
         Ok(View::new(Arc::new(version), state.flushed.lsn, state.flushed.ts))
     }
 

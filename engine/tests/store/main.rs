@@ -10,6 +10,7 @@
 
 mod clock;
 mod create;
+mod damage;
 mod embedded;
 mod ended;
 mod exhaustive;

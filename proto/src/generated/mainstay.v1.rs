@@ -3238,6 +3238,9 @@ pub struct PeerStatus {
     /// "streaming", "catching up", "seeding", "disconnected".
     #[prost(string, tag = "7")]
     pub state: ::prost::alloc::string::String,
+    /// The log after the replica's last copy of the data was released before it had caught up, so it copies again.
+    #[prost(bool, tag = "9")]
+    pub copies_again: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArchiveStatus {

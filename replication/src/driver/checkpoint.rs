@@ -11,17 +11,15 @@ use std::time::Duration;
 use mainstay_engine::fs::OpenMode;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::{Identity, Store, final_if_sync};
-use mainstay_engine::{ClusterId, Env, Error, Lsn, Result};
+use mainstay_engine::{ClusterId, Env, Error, Lsn, Position, Result};
 use tokio::sync::mpsc;
 
 use super::outgoing::{Outgoing, PATIENCE, Parts, outgoing};
 use super::staged_copy::{INCOMING, StagedCopy, remove_dir};
 use super::transport::{CheckpointPart, EPOCHS_MAX, TransportError};
-use super::{Driver, RETRY, SCRATCH_DIR, blocking, lost};
+use super::{Driver, RETRY, SCRATCH_DIR, lost};
 
 const PART_BYTES: usize = 1 << 20;
-/// How long the log after a checkpoint is kept for the node that fetched it.
-const LOG_GRACE: Duration = Duration::from_secs(120);
 /// Silence after which a transfer is given up.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -149,31 +147,25 @@ impl Driver {
         let (out, peer) = outgoing(patience);
         let end = store.log().last().lsn;
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
-        tokio::spawn(async move {
+        let this = Arc::clone(self);
+        // After a panic the dropped sender tells the peer.
+        tokio::task::spawn_blocking(move || {
             // Before the checkpoint is made, so that the log after it stays for the new node.
             let slot = store.log().slot(&name, store.applied().get());
             let dir = store.dir().join(SCRATCH_DIR).join(&name);
-            let from = Arc::clone(&store);
-            let sent = blocking(move || {
-                let sent = send(&from, &dir, end, &out);
-                if let Err(why) = &sent {
-                    tracing::warn!(why, "a checkpoint was not sent completely");
-                }
-                out.end(sent);
-                let _ = from.env().fs.remove_dir_all(&dir);
-                Ok(())
-            });
-            // After a panic the dropped sender tells the peer.
-            let _ = sent.await;
-            tokio::time::sleep(LOG_GRACE).await;
-            drop(slot);
+            let sent = send(&store, &dir, end, &out).map(|position| this.retain_log_after_copy(position, slot));
+            if let Err(why) = &sent {
+                tracing::warn!(why, "a checkpoint was not sent completely");
+            }
+            out.end(sent);
+            let _ = store.env().fs.remove_dir_all(&dir);
         });
         peer
     }
 }
 
-/// Sends all parts.
-fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> std::result::Result<(), String> {
+/// Sends all parts. Returns the position of the checkpoint.
+fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> std::result::Result<Position, String> {
     let fs = &store.env().fs;
     let failed = |e: Error| e.to_string();
     if let Some(parent) = dir.parent() {
@@ -192,33 +184,15 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
         total_bytes: checkpoint.tables.iter().map(|t| t.bytes).sum(),
         manifest: checkpoint.manifest,
     })?;
+    let files = store.tree().checkpoint_files(dir);
     for table in &checkpoint.tables {
         out.send(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 })?;
-        let path = dir.join("tables").join(format!("{:032x}.table", table.id));
-        let file = fs.open(&path, OpenMode::Read).map_err(|e| failed(Error::io("open", &path, e)))?;
-        let mut at = 0;
-        let mut hash = blake3::Hasher::new();
-        while at < table.bytes {
-            let want = PART_BYTES.min(usize::try_from(table.bytes - at).unwrap_or(PART_BYTES));
-            let mut buf = vec![0; want];
-            mainstay_engine::fs::read_exact_at(&*file, &mut buf, at).map_err(|e| {
-                // Report it under the table's own name: the link is removed.
-                let met = Error::io("read", &store.tree().table_path(table.id), e);
-                store.scrub_after(&met);
-                failed(met)
-            })?;
-            at += want as u64;
-            hash.update(&buf);
-            out.send(CheckpointPart::Data(buf))?;
-        }
-        if *hash.finalize().as_bytes() != table.blake3 {
-            // The receiver would notice too, but not know whose disk is damaged.
-            let _ = store.scrub_table(table.id);
-            let what = "damaged, so no other node can copy this one's data";
-            return Err(failed(Error::corruption(&store.tree().table_path(table.id), 0, None, what)));
+        let mut copy = files.open(&**fs, table).map_err(failed)?;
+        while copy.left() > 0 {
+            out.send(CheckpointPart::Data(copy.read(PART_BYTES).map_err(failed)?))?;
         }
     }
-    Ok(())
+    Ok(checkpoint.position)
 }
 
 fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &AtomicBool) -> FetchResult<StagedCopy> {

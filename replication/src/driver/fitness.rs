@@ -23,7 +23,13 @@ impl Driver {
     pub(super) async fn watch_fitness(self: Arc<Self>, store: Arc<Store>) {
         let mut damaged_since = None;
         let (mut handed_over_at, mut may_hand_over_at) = (Duration::ZERO, Duration::ZERO);
-        while let Ok(is_damaged) = is_damaged(&store).await {
+        let mut logged = Vec::new();
+        while let Ok(damage) = damage(&store).await {
+            for what in damage.iter().filter(|what| !logged.contains(*what)) {
+                tracing::error!(%what, "found a damaged file");
+            }
+            let is_damaged = !damage.is_empty();
+            logged = damage;
             let now = self.now();
             damaged_since = is_damaged.then(|| damaged_since.unwrap_or(now));
             let rejects_writes = store.space().room == Room::WritesRefused || store.open_files().writes_refused;
@@ -44,16 +50,16 @@ impl Driver {
     }
 }
 
-async fn is_damaged(store: &Arc<Store>) -> Result<bool> {
+async fn damage(store: &Arc<Store>) -> Result<Vec<String>> {
     let store = Arc::clone(store);
-    blocking(move || Ok(!store.damage().is_empty())).await
+    blocking(move || Ok(store.damage())).await
 }
 
 /// Waits until the store has been damaged for a while.
 pub(super) async fn until_damaged(store: &Arc<Store>) -> Result<()> {
     let mut seen = false;
     loop {
-        let is_damaged = is_damaged(store).await?;
+        let is_damaged = !damage(store).await?.is_empty();
         if is_damaged && seen {
             return Ok(());
         }

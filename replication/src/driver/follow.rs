@@ -161,8 +161,7 @@ impl Driver {
             Next::Stream(from) => {
                 self.set_trouble(None);
                 self.release_history();
-                // If this node was the primary, the other replicas no longer need its log.
-                self.slots.lock().clear();
+                self.release_log_for_others();
                 self.note_log_matches_primary();
                 self.failed_copies.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");

@@ -18,6 +18,7 @@ mod lost;
 mod outgoing;
 mod promise_file;
 mod requests;
+mod retention;
 mod run;
 mod ship;
 mod signs;
@@ -34,7 +35,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{ClusterId, Env, Error, Lsn, Options, Position, Result, TimelineId};
 use tokio::sync::watch;
@@ -57,6 +57,7 @@ use crate::rule::{DiskId, NodeId};
 use clocks::Clocks;
 use freshness::Freshness;
 use promise_file::PromiseFile;
+use retention::Retention;
 use ship::ReplicaStreams;
 use signs::Signs;
 use staged_copy::StagedCopy;
@@ -115,11 +116,7 @@ pub struct Driver {
     /// Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
     /// covers every record that was accepted before it.
     append_lock: Mutex<()>,
-    /// The log that each replica still needs, connected or not, up to the retained bytes.
-    slots: Mutex<BTreeMap<DiskId, Arc<Slot>>>,
-    /// Keeps the log after a start until it is known to be part of the cluster's history. If it is not, the records that
-    /// only this node has are saved from it.
-    history: Mutex<Option<Slot>>,
+    retention: Mutex<Retention>,
     /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
     cluster: watch::Sender<Arc<ClusterView>>,
     /// How old the data is while this node is a replica.
@@ -193,8 +190,7 @@ impl Driver {
             peers: Mutex::default(),
             clocks: Mutex::default(),
             append_lock: Mutex::default(),
-            slots: Mutex::default(),
-            history: Mutex::default(),
+            retention: Mutex::default(),
             cluster: watch::Sender::default(),
             freshness: Mutex::default(),
             failed_copies: AtomicU32::new(0),

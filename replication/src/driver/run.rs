@@ -147,8 +147,7 @@ impl Driver {
             Ok(Arc::new(store))
         })
         .await?;
-        let history = store.log().slot("history", store.log().oldest().prev());
-        *self.history.lock() = Some(history);
+        self.retain_history(&store);
         self.pass_time_to(&store);
         let _ = self.store.set(store);
         *self.long_step.lock() = None;

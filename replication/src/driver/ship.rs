@@ -31,6 +31,8 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStreams {
     opened: u64,
+    /// While the replica catches up after a copy of the data: where the log ended when it returned with the copy.
+    catches_up_to: Option<Lsn>,
     pub(super) progress: PeerProgress,
 }
 
@@ -58,6 +60,20 @@ impl LogFacts for StoreLog<'_> {
     }
 }
 
+/// Decides how a replica can follow the log of `store`. If the records that it needs are damaged, it gets a copy of the
+/// data, because no other node may be able to take over.
+fn compare_with(store: &Store, hello: &Hello) -> Result<Comparison> {
+    let compared = compare(&StoreLog { store, epochs: store.epochs()? }, hello.last, hello.commit);
+    if store.damaged_log().is_empty() || hello.last.lsn >= store.applied().get() {
+        return compared;
+    }
+    let readable = compared.and_then(|comparison| match comparison {
+        Comparison::Stream { from } => store.log().reader(from)?.next(Lsn::MAX, MESSAGE_BYTES).map(|_| comparison),
+        other => Ok(other),
+    });
+    readable.or_else(|e| if e.damaged_file().is_some() { Ok(Comparison::Checkpoint) } else { Err(e) })
+}
+
 impl Driver {
     /// Serves a replica that said hello. Ends when either side closes the stream or another node leads.
     pub async fn serve_replica(
@@ -70,11 +86,11 @@ impl Driver {
         tokio::spawn(async move {
             match this.answer_hello(&hello).await {
                 Ok((store, welcome)) => {
-                    let next = welcome.next;
+                    let slot = this.note_welcome(&store, &hello, welcome.next);
                     if tx.send(FromPrimary::Welcome(welcome)).await.is_ok()
-                        && let Next::Stream(from) = next
+                        && let Some((from, slot)) = slot
                     {
-                        this.serve_stream(&store, &hello, from, acks, &tx).await;
+                        this.serve_stream(&store, &hello, (from, slot), acks, &tx).await;
                     }
                 }
                 Err(Some(why)) => {
@@ -118,9 +134,8 @@ impl Driver {
         let this = Arc::clone(self);
         let said = hello.clone();
         let decided = blocking(move || {
-            let epochs = own_store.epochs()?;
             this.note_log_end(&said);
-            compare(&StoreLog { store: &own_store, epochs }, said.last, said.commit)
+            compare_with(&own_store, &said)
         });
         let has_other_history = hello.timeline != own.timeline;
         let next = match decided.await.map_err(|e| Some(e.to_string()))? {
@@ -129,6 +144,31 @@ impl Driver {
             Comparison::Diverged | Comparison::Checkpoint | Comparison::Truncate { .. } => Next::Checkpoint,
         };
         Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, next }))
+    }
+
+    /// Notes what a replica must do next. If it gets a stream, returns the first LSN of that, and the slot that retains it.
+    fn note_welcome(&self, store: &Store, hello: &Hello, next: Next) -> Option<(Lsn, Arc<Slot>)> {
+        // This retains the log until the replica has a slot of its own.
+        let copy = self.claim_copy(hello.last);
+        let (oldest, end) = (store.log().oldest(), store.appended().get());
+        {
+            let mut peers = self.peers.lock();
+            let streams = peers.entry(hello.from.node).or_default();
+            if copy.is_some() {
+                streams.catches_up_to = Some(end);
+            }
+            let is_log_gone = matches!(next, Next::Checkpoint) && hello.last.lsn.next() < oldest;
+            if is_log_gone && streams.catches_up_to.take().is_some() {
+                streams.progress.copies_again = true;
+                tracing::warn!(
+                    node = hello.from.node.0,
+                    "a replica must copy all data again, because the log written during its copy exceeded \
+                     storage.retained_log_bytes"
+                );
+            }
+        }
+        let Next::Stream(from) = next else { return None };
+        Some((from, self.retain_log_for(store, hello.from.disk, from)))
     }
 
     /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its starts would go
@@ -144,10 +184,10 @@ impl Driver {
 
     /// Changes what is known about a replica, unless it has opened a newer stream. After a cut, the old stream can end long
     /// after the new one has begun.
-    fn note_progress(&self, node: NodeId, stream: u64, change: impl FnOnce(&mut PeerProgress)) {
+    fn note_progress(&self, node: NodeId, stream: u64, change: impl FnOnce(&mut ReplicaStreams)) {
         let mut peers = self.peers.lock();
         if let Some(streams) = peers.get_mut(&node).filter(|s| s.opened == stream) {
-            change(&mut streams.progress);
+            change(streams);
         }
     }
 
@@ -155,7 +195,7 @@ impl Driver {
         self: &Arc<Self>,
         store: &Arc<Store>,
         hello: &Hello,
-        from: Lsn,
+        (from, slot): (Lsn, Arc<Slot>),
         acks: mpsc::Receiver<Ack>,
         tx: &mpsc::Sender<FromPrimary>,
     ) {
@@ -163,7 +203,6 @@ impl Driver {
         let epoch = hello.epoch;
         let stream = self.stream_opened(replica.node);
         tracing::debug!(node = replica.node.0, from = from.0, "replica connected");
-        let slot = self.retain_log_for(store, replica.disk, from);
         // What it had on disk beyond that may have been replaced.
         let _ = self.step(Event::Connected { disk: replica.disk, stream, last: from.prev() });
         let newest_ack = NewestAck::default();
@@ -175,7 +214,7 @@ impl Driver {
             },
         };
         tracing::debug!(node = replica.node.0, why, "replica disconnected");
-        self.note_progress(replica.node, stream, |p| p.connected = false);
+        self.note_progress(replica.node, stream, |s| s.progress.connected = false);
     }
 
     async fn receive_acks(
@@ -196,7 +235,10 @@ impl Driver {
             newest.set(self.now(), ack.time, self.acknowledged().get());
             let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable: ack.durable });
             slot.advance(ack.durable);
-            self.note_progress(replica.node, stream, |p| {
+            self.note_progress(replica.node, stream, |streams| {
+                streams.catches_up_to.take_if(|end| ack.durable >= *end);
+                let p = &mut streams.progress;
+                p.copies_again &= streams.catches_up_to.is_some();
                 p.durable = p.durable.max(ack.durable);
                 p.applied = p.applied.max(ack.applied);
                 p.acked_at_us = if ack.sent_at_us > 0 { ack.sent_at_us } else { p.acked_at_us };

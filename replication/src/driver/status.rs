@@ -110,6 +110,9 @@ pub struct PeerProgress {
     pub applied: Lsn,
     /// Send time of the newest message that it acknowledged, by the primary's clock. Microseconds.
     pub acked_at_us: u64,
+    /// The log after its last copy of the data was released before it had caught up, so it must copy again. This repeats
+    /// until more log is retained, the copy is faster, or clients write less.
+    pub copies_again: bool,
 }
 
 impl Driver {
@@ -161,6 +164,7 @@ impl Driver {
         if let Some(store) = self.store() {
             store.set_full_replica(core.needed_full_replica().map(|node| node.0));
         }
+        self.release_unneeded_log(core.configuration());
         self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
         let held = core.configuration().map(Configuration::held);
         let tolerated_failures = core.tolerated_failures();

@@ -9,9 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::limits::first_lsn_of_timeline;
-use mainstay_engine::log::Slot;
 use mainstay_engine::record::TimelineStart;
-use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 
 use super::{Driver, Inner, Sender, Sign};
@@ -176,7 +174,10 @@ impl Driver {
             }
         }
         let start = store.append_epoch_start(epoch)?.lsn;
-        self.retain_log_for_members(store, members);
+        // Any member may need the whole log, until it says what it lacks.
+        for disk in members {
+            let _ = self.retain_log_for(store, *disk, store.log().oldest());
+        }
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");
         Ok(start)
@@ -188,24 +189,6 @@ impl Driver {
             tracing::error!(epoch = epoch.0, error = %e, "cannot start the epoch");
             events.push_front(Event::EpochFailed { epoch });
         }
-    }
-
-    /// Keeps the log from `from` on for a replica, also while it is away, up to the retained bytes.
-    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
-        let slot = Arc::new(store.log().slot(&format!("replica-{disk}"), from.prev()));
-        self.slots.lock().insert(disk, Arc::clone(&slot));
-        slot
-    }
-
-    /// Keeps the whole log for every member, until it says what it lacks.
-    fn retain_log_for_members(&self, store: &Store, members: &[DiskId]) {
-        for disk in members {
-            let _ = self.retain_log_for(store, *disk, store.log().oldest());
-        }
-    }
-
-    pub(super) fn release_history(&self) {
-        *self.history.lock() = None;
     }
 }
 

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mainstay_engine::batch::Batch;
 use mainstay_engine::clock::OsClock;
 use mainstay_engine::env::SimFatal;
+use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position};
 use tokio::sync::mpsc;
@@ -82,8 +84,9 @@ fn node(peers: &[u64]) -> Node {
         policy: crate::policy::Policy::default(),
         seed: 1,
     };
-    let settings =
-        Settings { start, dir: DIR.into(), directory: 7, moved: false, read_leases: true, options: Options::tiny() };
+    // More than the log keeps in memory.
+    let options = Options { retained_log_bytes: 128 << 10, ..Options::tiny() };
+    let settings = Settings { start, dir: DIR.into(), directory: 7, moved: false, read_leases: true, options };
     let (tx, sent) = mpsc::channel(1 << 16);
     let driver = Driver::new(env, settings, Arc::new(Sent(tx))).unwrap();
     let stop = CancellationToken::new();
@@ -95,8 +98,8 @@ async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), done).await.unwrap_or_else(|_| panic!("{what}: waits forever"))
 }
 
-/// Opens a stream, as a replica without data does, and waits until records arrive.
-async fn follow(primary: &Arc<Driver>) -> (mpsc::Sender<Ack>, mpsc::Receiver<FromPrimary>) {
+/// Says hello as a replica whose log ends at `last`. Returns the answer, and the stream.
+async fn hello(primary: &Arc<Driver>, last: Position) -> (Next, mpsc::Sender<Ack>, mpsc::Receiver<FromPrimary>) {
     let identity = primary.store().unwrap().identity();
     let hello = Hello {
         protocol: PROTOCOL,
@@ -106,11 +109,20 @@ async fn follow(primary: &Arc<Driver>) -> (mpsc::Sender<Ack>, mpsc::Receiver<Fro
         epoch: primary.promise().epoch,
         cluster: identity.cluster,
         timeline: identity.timeline,
-        last: Position::default(),
+        last,
         commit: Lsn::ZERO,
     };
     let (acks, receiver) = mpsc::channel(8);
     let mut messages = primary.serve_replica(hello, receiver).await;
+    match soon("an answer", messages.recv()).await {
+        Some(FromPrimary::Welcome(welcome)) => (welcome.next, acks, messages),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Opens a stream, as a replica without data does, and waits until records arrive.
+async fn follow(primary: &Arc<Driver>) -> (mpsc::Sender<Ack>, mpsc::Receiver<FromPrimary>) {
+    let (_, acks, mut messages) = hello(primary, Position::default()).await;
     while !matches!(soon("records", messages.recv()).await, Some(FromPrimary::Append { .. })) {}
     (acks, messages)
 }
@@ -137,6 +149,96 @@ async fn the_end_of_an_old_stream_does_not_disconnect_the_new_one() {
     drop(acks);
     ended(new).await;
     assert!(!progress().connected);
+}
+
+async fn only_primary() -> (Node, Arc<Store>) {
+    let node = node(&[]);
+    let mut role = node.driver.role();
+    soon("a primary", role.wait_for(|r| r.role == RoleName::Primary)).await.unwrap();
+    let store = Arc::clone(node.driver.store().unwrap());
+    write(&store, 1).await;
+    (node, store)
+}
+
+/// Commits `count` records of 1 KB, and releases the log that nobody needs.
+async fn write(store: &Store, count: u32) {
+    for _ in 0..count {
+        let mut batch = Batch::new();
+        batch.put(b"k", &[7; 1000]).unwrap();
+        store.append(store.log().last().epoch, &batch, &[]).unwrap();
+        let last = store.log().last().lsn;
+        store.log().sync_to(last).unwrap();
+        soon("a commit", store.committed().reached(last)).await.unwrap();
+        store.apply_committed().unwrap();
+        while store.maintain_step().unwrap() == Progress::Worked {}
+    }
+}
+
+/// Receives a whole copy of the data. Returns its position.
+async fn copy(primary: &Arc<Driver>) -> Position {
+    let mut parts = primary.serve_checkpoint(ClusterId(0)).await.unwrap();
+    let Some(Ok(CheckpointPart::Start { position, .. })) = parts.recv().await else { panic!("no checkpoint") };
+    while let Some(part) = soon("a part", parts.recv()).await {
+        part.unwrap();
+    }
+    position
+}
+
+async fn until(what: &str, is_done: impl Fn() -> bool) {
+    soon(what, async {
+        while !is_done() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_is_retained_after_a_copy_but_not_for_a_node_that_is_no_member() {
+    let (node, store) = only_primary().await;
+    let position = copy(&node.driver).await;
+    write(&store, 40).await;
+    let (next, acks, messages) = hello(&node.driver, position).await;
+    assert_eq!(next, Next::Stream(position.lsn.next()));
+    drop(acks);
+    ended(messages).await;
+    until("the release of all slots", || store.log().slots().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_needs_more_log_during_its_copy_than_is_retained_is_reported_until_it_catches_up() {
+    let (node, store) = only_primary().await;
+    let copies_again = || node.driver.peers()[&OTHER.node].copies_again;
+    let old = store.log().last();
+    write(&store, 160).await;
+    assert_eq!((hello(&node.driver, old).await.0, copies_again()), (Next::Checkpoint, false), "the first copy");
+    let first = copy(&node.driver).await;
+    write(&store, 160).await;
+    assert_eq!((hello(&node.driver, first).await.0, copies_again()), (Next::Checkpoint, true));
+    let second = copy(&node.driver).await;
+    write(&store, 3).await;
+    let (next, acks, _messages) = hello(&node.driver, second).await;
+    assert_eq!((next, copies_again()), (Next::Stream(second.lsn.next()), true));
+    let Position { epoch, lsn, .. } = store.log().last();
+    acks.send(Ack { epoch, durable: lsn, ..Ack::default() }).await.unwrap();
+    until("the end of the report", || !copies_again()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_needs_damaged_log_gets_a_copy() {
+    let (node, store) = only_primary().await;
+    let _kept = store.log().slot("kept", Lsn::ZERO);
+    let behind = store.log().last();
+    write(&store, 70).await;
+    let oldest = node.fs.files().into_iter().filter(|f| f.extension().is_some_and(|e| e == "log")).min().unwrap();
+    node.fs.flip_bit(&oldest, 10_000, 1).unwrap();
+    let (_, _acks, messages) = hello(&node.driver, behind).await;
+    ended(messages).await;
+    let current = store.log().last();
+    write(&store, 1).await;
+    assert_eq!(store.damage().len(), 1);
+    assert_eq!(hello(&node.driver, behind).await.0, Next::Checkpoint);
+    assert_eq!(hello(&node.driver, current).await.0, Next::Stream(current.lsn.next()));
 }
 
 /// Asks for a vote until it is given.

@@ -443,7 +443,7 @@ async fn run_base(
         anyhow::Ok(from.checkpoint(&at)?)
     })
     .await??;
-    let source = BaseSource::new(&dir, checkpoint);
+    let source = BaseSource::new(store.tree().checkpoint_files(&dir), checkpoint);
     let report = |done, total| {
         let progress = v1::CreateBackupProgress { bytes_done: done, bytes_total: total, ..Default::default() };
         // The backup does not wait for a slow receiver: a lost progress message does no harm.

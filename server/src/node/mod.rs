@@ -9,7 +9,6 @@ mod data_check;
 mod heal;
 mod hook;
 mod http;
-mod known_damage;
 mod lost_writes;
 mod new_cluster;
 mod observer;
@@ -267,7 +266,6 @@ fn start_tasks(config: &Config, driver: &Arc<Driver>, node: &Node, end: &Cancell
         tokio::spawn(observer::observe(node.clone(), end.clone())),
         tokio::spawn(takeover::measure(Arc::clone(driver), end.clone())),
         tokio::spawn(allocator::return_freed_memory(Arc::clone(driver), config.memory_limit, end.clone())),
-        tokio::spawn(known_damage::remember(Arc::clone(driver), config.data.clone(), end.clone())),
         tokio::spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
         tokio::spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
         tokio::spawn(follow_links(Arc::clone(&node.links), end.clone())),
@@ -428,8 +426,7 @@ async fn run_driver(
             is_ready = ready.wait_for(|r| *r), if workers.is_none() => {
                 is_ready.context("replication ended unexpectedly")?;
                 if let Some(store) = driver.store() {
-                    retain_log(ready_line.config, node, store);
-                    tokio::task::block_in_place(|| known_damage::check_again(store, &ready_line.config.data));
+                    retain_log(ready_line.config, driver, node, store);
                     workers = Some(store.start_workers()?);
                     lead_by = Some(Instant::now() + LEAD_TIMEOUT);
                 }
@@ -441,7 +438,10 @@ async fn run_driver(
 }
 
 /// Lets all readers of the log retain what they need. This must come before the store's workers, which delete the rest.
-fn retain_log(config: &Config, node: &Node, store: &Store) {
+fn retain_log(config: &Config, driver: &Driver, node: &Node, store: &Store) {
+    if node.archive.standby().is_some() {
+        driver.release_history();
+    }
     node.archive.retain_log(store);
     node.links.retain_log(store);
     if config.etcd_listen.is_some() {

@@ -67,8 +67,6 @@ pub struct Service {
     arrivals: Arrivals,
     answers: ReplyBudget,
     streams: ReplyBudget,
-    /// Allows only one table at a time to be checked after a failed read.
-    checking: Arc<Semaphore>,
     feed: Arc<watch::Feed>,
     /// Retains the log for watches that start in the past.
     retained: Arc<Mutex<Option<Slot>>>,
@@ -94,7 +92,6 @@ impl Service {
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
-            checking: Arc::new(Semaphore::new(1)),
             feed: Arc::default(),
             retained: Arc::default(),
             stamps: Arc::default(),

@@ -175,6 +175,8 @@ pub(crate) struct Replica {
     pub(crate) lag_records: u64,
     /// The age of the oldest write that it lacks.
     pub(crate) lag_ms: Option<u64>,
+    /// It needed more log during its last copy of the data than the primary retains.
+    pub(crate) copies_again: bool,
     /// A word for people.
     pub(crate) state: String,
 }
@@ -486,6 +488,7 @@ impl Replica {
             durable_lsn: p.durable_lsn,
             lag_records: p.lag_records,
             lag_ms: (!p.lag_unknown).then_some(p.lag_ms),
+            copies_again: p.copies_again,
             state: p.state.clone(),
         }
     }

@@ -231,6 +231,23 @@ async fn an_unreadable_file_fails_the_read_and_is_named() {
     succeed(&["get", &h.inside, "--endpoints", &at]);
 }
 
+#[test]
+fn damage_that_a_base_backup_meets_is_reported() {
+    let scratch = Scratch::new();
+    let path = scratch.join("sample.jsonl");
+    write_jsonl(&path, &sample(3000));
+    let mut node = Node::new(&scratch, 1, &["--set", "storage.memtable_bytes=64KiB"]);
+    node.start();
+    succeed(&["import", path.to_str().unwrap(), "--endpoints", &node.client]);
+    let h = damage_table(&node.data);
+    node.stop();
+    // The node takes its first base backup by itself.
+    node.args.extend(["--repository".to_owned(), scratch.bucket()]);
+    node.start();
+    let status = until_status(&node.client, 1);
+    assert!(status["attention"].to_string().contains(h.path.to_str().unwrap()), "{status}");
+}
+
 /// Without a repository, only a good copy in a file helps. Other files are rejected, and change nothing.
 #[test]
 fn a_table_is_repaired_only_with_a_good_copy() {

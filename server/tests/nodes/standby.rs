@@ -86,3 +86,23 @@ async fn a_standby_follows_the_archive_and_continues_after_its_promotion() {
     standby.start();
     assert_same(&expected, &read_jsonl(&succeed(&["export", "--endpoints", &at])));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_releases_the_log_that_it_has_applied() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let args = ["--repository", &bucket, "--archive-interval-ms", "50", "--set", "storage.memtable_bytes=1MiB"];
+    let mut primary = Node::new(&scratch, 1, &args);
+    primary.start();
+    succeed(&["backup", "create", "--endpoints", &primary.client]);
+    let mut standby = Node::new(&scratch, 2, &[&args[..], &["--standby"]].concat());
+    standby.start();
+    let client = mainstay_client::Client::connect([primary.client.clone()]).unwrap();
+    let oldest = async || client.status(&standby.client).await.ok()?.storage.map(|s| s.oldest_log_lsn);
+    let first = until("the data of the standby", &oldest, Option::is_some).await;
+    // More than one segment.
+    for _ in 0..32 {
+        client.put("k", vec![7; 1 << 20]).await.unwrap();
+    }
+    until("the release of a segment", &oldest, |oldest| *oldest > first).await;
+}

@@ -11,7 +11,7 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::limits::first_lsn_of_timeline;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::Identity;
-use mainstay_engine::tree::Tree;
+use mainstay_engine::tree::{CheckpointFiles, Tree};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 
@@ -279,7 +279,8 @@ impl World {
         let tree = &self.cluster.tree;
         self.line().log.each_record(tree.applied().lsn.next(), Lsn::MAX, |record| tree.apply(record).unwrap());
         let dir = format!("/checkpoint{}", self.story.len());
-        let source = BaseSource::new(Path::new(&dir), tree.checkpoint(Path::new(&dir)).unwrap());
+        let source =
+            BaseSource::new(CheckpointFiles::detached(Path::new(&dir)), tree.checkpoint(Path::new(&dir)).unwrap());
         let base = create_base(&self.repositories[0], &source, &self.writer(), |_, _| ()).await.unwrap();
         self.lines[self.cluster.line].written_us = self.now_us;
         self.note(format!("base backup {}", base.id));

@@ -339,6 +339,7 @@ fn peer(m: &Member, known: Option<&PeerProgress>, head: u64) -> v1::PeerStatus {
         lag_ms: 0,
         lag_unknown: lag_records > 0,
         state: state.to_owned(),
+        copies_again: p.copies_again,
     }
 }
 

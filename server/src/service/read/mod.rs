@@ -15,7 +15,7 @@ use bytes::Bytes;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::parse_table_name;
-use mainstay_engine::tree::{DamagedTable, View};
+use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
 use tokio::runtime::Handle;
@@ -322,28 +322,13 @@ impl Service {
         Ok((rx, lsn))
     }
 
-    /// Converts the error of a read. If a table is damaged, also starts a check of the whole table in the background,
-    /// so that `status` and `mainstay repair` know of the damage before the next scrub.
+    /// Converts the error of a read. The store has noted any damage by itself.
     pub(crate) fn read_failed(&self, e: Error) -> Failure {
         let table = match &e {
             Error::Corruption { path, .. } | Error::Io { path, .. } => path.file_name().and_then(|n| n.to_str()),
             _ => None,
         };
-        let Some(id) = table.and_then(parse_table_name) else { return e.into() };
-        let failure = table_failure(&e);
-        if e.damaged_file().is_some()
-            && let Ok(store) = self.driver.require_store().cloned()
-            && let Ok(permit) = Arc::clone(&self.checking).try_acquire_owned()
-        {
-            tokio::task::spawn_blocking(move || {
-                let _permit = permit;
-                let known = |t: &DamagedTable| t.file.id == id;
-                if !store.tree().damaged_tables().iter().any(known) && store.scrub_after(&e) {
-                    tracing::error!(table = %format!("{id:032x}"), "a read found a damaged table");
-                }
-            });
-        }
-        failure
+        if table.and_then(parse_table_name).is_some() { table_failure(&e) } else { e.into() }
     }
 }
 

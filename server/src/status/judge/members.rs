@@ -42,6 +42,13 @@ pub(super) fn findings(node: &Node, p: &Primary) -> Vec<Finding> {
 
 fn replica(p: &Primary, r: &Replica) -> Option<Finding> {
     let id = r.id;
+    if r.copies_again {
+        let text = format!(
+            "node {id} must copy all data again, because clients wrote more during its last copy than the primary retains; \
+             raise storage.retained_log_bytes, or replication.copy_rate if that limits the copy"
+        );
+        return Some(Finding::new(Kind::ReplicaLagging, text));
+    }
     if !r.is_connected {
         return Some(Finding::new(Kind::NodeLost, format!("node {id} is not connected to the primary")));
     }

@@ -154,6 +154,7 @@ const TABLE: &[Row] = &[
     (2, |f| behind(f, Some(30_000), 0), &[]),
     (2, |f| behind(f, Some(30_001), 0), &[(Kind::ReplicaLagging, "node 2 is 30.0 s behind")]),
     (2, |f| primary(f).members[1].kind = Some(MemberKind::Joining), &[(Kind::ReplicaLagging, "gets its vote")]),
+    (2, |f| (primary(f).replicas[0].copies_again, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "raise storage.retained_log_bytes")]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
     (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),

@@ -1,0 +1,80 @@
+//! The log that this node retains for other nodes, and for how long.
+//!
+//! A slot exists only while some node can need its log. Each one is also limited by the retained bytes. A replica that
+//! needs more than that during a copy must copy again, and the primary reports this.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::log::Slot;
+use mainstay_engine::store::Store;
+use mainstay_engine::{Lsn, Position};
+
+use super::Driver;
+use crate::configuration::Configuration;
+use crate::rule::DiskId;
+
+/// How long the log after a copy is kept for the node that fetched it, until that node opens its stream.
+const COPY_GRACE: Duration = Duration::from_secs(120);
+
+/// The slots of the driver.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// The log that each replica still needs, connected or not.
+    replicas: BTreeMap<DiskId, Arc<Slot>>,
+    /// The copies that were sent completely, with the time at which they expire. The receiver is known only when it says
+    /// hello with the position of its copy.
+    copies: Vec<(Position, Slot, Duration)>,
+    /// Keeps the log after a start until it is known to be part of the cluster's history. If it is not, the records that
+    /// only this node has are saved from it.
+    history: Option<Slot>,
+}
+
+impl Driver {
+    /// Keeps the whole log until [`Driver::release_history`].
+    pub(super) fn retain_history(&self, store: &Store) {
+        let slot = store.log().slot("history", store.log().oldest().prev());
+        self.retention.lock().history = Some(slot);
+    }
+
+    /// Declares that the log is part of the cluster's history, so that none of it must be saved as lost writes. The driver
+    /// finds that out when it leads or follows. A standby does neither, and has its whole log from the archive.
+    pub fn release_history(&self) {
+        self.retention.lock().history = None;
+    }
+
+    /// Keeps the log from `from` on for a replica, also while it is away.
+    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn) -> Arc<Slot> {
+        let slot = Arc::new(store.log().slot(&format!("replica-{disk}"), from.prev()));
+        self.retention.lock().replicas.insert(disk, Arc::clone(&slot));
+        slot
+    }
+
+    /// Keeps `slot` for the node that has received a copy at `position`.
+    pub(super) fn retain_log_after_copy(&self, position: Position, slot: Slot) {
+        self.retention.lock().copies.push((position, slot, self.now() + COPY_GRACE));
+    }
+
+    /// Returns the slot of a copy at `position`, for a replica whose log ends there.
+    pub(super) fn claim_copy(&self, position: Position) -> Option<Slot> {
+        let copies = &mut self.retention.lock().copies;
+        let found = copies.iter().position(|(at, ..)| *at == position)?;
+        Some(copies.remove(found).1)
+    }
+
+    /// Releases the log for other nodes, because they get it from another primary.
+    pub(super) fn release_log_for_others(&self) {
+        let mut retention = self.retention.lock();
+        retention.replicas.clear();
+        retention.copies.clear();
+    }
+
+    /// Releases the log for disks that are not members, and for copies whose receiver has not returned.
+    pub(super) fn release_unneeded_log(&self, configuration: Option<&Configuration>) {
+        let now = self.now();
+        let mut retention = self.retention.lock();
+        retention.replicas.retain(|disk, _| configuration.is_some_and(|c| c.everybody().any(|m| m.disk == *disk)));
+        retention.copies.retain(|(.., until)| now < *until);
+    }
+}
