@@ -68,6 +68,12 @@ pub trait RecordSource: Send + Sync + 'static {
     /// # Errors
     /// `LogGone` if the log no longer contains `from`, and those of the log.
     fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> mainstay_engine::Result<Option<Chunk>>;
+
+    /// Whether the log is known to be damaged, and no other node can archive the records instead. Records that cannot
+    /// be read are a gap then.
+    fn is_beyond_repair(&self) -> bool {
+        false
+    }
 }
 
 /// Options of an archiver.
@@ -541,9 +547,11 @@ impl Archiver {
     }
 }
 
-/// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects.
-const fn can_pass(e: &Error) -> bool {
+/// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects. A
+/// failed read of the log may succeed later, or turn out to be a gap.
+fn can_pass(e: &Error) -> bool {
     matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. } | Error::CannotReplace { .. })
+        || matches!(e, Error::Engine(e) if e.damaged_file().is_some())
 }
 
 /// Finds out from the log how the timeline began.

@@ -210,8 +210,8 @@ pub enum Error {
     },
     /// The log no longer has the records that follow the end of the archive.
     #[error(
-        "the archive of timeline {timeline} ends at LSN {archived}, but the log starts at {oldest}: LSN {}-{} were never \
-         archived",
+        "the archive of timeline {timeline} ends at LSN {archived}, but the usable log starts at {oldest}: LSN {}-{} were \
+         never archived",
         archived.next(),
         oldest.prev()
     )]

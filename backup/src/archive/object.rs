@@ -31,6 +31,9 @@ pub(crate) fn read_object(
         Err(mainstay_engine::Error::LogGone { oldest, .. }) => {
             return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest });
         }
+        Err(e) if e.damaged_file().is_some() && source.is_beyond_repair() => {
+            return Err(Error::LogGap { timeline: writer.timeline, archived: prev.lsn, oldest: committed.next() });
+        }
         Err(e) => return Err(e.into()),
     };
     let mut object = WalObjectBuilder::new(prev, object_bytes);

@@ -9,6 +9,7 @@ mod backups;
 mod copy;
 mod known_repository;
 mod merging;
+mod own_log;
 mod retention;
 mod settings;
 mod standby;

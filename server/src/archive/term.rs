@@ -160,7 +160,7 @@ impl Archive {
         &self,
         term: &Term,
         repository: &Repository,
-        driver: &Driver,
+        driver: &Arc<Driver>,
         store: &Arc<Store>,
         view: &RoleView,
         stop: &CancellationToken,
@@ -200,7 +200,7 @@ impl Archive {
     async fn archiver(
         &self,
         repository: &Repository,
-        driver: &Driver,
+        driver: &Arc<Driver>,
         store: &Arc<Store>,
         view: &RoleView,
         accept_gap: Option<Position>,
@@ -216,7 +216,7 @@ impl Archive {
         Archiver::new(
             repository.clone(),
             self.writer(driver, store, view.epoch),
-            Arc::new(LogSource::new(Arc::clone(store.log()))),
+            super::own_log::OwnLog::new(driver, store),
             store.committed().clone(),
             self.inner.archived.clone(),
             options,

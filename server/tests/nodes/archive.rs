@@ -285,3 +285,26 @@ async fn archiving_resumes_after_a_gap() {
         assert!(restore(name, &["--to-lsn", &at.to_string()]).status.success(), "{name}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_node_with_a_damaged_log_continues_its_archive_after_a_gap() {
+    let scratch = Scratch::new();
+    let (mut node, client, end) = alone(&scratch, &arguments(&scratch, "1GiB")).await;
+    let endpoint = node.client.clone();
+    let mut written = Written::default();
+    written.batches(&client, BATCHES).await;
+    written.flushed(&client, &endpoint).await;
+    node.kill();
+    let segment = node.data.join("log/0000000000000001.log");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    bytes[10 << 20] ^= 1;
+    std::fs::write(&segment, bytes).unwrap();
+    // The archiver must try again soon.
+    node.args.iter_mut().filter(|arg| *arg == "600000").for_each(|arg| *arg = "50".to_owned());
+    node.start();
+    let continues = |(lsn, error): &(u64, String)| *lsn >= written.lsn && error.is_empty();
+    let _ = until("the archive to continue after the gap", || archived(&client, &endpoint), continues).await;
+    let _ = until("the release of the segment", async || attention(&node).0, |said| said == "[]").await;
+    let verified = json(&["backup", "verify", "--repository", &scratch.bucket()], &[0]);
+    assert!(verified["accepted_gaps"][0]["first_lsn"].as_u64() > Some(end) && !segment.exists(), "{verified}");
+}
