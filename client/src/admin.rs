@@ -291,7 +291,7 @@ impl Client {
         .await
     }
 
-    /// Waits until everything that is committed now is in the archive. Returns the last LSN in the archive.
+    /// Waits until a restore could return everything that is committed now. Returns the last LSN in the archive.
     ///
     /// # Errors
     /// `NO_REPOSITORY`, or `ARCHIVE` if it takes too long.

@@ -3009,6 +3009,9 @@ pub struct StatusResponse {
     /// Another cluster continues the same data. Says which one, and what to do. Empty if there is none.
     #[prost(string, tag = "32")]
     pub other_cluster: ::prost::alloc::string::String,
+    /// The hook for a new primary has not run on this primary, because the repository fails.
+    #[prost(bool, tag = "77")]
+    pub hook_waits: bool,
     /// The format of the cluster's messages and files. Releases that read it can take part, so an older one can return.
     #[prost(uint32, tag = "33")]
     pub format: u32,
@@ -4036,7 +4039,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mainstay.v1.Admin", "CreateBackup"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Waits until everything that is committed now is in the archive.
+        /// Waits until a restore could return everything that is committed now.
         pub async fn wait_archived(
             &mut self,
             request: impl tonic::IntoRequest<super::WaitArchivedRequest>,
@@ -4268,7 +4271,7 @@ pub mod admin_server {
             tonic::Response<Self::CreateBackupStream>,
             tonic::Status,
         >;
-        /// Waits until everything that is committed now is in the archive.
+        /// Waits until a restore could return everything that is committed now.
         async fn wait_archived(
             &self,
             request: tonic::Request<super::WaitArchivedRequest>,

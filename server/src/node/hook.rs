@@ -21,6 +21,7 @@ use crate::archive::Archive;
 use crate::config::{Config, Hook};
 use crate::events::{self, Event, Kind};
 use crate::format::time;
+use crate::status::HOOK_WAITS;
 
 /// Maximum duration of an attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,8 +36,6 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 
 const TRIAL: &str = "this node is a trial of a restore, so it runs no hook. If it is meant to stay, give it a repository of its \
                      own, or start it without one and run `mainstay backup off`";
-const WAITS: &str = "the hook for a new primary waits for the repository, which must show that no other cluster has taken over. \
-                     If none has, `mainstay cluster promote --accept-loss --node ADDRESS` with this node ends the wait";
 
 /// Why an attempt has failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -121,7 +120,7 @@ impl Gate<'_> {
     }
 
     fn warn(&mut self) {
-        let waits = || self.archive.hook_waits_for_repository(self.driver).then_some(WAITS);
+        let waits = || self.archive.hook_waits_for_repository(self.driver).then_some(HOOK_WAITS);
         let why = self.archive.is_trial(self.driver).then_some(TRIAL).or_else(waits);
         if let Some(why) = why.filter(|why| self.warned != Some(why)) {
             tracing::warn!("{why}");

@@ -49,6 +49,8 @@ pub struct Node {
     pub(crate) damaged_files: u64,
     /// Describes another cluster that continues the same data.
     pub(crate) other_cluster: Option<String>,
+    /// The hook for a new primary has not run, because the repository fails.
+    pub(crate) hook_waits: bool,
     /// The repository that it would use as the primary, and why backups would then change or stop.
     pub(crate) repository: Option<String>,
     pub(crate) backup_problem: Option<String>,
@@ -358,6 +360,7 @@ impl Node {
             trouble: text(&s.trouble),
             damaged_files: s.damaged_files,
             other_cluster: text(&s.other_cluster),
+            hook_waits: s.hook_waits,
             repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
             backup_problem: text(&s.backup_problem),
             remote: s.remote_data.as_ref().map(remote),

@@ -66,6 +66,8 @@ kinds! {
     NoPrimary = "no_primary", Warning, Some("no-primary");
     /// The endpoints belong to two clusters, or another cluster continues the same data.
     TwoClusters = "two_clusters", Warning, Some("two-clusters");
+    /// The hook for a new primary waits for a repository that fails.
+    HookWaits = "hook_waits", Warning, None;
     /// A node does not answer this command or the primary.
     NodeLost = "node_lost", Warning, Some("node-lost");
     /// A node cannot do its part.

@@ -25,6 +25,10 @@ pub use judge::{judge, judge_links, judge_node, offset_text};
 pub use loss::Loss;
 pub use overview::{Overview, Row, Verdict};
 
+/// Says why the hook for a new primary waits, and names the way out.
+pub const HOOK_WAITS: &str = "the hook for a new primary waits for the repository, which must show that no other cluster has taken \
+                              over. If none has, run `mainstay cluster promote --accept-loss --node ADDRESS` with this node";
+
 /// An endpoint and its answer.
 pub type Answer = (String, Result<StatusResponse, String>);
 

@@ -294,9 +294,9 @@ async fn the_first_base_backup_needs_no_command_and_status_waits_for_it() {
     let client = Client::connect([node.client.clone()]).unwrap();
     let mut written = BTreeMap::new();
     write(&client, &mut written, 5).await;
-    client.wait_archived().await.unwrap();
     until_loss(&node, "everything would be lost: there is no base backup").await;
     std::fs::remove_file(&obstacle).unwrap();
+    client.wait_archived().await.unwrap();
     until_loss(&node, "nothing acknowledged would be lost").await;
     node.kill();
     restore_and_compare(&scratch, &written);

@@ -181,6 +181,7 @@ async fn a_hook_that_waits_for_the_bucket_is_reported_with_a_way_out() {
     node.start();
     let says = ["the hook for a new primary waits", "cluster promote --accept-loss"];
     until("a warning", async || node.log(), |log| says.iter().all(|part| log.contains(part))).await;
+    node.attention(&says).await;
     assert!(!calls().contains("role_changed primary"), "{}", calls());
     node.promote("--accept-loss");
     until_announced(calls).await;

@@ -123,6 +123,7 @@ pub(super) async fn report(node: &Node) -> v1::StatusResponse {
         repository::add(node, store, status).await;
     }
     set_origin(archive, &mut out);
+    out.hook_waits = archive.hook_waits_for_repository(driver);
     out
 }
 

@@ -2,7 +2,7 @@
 
 use crate::format::size;
 use crate::status::facts::{Node, Primary, Remote, Role, Standby};
-use crate::status::{Finding, Kind};
+use crate::status::{Finding, HOOK_WAITS, Kind};
 
 /// A standby that is further behind the archive needs attention, in milliseconds.
 const STANDBY_LAG_MAX_MS: u64 = 60_000;
@@ -14,6 +14,7 @@ pub(super) fn own_state(node: &Node) -> Vec<Finding> {
     let damage = || (node.damaged_files > 0).then(|| format!("{} files are damaged", node.damaged_files));
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
+    out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.standby().and_then(|standby| following(node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
 }

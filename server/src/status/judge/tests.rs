@@ -165,6 +165,7 @@ const TABLE: &[Row] = &[
     (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("full".into())), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),
 
     // Applications can work.
+    (1, |f| node(f, 1).hook_waits = true, &[(Kind::HookWaits, "cluster promote --accept-loss")]),
     (1, |f| primary(f).suspended_users = Reported::Known(2), &[(Kind::UsersSuspended, "2 users are suspended")]),
     (2, |f| node(f, 2).checks_users = Some(false), &[(Kind::AccessDiffers, "open to everybody")]),
     (2, |f| node(f, 2).default_roles = Some("a".into()), &[(Kind::AccessDiffers, "node 1 has none, node 2 has a;")]),
