@@ -65,7 +65,9 @@ async fn a_standby_answers_reads_once_it_has_caught_up_and_notices_that_the_arch
     primary.kill();
 
     bucket.answer(|request| {
-        let is_log = !request.is_listing() && request.object().contains("wal/");
+        // The plan for a new standby reads only the header of the last object.
+        let is_log =
+            !request.is_listing() && request.object().contains("wal/") && !request.headers.contains_key("range");
         is_log.then(|| Answer::refusal(403, "AccessDenied", "not now"))
     });
     let mut standby = Node::new(&scratch, 2, &[&args[..], &["--standby"]].concat());

@@ -267,7 +267,7 @@ fn only_the_newest_primary_speaks_for_the_cluster() {
 #[test]
 fn what_the_protocol_marks_as_unknown_is_a_warning_and_what_it_lacks_is_a_note() {
     let levels = |change: fn(&mut StatusResponse)| {
-        let mut all = answers(3);
+        let mut all = answers(1);
         change(all[0].1.as_mut().unwrap());
         judge(&Facts::new(&all, 0)).iter().map(|f| f.kind.level()).collect::<Vec<_>>()
     };
