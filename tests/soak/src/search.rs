@@ -200,9 +200,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eighty_stories_have_most_pairs_and_no_missing_feature() {
+    fn a_hundred_and_twenty_stories_have_most_pairs_and_no_missing_feature() {
         let mut search = Search::new(1, vec!["small-disks"]);
-        for _ in 0..80 {
+        for _ in 0..120 {
             let draft = search.next().unwrap();
             let text = draft.story.to_string();
             assert!(!text.contains(['{', '@', '|']) && !text.contains("fill"), "{text}");
