@@ -14,6 +14,9 @@ use super::admit::{Archiving, UNDECIDED};
 use super::request::Results;
 use crate::service::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
 
+/// Maximum time before its deadline at which a write stops waiting for an archive that cannot protect it yet.
+const REASON_MARGIN_MAX: Duration = Duration::from_millis(250);
+
 /// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
@@ -177,6 +180,16 @@ impl Service {
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<(), Failure> {
+        let too_late = async {
+            // At the deadline, the client stops listening. So it must get the reason a little earlier.
+            let margin = (deadline.saturating_duration_since(Instant::now()) / 10).min(REASON_MARGIN_MAX);
+            tokio::time::sleep_until(deadline - margin).await;
+            if let Some(obstacle) = self.archive_obstacle(position.lsn) {
+                return obstacle;
+            }
+            tokio::time::sleep_until(deadline).await;
+            "it was not archived in time"
+        };
         let why = tokio::select! {
             biased;
             reached = self.until_restorable(position.lsn) => match reached {
@@ -184,7 +197,7 @@ impl Service {
                 Err(_) => "the node is stopping",
             },
             () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
-            () = tokio::time::sleep_until(deadline) => self.archive_obstacle(position.lsn).unwrap_or("it was not archived in time"),
+            why = too_late => why,
         };
         Err(unknown(position, why))
     }
