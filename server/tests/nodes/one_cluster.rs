@@ -349,6 +349,8 @@ async fn a_hook_announces_a_promoted_standby_but_no_exercise() {
         let own = format!("{} {}", status["cluster"].as_str().unwrap(), status["timeline"].as_str().unwrap());
         let calls = async || std::fs::read_to_string(&file).unwrap();
         if how == "--exercise" {
+            let prune = standby.run(&["backup", "prune", "--keep", "1s"]);
+            check_refusal(&prune, "a prune through an exercise", 1, &["archived nothing", "--repository"]);
             standby.stop();
             let calls = calls().await;
             assert!(!calls.contains(&own), "{calls}");

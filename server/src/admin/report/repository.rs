@@ -32,7 +32,8 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
     let url = url::Url::parse(url).ok().filter(|url| url.scheme() == "file");
     let Some(dir) = url.and_then(|url| url.to_file_path().ok()) else { return false };
     let data = store.dir().to_owned();
-    let is_same = move || Some(dir.metadata().ok()?.dev() == data.metadata().ok()?.dev());
+    let is_same =
+        move || Some(dir.ancestors().find_map(|dir| dir.metadata().ok())?.dev() == data.metadata().ok()?.dev());
     node.repository_query.query(is_same).await.unwrap_or(false)
 }
 

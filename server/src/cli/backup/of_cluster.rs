@@ -6,7 +6,7 @@
 use anyhow::Context;
 use clap::Args;
 use mainstay_backup::{Error, Repository};
-use mainstay_engine::ClusterId;
+use mainstay_engine::{ClusterId, TimelineId};
 use mainstay_proto::v1::StatusResponse;
 
 use super::key::KeyArgs;
@@ -37,14 +37,30 @@ impl ClusterRepositoryArgs {
         self.find(global, true).await
     }
 
-    async fn find(&self, global: &Global, may_try: bool) -> anyhow::Result<Repository> {
+    async fn find(&self, global: &Global, only_looks: bool) -> anyhow::Result<Repository> {
         if let Some(url) = &self.repository {
             return Ok(self.key.open(url)?);
         }
         let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
         let (_, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
-        named_by(status, may_try, |url| self.key.open(url)).await
+        let repository = named_by(status, only_looks, |url| self.key.open(url)).await?;
+        if !only_looks {
+            check_own(status, &repository).await?;
+        }
+        Ok(repository)
     }
+}
+
+/// Fails unless the repository has the timeline of a primary. A trial or an undecided node names that of the old cluster.
+async fn check_own(status: &StatusResponse, repository: &Repository) -> anyhow::Result<()> {
+    let is_own = |timeline: &TimelineId| timeline.to_string() == status.timeline;
+    if status.archived_lsn > 0 || repository.timelines_by_age().await?.iter().any(is_own) {
+        return Ok(());
+    }
+    let url = repository.url();
+    Err(name_it(format!(
+        "this cluster has archived nothing in {url}, so the backups there may be those of another one"
+    )))
 }
 
 fn name_it(what: String) -> anyhow::Error {
