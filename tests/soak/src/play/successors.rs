@@ -140,6 +140,21 @@ impl Cluster {
         })
     }
 
+    /// Lets other nodes join the successor, and sets the mode that `restore` has `said`.
+    async fn regrow(&mut self, said: &str) -> anyhow::Result<()> {
+        if self.setup.has("nodes") {
+            self.join("voter")?;
+            self.join("voter")?;
+            self.settle(SETTLE_TIMEOUT).await?;
+        }
+        let sets_mode = |command: &&str| command.starts_with("cluster mode ") && !printed::has_placeholder(command);
+        if let Some(command) = printed::commands(said).find(sets_mode) {
+            // This may fail, because the new cluster may have too few nodes for that mode.
+            self.shell().run_printed(command).await?;
+        }
+        Ok(())
+    }
+
     async fn wait_for_successor(&mut self, id: u32) -> anyhow::Result<bool> {
         if until(LEAD_TIMEOUT, async || Ok(self.status().await?.primary().is_some())).await? {
             return Ok(true);
@@ -208,18 +223,8 @@ impl World {
         if let Some(restored) = restored.as_ref().filter(|_| leads && is_intact) {
             cluster.check_settings(restored).await?;
         }
-        if cluster.setup.has("nodes") {
-            cluster.join("voter")?;
-            cluster.join("voter")?;
-            cluster.settle(SETTLE_TIMEOUT).await?;
-        }
         let said = restored.map(|restored| restored.said).unwrap_or_default();
-        if let Some(mode) =
-            printed::commands(&said).find(|c| c.starts_with("cluster mode ") && !printed::has_placeholder(c))
-        {
-            // The new cluster may have too few nodes for that mode.
-            cluster.shell().run_printed(mode).await?;
-        }
+        cluster.regrow(&said).await?;
         cluster.reconnect()?;
         cluster.load.set_steady(has_load).await;
         self.note(said);
