@@ -437,8 +437,9 @@ mod tests {
     #[test]
     fn the_monitoring_page_explains_every_event() {
         let page = include_str!("../../../docs/guides/monitoring.md");
+        let names: String = page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next()).collect();
         for kind in Kind::ALL {
-            assert!(page.contains(&format!("\n| `{}` |", kind.as_str())), "{}", kind.as_str());
+            assert!(names.contains(&format!("`{}`", kind.as_str())), "{}", kind.as_str());
         }
     }
 
