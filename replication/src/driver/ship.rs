@@ -241,7 +241,6 @@ impl Driver {
                 p.copies_again &= streams.catches_up_to.is_some();
                 p.durable = p.durable.max(ack.durable);
                 p.applied = p.applied.max(ack.applied);
-                p.acked_at_us = if ack.sent_at_us > 0 { ack.sent_at_us } else { p.acked_at_us };
             });
         }
     }

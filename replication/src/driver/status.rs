@@ -108,8 +108,6 @@ pub struct PeerProgress {
     pub durable: Lsn,
     /// Visible there.
     pub applied: Lsn,
-    /// Send time of the newest message that it acknowledged, by the primary's clock. Microseconds.
-    pub acked_at_us: u64,
     /// The log after its last copy of the data was released before it had caught up, so it must copy again. This repeats
     /// until more log is retained, the copy is faster, or clients write less.
     pub copies_again: bool,

@@ -48,7 +48,7 @@ pub struct Ack {
     pub durable: Lsn,
     /// Visible to its readers up to here.
     pub applied: Lsn,
-    /// The primary's clock, as sent with the newest message. Microseconds.
+    /// The primary's clock, as sent with the newest message, in microseconds. Releases up to 0.4.0 measure the lag with it.
     pub sent_at_us: u64,
     /// The replica's monotonic clock.
     pub time: Duration,

@@ -1,5 +1,6 @@
 //! The facts and findings about a cluster, as `status -o json` and the console show them. Fields keep their names and types.
 
+use mainstay_engine::limits::records_between;
 use serde::Serialize;
 
 use super::facts::{Facts, Node, Primary, Replica, Repository};
@@ -19,6 +20,7 @@ pub struct Overview {
     /// By how much the time of the cluster is ahead of the clocks of its machines.
     time_offset_ms: Option<i64>,
     archive_lag_ms: Option<u64>,
+    /// All records while the end of the archive is not known.
     archive_lag_records: Option<u64>,
     /// Size of the log that is not yet archived, and the maximum kept for the archive.
     archive_needs_log_bytes: Option<u64>,
@@ -126,7 +128,9 @@ impl Overview {
             earlier_failovers: primary.map(failovers::earlier).unwrap_or_default(),
             time_offset_ms: primary.and_then(|p| p.time).map(|time| time.offset_ms),
             archive_lag_ms: archive.and_then(|a| a.repository.lag_ms),
-            archive_lag_records: primary.and_then(Primary::unarchived_records),
+            archive_lag_records: archive
+                .and(primary)
+                .map(|p| p.unarchived_records().unwrap_or_else(|| records_between(0, p.commit_lsn))),
             archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
             archive_needs_log_bytes_max: archive.map(|a| a.needed_log_bytes_max),
             test_restore_age_ms: test.map(|test| facts.age_ms(test.ended_us)),
