@@ -12,6 +12,8 @@ use crate::judge::broken;
 
 /// A command that takes longer hangs.
 const TIMEOUT: Duration = Duration::from_secs(100);
+/// A base backup waits this much longer for a prune that has died with its node.
+const DEAD_PRUNE: Duration = Duration::from_secs(180);
 
 /// The binary, and the variables that point it to one cluster.
 #[derive(Clone, Debug)]
@@ -64,7 +66,9 @@ impl Shell {
     pub(crate) async fn run_words(&self, arguments: &[String], input: &str) -> anyhow::Result<Ran> {
         let (mut command, words) = (command(&self.binary), arguments.join(" "));
         command.args(arguments).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
-        let output = tokio::time::timeout(TIMEOUT, command.output()).await;
+        let takes_base = ["backup create", "backup restore-point"].iter().any(|name| words.starts_with(name));
+        let timeout = if takes_base { TIMEOUT + DEAD_PRUNE } else { TIMEOUT };
+        let output = tokio::time::timeout(timeout, command.output()).await;
         let output = output.map_err(|_| broken("hang", format!("`mainstay {words}` does not end")))?;
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
