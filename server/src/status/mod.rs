@@ -1,6 +1,6 @@
 //! What the state of a cluster means for its users.
 //!
-//! [`facts`] turns the answers of the nodes into typed facts. [`judge`] is the pure function that turns facts into findings, and
+//! [`facts`] turns the answers of the nodes into typed facts. [`judge()`] is the pure function that turns facts into findings, and
 //! the only place that decides whether all is well. The other files show facts and findings. No sentence promises more than the
 //! facts prove \[I13\].
 
