@@ -177,7 +177,10 @@ impl Archive {
                 }
             }
             if let Some(keep) = self.settings().keep.filter(|_| has_base && now >= next_prune) {
-                let pruned = prune(&repository, Some(store.identity()), &keep, false).await;
+                // A prune outlasts this term. If it were dropped, its pin would block base backups until it expires.
+                let (pruning, own) = (repository.clone(), store.identity());
+                let running = tokio::spawn(async move { prune(&pruning, Some(own), &keep, false).await });
+                let Ok(pruned) = running.await else { return };
                 next_prune = now + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
                 report_prune(pruned, &mut prune_fails);
                 next_oldest = Duration::ZERO;
