@@ -326,7 +326,7 @@ impl Node {
     #[must_use]
     pub fn new(s: &StatusResponse) -> Self {
         let role = match (s.role.as_str(), &s.standby) {
-            (_, Some(standby)) => Role::Standby(Standby::new(standby)),
+            ("standby", Some(standby)) => Role::Standby(Standby::new(standby)),
             ("primary", _) => Role::Primary(Box::new(Primary::new(s))),
             ("replica", _) => Role::Replica,
             ("candidate", _) => Role::Candidate,
