@@ -301,7 +301,9 @@ fn the_scrub_finds_damage_and_status_reports_it() {
     let table = format!("{}.table", named["tables"][0]["id"].as_str().expect("a table is named"));
     let table = one.node.data.join("tables").join(table);
     let mut bytes = std::fs::read(&table).unwrap();
-    bytes[60] ^= 4;
+    // Not in the first block. It has the sessions, so the filter lets about one write in a hundred read it.
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 4;
     std::fs::write(&table, bytes).unwrap();
     one.node.start();
     let told = loop {
@@ -313,9 +315,11 @@ fn the_scrub_finds_damage_and_status_reports_it() {
         std::thread::sleep(std::time::Duration::from_millis(50));
     };
     let trouble = told["nodes"][0]["trouble"].as_str().unwrap();
-    for part in ["damage on this node's disk", table.to_str().unwrap(), "at offset 0", "`mainstay repair`"] {
+    for part in ["damage on this node's disk", table.to_str().unwrap(), "`mainstay repair`"] {
         assert!(trouble.contains(part), "{part:?}: {trouble}");
     }
+    let offset = trouble.split_once("at offset ").and_then(|(_, rest)| rest.split(':').next()?.parse().ok());
+    assert!(offset.is_some_and(|block: usize| (1..=middle).contains(&block)), "{trouble}");
     assert_eq!(one.run(&["status"]).status.code(), Some(3));
     one.ok(&["put", "still", "alive"]);
     assert_eq!(one.ok_bytes(&["get", "still"]), b"alive");
