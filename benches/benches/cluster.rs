@@ -1,7 +1,9 @@
 //! Compares a cluster with etcd and Redis, if they are installed. Then measures puts, gets and scans on one node, and on
 //! three nodes in each mode, and transactions on one key. The nodes are real processes on this machine.
 //!
-//! `cargo bench -p mainstay-benches --bench cluster -- [peers|modes|hot-key] [--quick] [--json FILE]`
+//! `cargo bench -p mainstay-benches --bench cluster -- [peers|modes|hot-key] [--quick] [--json FILE] [--against BINARY]`
+//!
+//! With `--against`, the part `peers` compares this build of the server with another one instead of etcd.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
@@ -12,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use hdrhistogram::Histogram;
-use mainstay_benches::{Nodes, binary, compare, figure};
+use mainstay_benches::compare::Comparison;
+use mainstay_benches::{Nodes, binary, figure, load};
 use mainstay_client::{Client, Condition, Scan, Write};
 
 #[derive(Clone)]
@@ -30,21 +33,23 @@ fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
     let mut plan =
         Plan { seconds: Duration::from_secs(5), keys: 50_000, rounds: 3, json: None, binary: binary()?, part: None };
+    let (mut against, mut turns) = (None, 11);
     while let Some(arg) = args.next() {
         match arg.as_str() {
-            "--quick" => (plan.seconds, plan.keys, plan.rounds) = (Duration::from_secs(2), 10_000, 1),
+            "--quick" => (plan.seconds, plan.keys, plan.rounds, turns) = (Duration::from_secs(2), 10_000, 1, 1),
+            "--against" => against = Some(args.next().context("--against needs a binary")?.into()),
             "--json" => plan.json = Some(args.next().context("--json needs a file")?.into()),
             "peers" | "modes" | "hot-key" => plan.part = Some(arg),
             // Cargo passes this to every benchmark.
             "--bench" => {}
-            other => anyhow::bail!("unknown argument {other}; use peers, modes, hot-key, --quick or --json FILE"),
+            other => anyhow::bail!("unknown argument {other}; use peers, modes, hot-key, --quick, --json or --against"),
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let runs = |part| plan.part.as_deref().is_none_or(|only| only == part);
     if runs("peers") {
-        let nodes = Nodes::start(&plan.binary, 3, "quorum")?;
-        runtime.block_on(compare::run(&nodes, plan.seconds, plan.rounds, plan.json.as_deref()))?;
+        let comparison = Comparison { binary: plan.binary.clone(), against, rounds: turns, json: plan.json.clone() };
+        runtime.block_on(comparison.run())?;
     }
     if runs("hot-key") {
         runtime.block_on(hot_key(&plan))?;
@@ -112,7 +117,7 @@ async fn hot_key(plan: &Plan) -> anyhow::Result<()> {
     }
     let mut plain = None;
     for (_, name, rates) in kinds {
-        let rate = median(rates);
+        let rate = load::median(rates).unwrap_or_default();
         figure(file, &format!("{name}-256"), "one node", rate, "op/s", None)?;
         match plain {
             Some(plain) => figure(file, &format!("{name}-share"), "one node", 100.0 * rate / plain, "% of puts", None)?,
@@ -120,11 +125,6 @@ async fn hot_key(plan: &Plan) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-fn median(mut rates: Vec<f64>) -> f64 {
-    rates.sort_by(f64::total_cmp);
-    rates.get(rates.len() / 2).copied().unwrap_or_default()
 }
 
 #[derive(Clone, Copy)]
@@ -151,7 +151,8 @@ async fn rounds(plan: &Plan, client: &Client, clients: u64, kind: Kind) -> anyho
         }
         rates.push(next.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64());
     }
-    Ok((median(rates), latencies.value_at_quantile(0.5) as f64, latencies.value_at_quantile(0.99) as f64))
+    let rate = load::median(rates).unwrap_or_default();
+    Ok((rate, latencies.value_at_quantile(0.5) as f64, latencies.value_at_quantile(0.99) as f64))
 }
 
 async fn one(

@@ -3,14 +3,16 @@
 pub mod compare;
 pub mod load;
 pub mod peers;
+pub mod usage;
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
+
+use usage::Usage;
 
 /// Variables for a process that uses the test bucket, which accepts any credentials.
 pub const BUCKET_CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")];
@@ -42,6 +44,8 @@ pub struct Nodes {
     children: Vec<Child>,
     /// Addresses for clients.
     pub endpoints: Vec<String>,
+    /// Addresses of the HTTP ports, if these are nodes of Mainstay.
+    http: Vec<String>,
     dir: tempfile::TempDir,
 }
 
@@ -51,15 +55,32 @@ fn free_addr() -> anyhow::Result<String> {
 
 impl Nodes {
     fn none() -> anyhow::Result<Self> {
-        Ok(Self { children: Vec::new(), endpoints: Vec::new(), dir: tempfile::tempdir()? })
+        Ok(Self { children: Vec::new(), endpoints: Vec::new(), http: Vec::new(), dir: tempfile::tempdir()? })
     }
 
-    /// Returns the processor time that the nodes have used.
+    /// Returns what the nodes have cost so far.
     ///
     /// # Errors
     /// A node has ended.
-    pub fn processor_time(&self) -> anyhow::Result<Duration> {
-        self.children.iter().map(|c| processor_time(&c.id().to_string())).sum()
+    pub fn usage(&self) -> anyhow::Result<Usage> {
+        Usage::of(self.children.iter().map(Child::id))
+    }
+
+    /// Returns how often a node has synced its log, on average. `None` for other systems.
+    ///
+    /// # Errors
+    /// A node does not answer.
+    pub fn syncs(&self) -> anyhow::Result<Option<f64>> {
+        let count = |addr: &String| {
+            let mut stream = TcpStream::connect(addr)?;
+            write!(stream, "GET /metrics HTTP/1.0\r\nHost: {addr}\r\n\r\n")?;
+            let mut text = String::new();
+            stream.read_to_string(&mut text)?;
+            let line = text.lines().find(|line| line.starts_with("mainstay_sync_duration_seconds_count"));
+            anyhow::Ok(line.and_then(|line| line.rsplit(' ').next()).context("no count of syncs")?.parse::<f64>()?)
+        };
+        let sum = self.http.iter().map(count).sum::<anyhow::Result<f64>>()?;
+        Ok((!self.http.is_empty()).then(|| sum / self.http.len() as f64))
     }
 
     /// Sends a signal, such as `STOP`, to all nodes.
@@ -136,9 +157,8 @@ impl Nodes {
         self.endpoints.push(client.to_owned());
         let mut line = String::new();
         BufReader::new(out).read_line(&mut line)?;
-        if !line.starts_with("ready ") {
-            bail!("the node at {client} did not start");
-        }
+        ensure!(line.starts_with("ready "), "the node at {client} did not start");
+        self.http.extend(line.split(' ').find_map(|word| word.strip_prefix("http=")).map(str::to_owned));
         Ok(())
     }
 
@@ -171,15 +191,6 @@ impl Drop for Nodes {
     }
 }
 
-/// Returns the processor time of a process. `pid` can be "self".
-fn processor_time(pid: &str) -> anyhow::Result<Duration> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The fields after the program's name, which can contain spaces. User and system time are in hundredths of a second.
-    let (_, fields) = stat.rsplit_once(')').context("no process status")?;
-    let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
-    Ok(Duration::from_millis(10 * ticks))
-}
-
 /// Prints a result, and appends it to `file` as one line of JSON. `ratio` compares it with the best other system.
 ///
 /// # Errors
@@ -193,7 +204,7 @@ pub fn figure(
     ratio: Option<f64>,
 ) -> anyhow::Result<()> {
     let compared = ratio.map_or_else(String::new, |r| format!("  {r:.2} times the best other system"));
-    println!("{system:<22} {workload:<16} {value:>12.1} {unit}{compared}");
+    println!("{system:<22} {workload:<26} {value:>12.1} {unit}{compared}");
     if let Some(path) = file {
         let line = serde_json::json!({
             "bench": "cluster", "workload": workload, "system": system, "value": value, "unit": unit,

@@ -67,23 +67,27 @@ impl Rate {
     /// # Errors
     /// The work fails, or a node has ended.
     pub async fn of(nodes: &Nodes, count: u64, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<Self> {
-        let before = nodes.processor_time()?;
+        let before = nodes.usage()?;
         let start = Instant::now();
         tokio::time::timeout(Duration::from_secs(600), work).await.context("the work does not end")??;
         let per_second = count as f64 / start.elapsed().as_secs_f64();
-        Ok(Self { per_second, processor_us: (nodes.processor_time()? - before).as_secs_f64() * 1e6 / count as f64 })
+        let processor = nodes.usage()?.since(&before).processor;
+        Ok(Self { per_second, processor_us: processor.as_secs_f64() * 1e6 / count as f64 })
     }
 
     /// Returns the medians of several rounds.
     #[must_use]
     pub fn median(rounds: &[Self]) -> Self {
-        let median = |field: fn(&Self) -> f64| {
-            let mut values: Vec<_> = rounds.iter().map(field).collect();
-            values.sort_by(f64::total_cmp);
-            values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-        };
-        Self { per_second: median(|rate| rate.per_second), processor_us: median(|rate| rate.processor_us) }
+        let of = |field: fn(&Self) -> f64| median(rounds.iter().map(field)).unwrap_or(f64::NAN);
+        Self { per_second: of(|rate| rate.per_second), processor_us: of(|rate| rate.processor_us) }
     }
+}
+
+/// Returns the middle one of some values, or the upper of the two in the middle.
+pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
+    let mut values: Vec<_> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied()
 }
 
 /// Calls `request` with each number below `count`, from [`TASKS`] tasks that share a client.
