@@ -223,6 +223,7 @@ impl Driver {
         commit: Lsn,
         matched: Lsn,
     ) -> Result<Option<Lsn>> {
+        let must_catch_up = self.inner().core.promise().catch_up_to > Lsn::ZERO;
         let append = || {
             let _append_lock = self.append_lock();
             if !self.inner().core.accepts(epoch, primary.disk) {
@@ -239,24 +240,23 @@ impl Driver {
             };
             // Never beyond the log that is known to be the primary's [I2].
             store.commit(commit.min(last));
-            let must_catch_up = self.inner().core.promise().catch_up_to > Lsn::ZERO;
             // A commit LSN of an older epoch may be lower than what was committed then.
             if must_catch_up
                 && commit <= last
                 && store.log().position_at(commit).ok().flatten().is_some_and(|p| p.epoch == epoch)
             {
-                tokio::task::block_in_place(|| store.log().sync_to(commit))?;
+                store.log().sync_to(commit)?;
                 let _ = self.step(Event::CaughtUp);
             }
             Ok(Some(last))
         };
-        // Few records are only copied into memory. `block_in_place` would wake another thread, which takes longer. Many
-        // records may have to wait for the disk.
-        if records.len() <= SMALL_BYTES && store.log().buffered_bytes() <= BUFFERED_BYTES_MAX {
-            append()
-        } else {
-            tokio::task::block_in_place(append)
-        }
+        // This thread also answers heartbeats, so it must not wait for the disk. But `block_in_place` wakes another thread, which
+        // takes longer than copying and applying a few records in memory.
+        let stays_in_memory = records.len() <= SMALL_BYTES
+            && !must_catch_up
+            && store.log().buffered_bytes() <= BUFFERED_BYTES_MAX
+            && store.log().reader(store.applied().get().next()).is_ok_and(|unapplied| unapplied.is_in_memory());
+        if stays_in_memory { append() } else { tokio::task::block_in_place(append) }
     }
 }
 

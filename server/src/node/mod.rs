@@ -142,7 +142,9 @@ struct PeersRuntime {
 impl PeersRuntime {
     fn start() -> std::io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(2).thread_name("peers").enable_all().build()?;
+        // Whoever wakes one worker also wakes a second one, which finds no work. Only a large machine can use it for TLS.
+        let workers = if std::thread::available_parallelism().is_ok_and(|cores| cores.get() >= 8) { 2 } else { 1 };
+        let runtime = builder.worker_threads(workers).thread_name("peers").enable_all().build()?;
         runtime.spawn(systemd::watchdog(tokio::runtime::Handle::current()));
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
