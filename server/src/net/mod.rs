@@ -8,6 +8,7 @@ mod arrivals;
 pub(crate) mod authority;
 mod certificate;
 mod channels;
+mod executor;
 mod limit;
 mod listener;
 #[cfg(feature = "otel")]

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use tonic::codegen::Service as _;
 use tracing::Instrument;
 
+use super::executor::Executor;
 use super::stream::AcceptedStream;
 use super::{Connection, Listener, trace};
 
@@ -42,8 +43,8 @@ pub struct Http2 {
 }
 
 impl Http2 {
-    fn builder(self) -> http2::Builder<TokioExecutor> {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
+    fn builder(self) -> http2::Builder<Executor> {
+        let mut builder = http2::Builder::new(Executor);
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.streams)
