@@ -40,6 +40,8 @@ struct Signal {
 #[derive(Debug, Default)]
 struct SignalState {
     woken: bool,
+    /// Number of blocked threads. Without one, a wake-up needs no system call.
+    waits: usize,
     stop: bool,
 }
 
@@ -63,8 +65,10 @@ impl Wake {
     /// Makes the worker run its next step at once.
     pub fn wake(&self) {
         let mut s = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if !s.woken {
-            s.woken = true;
+        let must_notify = !std::mem::replace(&mut s.woken, true) && s.waits > 0;
+        // The worker needs the lock as soon as it runs.
+        drop(s);
+        if must_notify {
             self.0.changed.notify_all();
         }
     }
@@ -81,12 +85,14 @@ impl Wake {
 
     /// Waits for a wake-up, a stop or the timeout. Returns false after a stop.
     fn wait(&self, timeout: Option<Duration>) -> bool {
-        let s = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut s = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        s.waits += 1;
         let pending = |s: &mut SignalState| !s.woken && !s.stop;
         let mut s = match timeout {
             Some(t) => self.0.changed.wait_timeout_while(s, t, pending).unwrap_or_else(PoisonError::into_inner).0,
             None => self.0.changed.wait_while(s, pending).unwrap_or_else(PoisonError::into_inner),
         };
+        s.waits -= 1;
         s.woken = false;
         !s.stop
     }

@@ -65,12 +65,23 @@ impl Watermark {
 
     /// Raises the watermark to `lsn` and wakes the waiters this satisfies. Lower values are ignored.
     pub fn raise(&self, lsn: Lsn) {
-        let before = self.inner.at.fetch_max(lsn.0, Ordering::SeqCst);
-        if before >= lsn.0 || self.inner.waiting.load(Ordering::SeqCst) == 0 {
+        if self.raise_quietly(lsn) {
+            self.wake();
+        }
+    }
+
+    /// Raises the watermark without waking anyone, and returns whether it has moved. The caller must call [`Self::wake`] soon.
+    pub(crate) fn raise_quietly(&self, lsn: Lsn) -> bool {
+        self.inner.at.fetch_max(lsn.0, Ordering::SeqCst) < lsn.0
+    }
+
+    /// Wakes the waiters that the current value satisfies.
+    pub(crate) fn wake(&self) {
+        if self.inner.waiting.load(Ordering::SeqCst) == 0 {
             return;
         }
         let mut w = self.waiters();
-        let rest = w.wakers.split_off(&(lsn.0.saturating_add(1), 0));
+        let rest = w.wakers.split_off(&(self.get().0.saturating_add(1), 0));
         let ready = std::mem::replace(&mut w.wakers, rest);
         self.inner.waiting.fetch_sub(ready.len(), Ordering::SeqCst);
         let blocked = w.blocked > 0;

@@ -177,7 +177,19 @@ impl Log {
         sequence: u64,
         fill_body: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Position> {
-        self.shared.append(kind, epoch, wall, (session, sequence), fill_body)
+        self.append_quietly(kind, epoch, wall, (session, sequence), fill_body).inspect(|_| self.appended().wake())
+    }
+
+    /// [`Log::append_with`] for a caller that wakes the waiters of [`Log::appended`] itself.
+    pub(crate) fn append_quietly(
+        &self,
+        kind: Kind,
+        epoch: Epoch,
+        wall: CommitTs,
+        write: (u64, u64),
+        fill_body: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<Position> {
+        self.shared.append(kind, epoch, wall, write, fill_body)
     }
 
     /// Appends the first record of a timeline, with the LSN `new_lsn`.
@@ -192,7 +204,7 @@ impl Log {
         start: &TimelineStart,
         new_lsn: Lsn,
     ) -> Result<Position> {
-        self.shared.append_timeline(epoch, wall, start, new_lsn)
+        self.shared.append_timeline(epoch, wall, start, new_lsn).inspect(|_| self.appended().wake())
     }
 
     /// Appends a record from another log, unchanged.
@@ -200,7 +212,7 @@ impl Log {
     /// # Errors
     /// `Record` if it does not continue this log; otherwise as [`Log::append`].
     pub fn append_record(&self, record: &Record<'_>) -> Result<Position> {
-        self.shared.append_record(record)
+        self.shared.append_record(record).inspect(|_| self.appended().wake())
     }
 
     /// One step of the log writer: writes and syncs everything appended so far, after any group commit in progress.

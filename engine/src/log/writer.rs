@@ -195,6 +195,8 @@ impl Shared {
     }
 
     /// Appends the frame that `fill` encodes after the current end of the log. An error changes nothing.
+    ///
+    /// The caller wakes the waiters of `appended`. They need the locks that are held here.
     fn append_frame(&self, fill: impl FnOnce(&mut Vec<u8>, &Position) -> Result<Position>) -> Result<Position> {
         self.check_stopped()?;
         if self.pending_bytes.load(Ordering::Relaxed) > PENDING_BYTES_MAX {
@@ -228,7 +230,7 @@ impl Shared {
         write.last = position.lsn;
         let end = write.bytes.len() - (frame::frame_len(record_len) - frame::HEADER_BYTES - record_len);
         lock(&self.tail).push(position.lsn, &write.bytes[end - record_len..end], self.written());
-        self.appended.raise(position.lsn);
+        self.appended.raise_quietly(position.lsn);
         Ok(position)
     }
 

@@ -9,6 +9,7 @@ mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
 mod evidence;
+mod group;
 mod headroom;
 mod identity;
 mod maintain;
@@ -28,10 +29,11 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
+pub use group::WriteGroup;
 pub use identity::Identity;
 pub use pace::{StallStats, Stalls};
 pub use repair::ClosedStore;
@@ -93,6 +95,8 @@ pub struct Store {
     truncating: Mutex<()>,
     evidence: Mutex<Evidence>,
     wake_log: Wake,
+    /// See [`Store::after_syncs`].
+    after_syncs: Mutex<Option<Weak<dyn Fn() + Send + Sync>>>,
     wake_apply: Wake,
     pace: pace::Pace,
     space: Arc<Space>,
@@ -269,6 +273,7 @@ impl Store {
             truncating: Mutex::new(()),
             evidence: Mutex::new(evidence),
             wake_log: Wake::new(),
+            after_syncs: Mutex::default(),
             wake_apply: Wake::new(),
             pace: pace::Pace::default(),
             space: Arc::new(Space::new(&env.fs, dir, options)),

@@ -144,12 +144,13 @@ impl Store {
         epoch: Epoch,
         decide: impl FnMut(&Newest) -> Result<(Option<B>, T)>,
     ) -> Result<Transacted<T>> {
+        let mut group = self.group();
         let decided = self.decide(Some(epoch), decide)?;
         let (batch, result) = decided.result;
         let Some(batch) = batch else {
             return Ok(Transacted { position: None, result, depends_on: decided.depends_on });
         };
-        let position = self.append_next(id, &decided.last, decided.now, batch.borrow())?;
+        let position = group.append_next(id, &decided.last, decided.now, batch.borrow())?;
         Ok(Transacted { position: Some(position), result, depends_on: position.lsn })
     }
 

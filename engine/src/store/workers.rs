@@ -1,7 +1,7 @@
 //! The background threads of a store: which there are, what wakes them, and how they react to errors.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use super::Store;
@@ -38,6 +38,13 @@ impl Store {
         threads.extend(self.spawn_compaction()?);
         threads.extend(self.spawn_checks()?);
         Ok(Workers { _threads: threads })
+    }
+
+    /// Lets the log writer of [`Store::start_workers`] run `call` whenever [`Store::durable`] may have risen, until `call` is
+    /// dropped. That saves waking another thread. It holds no lock meanwhile, so `call` may append and sync. The next sync waits
+    /// for it.
+    pub fn after_syncs(&self, call: &Arc<dyn Fn() + Send + Sync>) {
+        *self.after_syncs.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(call));
     }
 
     /// Starts the background threads of an embedded store: flush, compaction, the flusher for buffered records, and
@@ -256,6 +263,11 @@ struct StoreWorker {
 
 fn log_step(store: &Store) -> Result<Progress> {
     let progress = store.log.step()?;
+    // Also without work: another thread may have synced the records for which this one was woken.
+    let call = store.after_syncs.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(Weak::upgrade);
+    if let Some(call) = call {
+        call();
+    }
     if progress == Progress::Worked {
         store.apply_now();
     }
@@ -311,6 +323,24 @@ mod tests {
         let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
         let store = Arc::new(Store::create(env, dir, &Options::tiny(), identity).unwrap());
         (fs, fatal, clock, store)
+    }
+
+    #[test]
+    fn what_runs_after_a_sync_may_sync_again_and_ends_when_it_is_dropped() {
+        let (_, _, _, store) = store();
+        let (seen, durable) = std::sync::mpsc::channel();
+        let own = Arc::clone(&store);
+        let call: Arc<dyn Fn() + Send + Sync> = Arc::new(move || {
+            seen.send(own.durable().get().0).unwrap();
+            own.append_empty(crate::Epoch(0), 1).unwrap();
+            own.log.sync_to(own.appended().get()).unwrap();
+        });
+        store.after_syncs(&call);
+        store.append_empty(crate::Epoch(0), 1).unwrap();
+        assert_eq!((log_step(&store).unwrap(), log_step(&store).unwrap()), (Progress::Worked, Progress::Idle));
+        drop(call);
+        log_step(&store).unwrap();
+        assert_eq!(durable.try_iter().collect::<Vec<_>>(), [1, 2]);
     }
 
     fn freeze_one(store: &Store, n: u32) {

@@ -43,8 +43,9 @@ impl Store {
     /// # Errors
     /// As [`Store::append`].
     pub fn append_as(&self, id: WriteId, epoch: Epoch, batch: &Batch, conditions: &[Condition]) -> Result<Position> {
+        let mut group = self.group();
         let order = self.order_if(Some(epoch), conditions)?;
-        self.append_next(id, &order.last, order.now, batch)
+        group.append_next(id, &order.last, order.now, batch)
     }
 
     /// [`Store::append_as`] for a batch that depends on its commit timestamp. `make` runs with the lock that orders all
@@ -58,14 +59,7 @@ impl Store {
         epoch: Epoch,
         make: impl FnOnce(CommitTs) -> Result<Option<B>>,
     ) -> Result<Option<Position>> {
-        let order = self.order_if(Some(epoch), &[])?;
-        make(order.now)?.map(|batch| self.append_next(id, &order.last, order.now, batch.borrow())).transpose()
-    }
-
-    /// Appends a batch after `last`. The caller holds the `order` lock.
-    pub(super) fn append_next(&self, id: WriteId, last: &Position, now: CommitTs, batch: &Batch) -> Result<Position> {
-        self.check_headroom(batch)?;
-        self.append_to_reserve(id, last, now, batch)
+        self.group().append_at_time(id, epoch, make)
     }
 
     /// [`Store::append`] for a small record that must be written although the disk is nearly full, because it leads to
@@ -74,17 +68,9 @@ impl Store {
     /// # Errors
     /// As [`Store::append`].
     pub fn append_urgent(&self, epoch: Epoch, batch: &Batch) -> Result<Position> {
+        let mut group = self.group();
         let order = self.order_if(Some(epoch), &[])?;
-        self.append_to_reserve(WriteId::default(), &order.last, order.now, batch)
-    }
-
-    fn append_to_reserve(&self, id: WriteId, last: &Position, now: CommitTs, batch: &Batch) -> Result<Position> {
-        self.check_room()?;
-        let result = id.result(last.epoch, now, self.session_expiry(now))?;
-        let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
-        let position = self.log.append_with(Kind::Batch, last.epoch, now, id.session, id.sequence, fill)?;
-        self.wake_log.wake();
-        Ok(position)
+        group.append_to_reserve(WriteId::default(), &order.last, order.now, batch)
     }
 
     /// Appends the first record of an epoch.

@@ -1,11 +1,11 @@
 //! The loop of a node: it opens or receives the data, lets time pass for the core, and follows the primary.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{Error, Lsn, Result};
+use mainstay_engine::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
 use super::fitness::until_damaged;
@@ -207,18 +207,20 @@ impl Driver {
 
     /// Tells the core about every advance of the local durable LSN.
     async fn watch_durable(self: Arc<Self>, store: Arc<Store>) {
-        let mut seen = Lsn::ZERO;
-        loop {
-            // A cut lowers the watermark; looking again from time to time finds that.
-            let moved = tokio::time::timeout(2 * Times::SITE.heartbeat, store.durable().reached(seen.next())).await;
-            if matches!(moved, Ok(Err(_))) {
-                return;
-            }
-            let at = store.durable().get();
-            if at != seen {
+        let (runtime, told, durable) = (tokio::runtime::Handle::current(), AtomicU64::new(0), store.durable().clone());
+        let tell: Arc<dyn Fn() + Send + Sync> = Arc::new(move || {
+            let at = durable.get();
+            if told.swap(at.0, Ordering::SeqCst) != at.0 {
+                // Effects start tasks.
+                let _entered = runtime.enter();
                 let _ = self.step(Event::Durable(at));
             }
-            seen = at;
+        });
+        store.after_syncs(&tell);
+        loop {
+            // For what the log writer does not see: a cut, and syncs before it has started.
+            tell();
+            tokio::time::sleep(2 * Times::SITE.heartbeat).await;
         }
     }
 }

@@ -4,14 +4,17 @@
 //! the round trip with the remote sync. The primary never waits for a slow replica: beyond the retained bytes it has to
 //! fetch a checkpoint.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
+use mainstay_engine::watermark::{Closed, Watermark};
 use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep};
 
 use super::status::PeerProgress;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
@@ -212,6 +215,7 @@ impl Driver {
                 Ok(()) => "the stream is over".to_owned(),
                 Err(e) => e.to_string(),
             },
+            () = tx.closed() => "the stream is over".to_owned(),
         };
         tracing::debug!(node = replica.node.0, why, "replica disconnected");
         self.note_progress(replica.node, stream, |s| s.progress.connected = false);
@@ -257,6 +261,7 @@ impl Driver {
         let mut sent = from.prev();
         let mut sent_commit = Lsn::ZERO;
         let mut older_ack = None;
+        let mut quiet = pin!(tokio::time::sleep(COMMIT_DELAY));
         loop {
             if self.role.borrow().epoch != epoch {
                 return Ok(());
@@ -291,13 +296,8 @@ impl Driver {
             if tx.send(FromPrimary::Append { records, commit, sent_at_us, current_at }).await.is_err() {
                 return Ok(());
             }
-            let stopped = |_| Error::Stopped("the store has stopped".into());
-            tokio::select! {
-                at = store.appended().reached(sent.next()) => { at.map_err(stopped)?; }
-                () = until_commit_is_due(store, sent_commit) => {}
-                () = tokio::time::sleep(2 * Times::SITE.heartbeat) => {}
-                () = tx.closed() => return Ok(()),
-            }
+            let news = until_news((store.appended(), sent), (store.committed(), sent_commit), quiet.as_mut());
+            news.await.map_err(|Closed| Error::Stopped("the store has stopped".into()))?;
         }
     }
 }
@@ -317,12 +317,56 @@ impl NewestAck {
     }
 }
 
-/// Ends a moment after the commit LSN has moved past what the replica was told: long enough for the next records to carry
-/// it, short enough for fresh reads there.
-async fn until_commit_is_due(store: &Store, sent_commit: Lsn) {
-    if store.committed().reached(sent_commit.next()).await.is_ok() {
-        tokio::time::sleep(COMMIT_DELAY).await;
-    } else {
-        std::future::pending::<()>().await;
+/// Waits until the next message is due. Each watermark comes with what the replica knows of it.
+///
+/// Records go at once. A commit waits for records that could carry it, but only briefly, for fresh reads on the replica. While
+/// records follow each other, this waits for nothing else, and `quiet` only moves, which takes no lock.
+async fn until_news(
+    (appended, sent): (&Watermark, Lsn),
+    (committed, sent_commit): (&Watermark, Lsn),
+    mut quiet: Pin<&mut Sleep>,
+) -> std::result::Result<(), Closed> {
+    quiet.as_mut().reset(Instant::now() + COMMIT_DELAY);
+    let without_records = async {
+        quiet.await;
+        tokio::select! {
+            Ok(_) = committed.reached(sent_commit.next()) => {}
+            () = tokio::time::sleep(2 * Times::SITE.heartbeat - COMMIT_DELAY) => {}
+        }
+    };
+    tokio::select! {
+        biased;
+        at = appended.reached(sent.next()) => at.map(drop),
+        () = without_records => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn records_go_at_once_a_commit_within_5_ms_and_a_heartbeat_in_any_case() {
+        let ms = Duration::from_millis;
+        for (is_record, after, due) in [(true, 2, 2), (true, 30, 30), (false, 0, 5), (false, 30, 30), (false, 900, 100)]
+        {
+            let (appended, committed) = (Watermark::new(Lsn(7)), Watermark::new(Lsn(6)));
+            let began = Instant::now();
+            let mut quiet = pin!(tokio::time::sleep(Duration::ZERO));
+            let raise = async {
+                tokio::time::sleep(ms(after)).await;
+                if is_record {
+                    appended.raise(Lsn(8))
+                } else {
+                    committed.raise(Lsn(7))
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                news = until_news((&appended, Lsn(7)), (&committed, Lsn(6)), quiet.as_mut()) => news.unwrap(),
+                () = raise => {}
+            }
+            assert_eq!(began.elapsed(), ms(due), "a record: {is_record}, after {after} ms");
+        }
     }
 }

@@ -13,7 +13,7 @@ mod request;
 mod session;
 mod transaction;
 
-use mainstay_engine::store::Store;
+use mainstay_engine::store::{Store, WriteGroup};
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::time::Instant;
 
@@ -87,10 +87,12 @@ impl Service {
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<Appended, Rejected>> {
         let demands: Vec<_> = writes.iter().map(Write::demand).collect();
         let admitted = self.admit(&demands).await;
-        let append = |(write, admitted): (&Write, Result<Admitted<'_>, Failure>)| {
+        let mut group = None;
+        let append = |(write, admitted): (&Write, Result<_, Failure>)| {
             let Admitted { store, epoch, deadline, permits } = admitted?;
             // This rarely blocks: only if the log's buffers are full, or if a transaction reads tables.
-            let append = |attempt| self.append_attempt(store, epoch, write, attempt);
+            let group = group.get_or_insert_with(|| store.group());
+            let append = |attempt| self.append_attempt(store, group, epoch, write, attempt);
             let (position, results) = self.sessions.append(epoch, write.id, append)?;
             let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
             Ok(Appended { position, epoch, deadline, results, ack, may_be_lost, waits_for_replicas, permits })
@@ -102,6 +104,7 @@ impl Service {
     fn append_attempt(
         &self,
         store: &Store,
+        group: &mut WriteGroup<'_>,
         epoch: Epoch,
         write: &Write,
         attempt: Attempt,
@@ -109,10 +112,12 @@ impl Service {
         // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
         if attempt == Attempt::First && write.conditions.is_empty() && !write.has_results() {
             let stamped = |now| self.stamps.stamp_blindly(epoch, &write.batch, now);
-            if let Some(position) = store.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))? {
+            if let Some(position) = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))? {
                 return Ok((position, Results::default()));
             }
         }
+        // A transaction may read the disk.
+        group.release();
         self.append_as_transaction(store, epoch, write, attempt)
     }
 
