@@ -57,7 +57,19 @@ const SCANS_MAX: usize = 256;
 
 /// Serves client operations on one node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Service {
+pub struct Service(Arc<Parts>);
+
+impl std::ops::Deref for Service {
+    type Target = Parts;
+
+    fn deref(&self) -> &Parts {
+        &self.0
+    }
+}
+
+/// What the clones of a [`Service`] share.
+#[derive(Debug)]
+pub struct Parts {
     driver: Arc<Driver>,
     archived: Watermark,
     limits: Arc<write::Limits>,
@@ -81,7 +93,7 @@ impl Service {
     #[must_use]
     pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark) -> Self {
         let memory_limit = config.memory_limit;
-        Self {
+        Self(Arc::new(Parts {
             driver,
             archived,
             limits: Arc::new(write::Limits::new(config)),
@@ -97,12 +109,12 @@ impl Service {
             stamps: Arc::default(),
             refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
-        }
+        }))
     }
 
     /// What this node counts and times.
     #[must_use]
-    pub const fn metrics(&self) -> &Metrics {
+    pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
@@ -113,19 +125,19 @@ impl Service {
 
     /// The requests on all ports that have not arrived completely.
     #[must_use]
-    pub const fn arrivals(&self) -> &Arrivals {
+    pub fn arrivals(&self) -> &Arrivals {
         &self.arrivals
     }
 
     /// The answers that clients have not taken yet, without those in [`Self::streams`].
     #[must_use]
-    pub const fn answers(&self) -> &ReplyBudget {
+    pub fn answers(&self) -> &ReplyBudget {
         &self.answers
     }
 
     /// The results of scans and watches that clients have not taken yet.
     #[must_use]
-    pub const fn streams(&self) -> &ReplyBudget {
+    pub fn streams(&self) -> &ReplyBudget {
         &self.streams
     }
 

@@ -106,13 +106,16 @@ impl Slots {
         let heads = &self.heads.as_flattened()[..self.len()];
         let ties = heads.iter().skip(low).take_while(|h| **h == head).count();
         let mut high = low + ties;
+        // Ties are mostly versions of one key, and inserts and reads want the newest, which is the first. Each comparison may be a
+        // cache miss.
+        let mut middle = low;
         while low < high {
-            let middle = low.midpoint(high);
             match probe.order_of(&arena.entry(self.addrs[middle]), self.prefix()) {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return Ok(middle),
                 Ordering::Greater => high = middle,
             }
+            middle = low.midpoint(high);
         }
         Err(low)
     }

@@ -129,15 +129,12 @@ impl Pipeline {
     }
 
     async fn run(mut self, mut requests: impl Stream<Item = Result<v1::Requests, Status>> + Unpin) {
+        let replies = self.replies.clone();
         let mut has_ended = false;
         let mut arrived = Instant::now();
         // A message can have more requests than may be in progress.
         let mut requests_left = Vec::new().into_iter();
-        let mut due = None;
         while !has_ended || self.open > 0 || requests_left.len() > 0 {
-            if let Some((arrived, request)) = due.take() {
-                self.resume(arrived, request);
-            }
             self.pass.set_in_flight(self.open - self.ready.len());
             let has_room = self.open < REQUESTS_MAX && self.bytes < BYTES_MAX;
             if has_room && requests_left.len() > 0 {
@@ -146,7 +143,7 @@ impl Pipeline {
             }
             let message = tokio::select! {
                 biased;
-                permit = self.replies.reserve(), if !self.ready.is_empty() => {
+                permit = replies.reserve(), if !self.ready.is_empty() => {
                     // Otherwise, the client has closed the stream.
                     let Ok(permit) = permit else { return };
                     self.open -= self.ready.len();
@@ -154,16 +151,7 @@ impl Pipeline {
                     continue;
                 }
                 Some(done) = self.running.next() => {
-                    self.bytes -= done.bytes;
-                    self.open -= done.sent;
-                    self.ready.extend(done.ready);
-                    due = done.due;
-                    for (ticket, appended) in done.appended {
-                        match appended {
-                            Ok(write) if write.waits_only_for_commit() => self.writes.push(ticket, write),
-                            other => self.running.push(finish_alone(self.service.clone(), ticket, other).boxed()),
-                        }
-                    }
+                    self.finish(done);
                     continue;
                 }
                 decided = self.writes.next() => {
@@ -259,9 +247,29 @@ impl Pipeline {
         }
     }
 
+    /// Executes a group of requests. Most groups wait for nothing, so they never get to `running`.
     fn run_group(&mut self, bytes: usize, group: impl Future<Output = Done> + Send + 'static) {
         self.bytes += bytes;
-        self.running.push(group.map(move |done| Done { bytes, ..done }).boxed());
+        let mut group = group.map(move |done| Done { bytes, ..done }).boxed();
+        match (&mut group).now_or_never() {
+            Some(done) => self.finish(done),
+            None => self.running.push(group),
+        }
+    }
+
+    fn finish(&mut self, done: Done) {
+        self.bytes -= done.bytes;
+        self.open -= done.sent;
+        self.ready.extend(done.ready);
+        for (ticket, appended) in done.appended {
+            match appended {
+                Ok(write) if write.waits_only_for_commit() => self.writes.push(ticket, write),
+                other => self.running.push(finish_alone(self.service.clone(), ticket, other).boxed()),
+            }
+        }
+        if let Some((arrived, request)) = done.due {
+            self.resume(arrived, request);
+        }
     }
 }
 

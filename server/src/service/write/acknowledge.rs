@@ -4,11 +4,15 @@
 //! failure, never another one \[I1\].
 
 use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 use super::admit::{Archiving, UNDECIDED};
 use super::request::Results;
@@ -48,13 +52,28 @@ pub struct Unacknowledged<T> {
     writes: VecDeque<(T, Appended)>,
     /// No write has an earlier deadline.
     deadline: Instant,
+    /// Kept between the waits, because starting and ending each of them takes a lock that all connections share.
+    waits: Option<Waits>,
+}
+
+/// What ends the wait for a write without an acknowledgement.
+struct Waits {
+    epoch: Epoch,
+    role_ends: BoxFuture<'static, ()>,
+    deadline: Pin<Box<Sleep>>,
+}
+
+impl std::fmt::Debug for Waits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Waits").field("epoch", &self.epoch).finish_non_exhaustive()
+    }
 }
 
 impl<T> Unacknowledged<T> {
     /// Creates an empty set of writes.
     #[must_use]
     pub fn new(service: Service, ack: Ack) -> Self {
-        Self { service, ack, writes: VecDeque::new(), deadline: Instant::now() }
+        Self { service, ack, writes: VecDeque::new(), deadline: Instant::now(), waits: None }
     }
 
     /// Adds a write.
@@ -74,14 +93,26 @@ impl<T> Unacknowledged<T> {
             // The watermark stays at zero in the other modes. Then waiting for it would only cost time.
             let early = self.service.driver.acknowledged();
             let may_be_early = first.may_be_lost && early.get() > Lsn::ZERO;
+            self.waits.take_if(|waits| waits.epoch != epoch);
+            let waits = self.waits.get_or_insert_with(|| {
+                let driver = Arc::clone(&self.service.driver);
+                let role_ends = async move { driver.until_role_ends(epoch).await }.boxed();
+                Waits { epoch, role_ends, deadline: Box::pin(tokio::time::sleep_until(self.deadline)) }
+            });
+            if waits.deadline.deadline() != self.deadline {
+                waits.deadline.as_mut().reset(self.deadline);
+            }
             let ended = tokio::select! {
                 biased;
                 reached = self.service.reached(self.ack, first.position.lsn) => {
                     reached.err().map(|Closed| "the node is stopping")
                 }
                 _ = early.reached(first.position.lsn), if may_be_early => None,
-                () = self.service.driver.until_role_ends(epoch) => Some("this node is no longer the primary"),
-                () = tokio::time::sleep_until(self.deadline) => None,
+                () = &mut waits.role_ends => {
+                    self.waits = None;
+                    Some("this node is no longer the primary")
+                }
+                () = &mut waits.deadline => None,
             };
             let decided = self.take_decided(epoch, ended);
             if !decided.is_empty() {
