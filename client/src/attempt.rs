@@ -61,7 +61,9 @@ impl Attempt {
         let request = v1::WriteRequest { unanswered: self.unanswered, ..request };
         let bytes = request.encoded_len();
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
-            return self.kv().write(self.request(request)).await.map(tonic::Response::into_inner);
+            // In a box, because each call would otherwise copy the memory for this rare one several times.
+            let alone = Box::pin(async { self.kv().write(self.request(request)).await });
+            return alone.await.map(tonic::Response::into_inner);
         }
         match self.pipeline.call(Request::Write(request), bytes, self.left).await? {
             Reply::Write(written) => Ok(written),
@@ -73,7 +75,8 @@ impl Attempt {
     pub(crate) async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Status> {
         let bytes = request.encoded_len();
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
-            return self.kv().get(self.request(request)).await.map(tonic::Response::into_inner);
+            let alone = Box::pin(async { self.kv().get(self.request(request)).await });
+            return alone.await.map(tonic::Response::into_inner);
         }
         match self.pipeline.call(Request::Get(request), bytes, self.left).await? {
             Reply::Get(found) => Ok(found),

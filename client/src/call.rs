@@ -2,6 +2,7 @@
 //!
 //! The loop may send any call again. This is safe for writes because they carry a session.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -197,27 +198,28 @@ impl Client {
             let left = attempts.begin()?;
             let pipeline = self.route().pipeline(&primary.addr)?;
             let attempt = Attempt { primary: primary.clone(), pipeline, left, unanswered: attempts.unanswered };
-            let silence = async {
-                tokio::time::sleep(SILENCE).await;
-                tokio::select! {
-                    _ = self.route().primary(primary.term + 1) => {}
-                    () = pass.trial.watch() => {}
-                }
-            };
-            let error = tokio::select! {
-                biased;
-                answer = answer(end, call(attempt)) => match answer {
-                    Some(Ok(done)) => {
-                        pass.trial.end(CallHealth::Answered);
-                        return Ok((done, pass.place));
-                    }
-                    Some(Err(status)) => {
-                        self.route().cluster().learn(&primary.addr, &status);
-                        Error::from_status(&primary.addr, &status, kind.writes())
-                    }
-                    None => Error::no_answer(&primary.addr, kind.writes()),
+            let mut sent = pin!(call(attempt));
+            // Most answers come at once. Until then, one timer is enough.
+            let answer = match tokio::time::timeout_at(end.min(begun + SILENCE), &mut sent).await {
+                Ok(answer) => Ok(Some(answer)),
+                Err(_) => tokio::select! {
+                    biased;
+                    answer = answer(end, sent) => Ok(answer),
+                    _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
+                    never = pass.trial.watch() => match never {},
                 },
-                () = silence => Error::replaced(&primary.addr, kind.writes()),
+            };
+            let error = match answer {
+                Ok(Some(Ok(done))) => {
+                    pass.trial.end(CallHealth::Answered);
+                    return Ok((done, pass.place));
+                }
+                Ok(Some(Err(status))) => {
+                    self.route().cluster().learn(&primary.addr, &status);
+                    Error::from_status(&primary.addr, &status, kind.writes())
+                }
+                Ok(None) => Error::no_answer(&primary.addr, kind.writes()),
+                Err(replaced) => replaced,
             };
             pass.trial.fail(&error);
             self.route().failed(&primary, &error);

@@ -137,7 +137,7 @@ impl Trial {
     }
 
     /// Reports a call that takes too long, while it is still in progress. Never returns.
-    pub(crate) async fn watch(&mut self) {
+    pub(crate) async fn watch(&mut self) -> std::convert::Infallible {
         if let Some((_, _, _, breaker)) = &self.0 {
             tokio::time::sleep(breaker.slow).await;
             self.end(CallHealth::Failed);

@@ -316,7 +316,7 @@ impl Client {
         let call = |a: Attempt| async move { a.get(request.clone()).await };
         let (found, _) = match consistency {
             Consistency::Primary => self.open_at_primary(Kind::Read, end, call).await?,
-            Consistency::Stale | Consistency::MaxLag(_) => self.at_any(Kind::Read, end, call).await?,
+            Consistency::Stale | Consistency::MaxLag(_) => Box::pin(self.at_any(Kind::Read, end, call)).await?,
         };
         self.outcomes().settle(unsettled);
         Ok(found)
