@@ -72,10 +72,15 @@ impl Cluster {
         self.known().as_ref().map(|known| known.id.clone())
     }
 
+    /// Returns the value of the header, if the cluster is known.
+    pub(crate) fn header(&self) -> Option<MetadataValue<Ascii>> {
+        self.known().as_ref().map(|known| known.header.clone())
+    }
+
     /// Adds the header to a call.
     pub(crate) fn name(&self, call: &mut MetadataMap) {
-        if let Some(known) = &*self.known() {
-            call.insert(HEADER, known.header.clone());
+        if let Some(header) = self.header() {
+            call.insert(HEADER, header);
         }
     }
 

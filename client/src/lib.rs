@@ -68,6 +68,7 @@ mod diagnose;
 mod doubt;
 mod error;
 mod fallback;
+mod frames;
 mod history;
 mod increment;
 mod latency;

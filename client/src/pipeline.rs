@@ -2,17 +2,19 @@
 //!
 //! The stream takes everything that is waiting into one message. If it breaks, requests that were not sent fail as *not
 //! executed*, but the outcome of the others is unknown. The next request opens a new stream.
+//!
+//! Each stream starts as a gRPC call. If it is used much, and the node and the way to it allow that, it moves to [`Frames`].
 
 use std::collections::{HashMap, VecDeque};
-use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::Stream;
-use mainstay_proto::v1;
 use mainstay_proto::v1::kv_client::KvClient;
+use mainstay_proto::{frames, v1};
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -22,8 +24,8 @@ use tonic::{Code, Status, Streaming};
 use v1::reply::Reply;
 use v1::request::Request;
 
-use crate::cluster::Cluster;
 use crate::error::is_connect_error;
+use crate::frames::{Frames, Way};
 use crate::task::Task;
 use crate::token::Connection;
 
@@ -31,6 +33,11 @@ use crate::token::Connection;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// Size from which a message is sent, in bytes.
 const MESSAGE_BYTES: usize = 256 << 10;
+
+/// Number of replies after which a stream is worth a connection of its own.
+const FRAMES_AFTER: usize = 32;
+/// Time for which streams stay with gRPC after frames have broken, in case something on the way breaks them again.
+const FRAMES_PAUSE: Duration = Duration::from_secs(10);
 
 /// Stands for a stream that is not open yet.
 const NO_TIMELINE: u64 = u64::MAX;
@@ -52,9 +59,14 @@ struct State {
     /// Number of the current stream. It grows when a stream ends.
     stream: u64,
     is_open: bool,
+    /// Whether the current stream has moved to frames.
+    has_frames: bool,
+    frames_ended: Option<Instant>,
     /// Wakes the sender of the current stream.
     sender: Option<Waker>,
     last_number: u64,
+    /// Number of callers that got a reply since the last message.
+    answered: usize,
     waiting: VecDeque<Waiting>,
     /// Requests that were sent but not answered.
     sent: HashMap<u64, Answer>,
@@ -70,6 +82,7 @@ impl Shared {
 
     fn answer(&self, replies: v1::Replies) {
         let mut state = self.state();
+        state.answered = state.answered.saturating_add(replies.replies.len());
         for v1::Reply { number, reply } in replies.replies {
             let Some(answer) = state.sent.remove(&number) else { continue };
             let reply = match reply {
@@ -85,6 +98,16 @@ impl Shared {
         }
     }
 
+    /// Lets the gRPC call of a stream take no more requests. It still gets the replies to those that it has sent.
+    fn move_to_frames(self: &Arc<Self>, stream: u64) -> Outgoing {
+        let mut state = self.state();
+        if state.stream == stream {
+            state.has_frames = true;
+            state.sender.take().into_iter().for_each(Waker::wake);
+        }
+        Outgoing { shared: Arc::clone(self), stream, is_frames: true }
+    }
+
     /// Ends a stream and all its requests, unless it has already ended.
     fn close(&self, stream: u64, why: &Status) {
         let mut state = self.state();
@@ -93,6 +116,9 @@ impl Shared {
         }
         state.stream += 1;
         state.is_open = false;
+        if std::mem::take(&mut state.has_frames) {
+            state.frames_ended = Some(Instant::now());
+        }
         let sender = state.sender.take();
         let sent = std::mem::take(&mut state.sent);
         let waiting = std::mem::take(&mut state.waiting);
@@ -127,6 +153,7 @@ fn not_sent(why: &Status) -> Status {
 struct Outgoing {
     shared: Arc<Shared>,
     stream: u64,
+    is_frames: bool,
 }
 
 impl Stream for Outgoing {
@@ -134,8 +161,13 @@ impl Stream for Outgoing {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::Requests>> {
         let mut state = self.shared.state();
-        if state.stream != self.stream {
+        if (state.stream, state.has_frames) != (self.stream, self.is_frames) {
             return Poll::Ready(None);
+        }
+        if !state.waiting.is_empty() && state.waiting.len() < std::mem::take(&mut state.answered) {
+            // The other callers are about to run, and probably send something, too. Give way to them once.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
         let mut requests = Vec::new();
         let mut bytes = 0;
@@ -171,13 +203,68 @@ impl Drop for Ending {
     }
 }
 
+/// The node of a pipeline, and what its streams have learned about it.
+#[derive(Debug)]
+struct Target {
+    way: Way,
+    /// Start of the timeline with which the node accepted the stream, or [`NO_TIMELINE`].
+    timeline: AtomicU64,
+    /// Set if frames lead to a node that is not the primary. Behind a load balancer, the channel may have found the primary at the
+    /// same address meanwhile.
+    is_misled: AtomicBool,
+}
+
+impl Target {
+    fn check(&self, answer: &MetadataMap) -> Result<(), Status> {
+        self.way.caller.cluster.check(&self.way.addr, answer).map_err(|e| Status::unavailable(e.to_string()))
+    }
+
+    /// Runs a stream until it ends. Returns the reason.
+    async fn run(&self, mut kv: KvClient<Connection>, shared: &Arc<Shared>, stream: u64) -> Result<Status, Status> {
+        let replies = kv.pipeline(Outgoing { shared: Arc::clone(shared), stream, is_frames: false }).await?;
+        // Only the first streams can reach another cluster, because the client does not know its own one yet.
+        self.check(replies.metadata())?;
+        self.timeline.store(self.way.caller.cluster.start(), Ordering::Release);
+        let (headers, mut replies, _) = replies.into_parts();
+        let ended = || Status::unavailable("the node ended the stream");
+        if receive(shared, &mut replies, FRAMES_AFTER).await? < FRAMES_AFTER {
+            return Ok(ended());
+        }
+        let mut over_grpc = pin!(receive(shared, &mut replies, usize::MAX));
+        let frames = tokio::select! {
+            received = &mut over_grpc => return received.map(|_| ended()),
+            Some(frames) = self.open_frames(shared, &headers) => frames,
+        };
+        let answer = |replies: v1::Replies| {
+            if replies.replies.iter().any(|r| matches!(&r.reply, Some(Reply::Error(e)) if e.code == "NOT_PRIMARY")) {
+                self.is_misled.store(true, Ordering::Relaxed);
+            }
+            shared.answer(replies);
+        };
+        tokio::select! {
+            biased;
+            Err(broken) = over_grpc => Err(broken),
+            exchanged = frames.exchange(shared.move_to_frames(stream), answer) => {
+                exchanged.map(|()| ended()).map_err(|e| Status::unavailable(e.to_string()))
+            }
+        }
+    }
+
+    /// Returns `None` unless the node offers frames in these headers, and can be reached with them.
+    async fn open_frames(&self, shared: &Shared, headers: &MetadataMap) -> Option<Frames> {
+        let offer = headers.get(frames::OFFER)?.to_str().ok()?;
+        let ended = shared.state().frames_ended;
+        if let Some(ended) = ended {
+            tokio::time::sleep_until(ended + FRAMES_PAUSE).await;
+        }
+        Box::pin(Frames::open(&self.way, offer)).await
+    }
+}
+
 /// The connection to a node and the stream on it. The stream opens with the first request, and again after it broke.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
-    addr: String,
-    cluster: Cluster,
-    /// Start of the timeline with which the node accepted the stream, or [`NO_TIMELINE`].
-    timeline: Arc<AtomicU64>,
+    target: Arc<Target>,
     pub(crate) channel: Connection,
     shared: Arc<Shared>,
     /// The task that receives the replies.
@@ -188,12 +275,10 @@ pub(crate) struct Pipeline {
 
 impl Pipeline {
     /// Must be called in the runtime in which the channel was created.
-    pub(crate) fn new(addr: &str, channel: Connection, cluster: Cluster) -> Self {
+    pub(crate) fn new(way: Way, channel: Connection) -> Self {
         let runtime = Task::spawn(std::future::pending());
         Self {
-            addr: addr.to_owned(),
-            cluster,
-            timeline: Arc::new(AtomicU64::new(NO_TIMELINE)),
+            target: Arc::new(Target { way, timeline: AtomicU64::new(NO_TIMELINE), is_misled: AtomicBool::new(false) }),
             channel,
             shared: Arc::default(),
             receiver: Mutex::default(),
@@ -204,13 +289,15 @@ impl Pipeline {
     /// Whether calls may use this connection. Its runtime must still exist, and the client must not have found a newer timeline
     /// after the node had accepted the stream.
     pub(crate) fn is_usable(&self) -> bool {
-        let timeline = self.timeline.load(Ordering::Acquire);
-        self.runtime.is_running() && (timeline == NO_TIMELINE || timeline == self.cluster.start())
+        let Target { way, timeline, is_misled } = &*self.target;
+        let timeline = timeline.load(Ordering::Acquire);
+        let is_current = timeline == NO_TIMELINE || timeline == way.caller.cluster.start();
+        self.runtime.is_running() && is_current && !is_misled.load(Ordering::Relaxed)
     }
 
     /// Checks the cluster in the header of an answer.
     pub(crate) fn check(&self, answer: &MetadataMap) -> Result<(), Status> {
-        self.cluster.check(&self.addr, answer).map_err(|e| Status::unavailable(e.to_string()))
+        self.target.check(answer)
     }
 
     /// Sends a request and waits for its reply. The server drops the request when `left` has passed.
@@ -245,41 +332,30 @@ impl Pipeline {
     fn open(&self, stream: u64) {
         let why = Status::unavailable("the runtime of the connection has ended");
         let ending = Ending { shared: Arc::clone(&self.shared), stream, why };
-        let mut kv = KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let addr = self.addr.clone();
-        let cluster = self.cluster.clone();
-        let timeline = Arc::clone(&self.timeline);
+        let kv = KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let target = Arc::clone(&self.target);
         // Lock first. If this stream fails at once, its task must not replace, and so end, that of the next one.
         let mut current = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
         let receiver = Task::spawn(async move {
             let mut ending = ending;
-            let shared = Arc::clone(&ending.shared);
-            ending.why = match kv.pipeline(Outgoing { shared: Arc::clone(&shared), stream }).await {
-                Err(status) => status,
-                Ok(replies) => match cluster.check(&addr, replies.metadata()) {
-                    Ok(()) => {
-                        timeline.store(cluster.start(), Ordering::Release);
-                        receive(&shared, replies.into_inner()).await
-                    }
-                    // Only the first streams can reach another cluster, because the client does not know its own one yet.
-                    Err(e) => Status::unavailable(e.to_string()),
-                },
-            };
+            let (Ok(why) | Err(why)) = target.run(kv, &ending.shared, stream).await;
+            ending.why = why;
         });
         *current = Some(receiver);
     }
 }
 
-/// Receives replies until the stream ends. Returns the reason.
-async fn receive(shared: &Shared, mut replies: Streaming<v1::Replies>) -> Status {
-    loop {
-        match replies.message().await {
-            Ok(Some(message)) => shared.answer(message),
-            Ok(None) => return Status::unavailable("the node ended the stream"),
-            // Without its details, because the node has read requests of this stream.
-            Err(status) => return Status::unavailable(status.message()),
-        }
+/// Receives replies until there were `enough`, or the node ends the call. Returns their number.
+async fn receive(shared: &Shared, replies: &mut Streaming<v1::Replies>, enough: usize) -> Result<usize, Status> {
+    let mut count = 0;
+    // Without the details of a status, because the node has read requests of this stream.
+    while count < enough
+        && let Some(message) = replies.message().await.map_err(|status| Status::unavailable(status.message()))?
+    {
+        count = count.saturating_add(message.replies.len());
+        shared.answer(message);
     }
+    Ok(count)
 }
 
 impl Drop for Pipeline {
@@ -315,7 +391,7 @@ mod tests {
 
     fn stream() -> (Arc<Shared>, Outgoing) {
         let shared = Arc::<Shared>::default();
-        (Arc::clone(&shared), Outgoing { shared, stream: 0 })
+        (Arc::clone(&shared), Outgoing { shared, stream: 0, is_frames: false })
     }
 
     fn enqueue(shared: &Shared, number: u64) -> Receiver {

@@ -19,6 +19,7 @@ use tonic::transport::Endpoint;
 
 use crate::cluster::{Cluster, Term, WRONG_CLUSTER, with_epoch};
 use crate::error::{Error, ErrorClass, Result, is_misconfigured};
+use crate::frames::Way;
 use crate::pipeline::Pipeline;
 use crate::retry::random_part;
 use crate::task::Task;
@@ -131,13 +132,14 @@ impl Route {
     /// Returns the connection to a node. Creates it if there is none, if its runtime has ended, or if the certificates
     /// were renewed.
     pub(crate) fn pipeline(&self, endpoint: &str) -> Result<Arc<Pipeline>> {
-        let addr = plain(endpoint);
         let certificates = self.tls.as_ref().map_or(0, Tls::version);
         let mut nodes = self.nodes();
-        if let Some(node) = nodes.get(&addr).filter(|n| n.pipeline.is_usable() && n.certificates >= certificates) {
+        let node = nodes.get(endpoint).or_else(|| nodes.get(&plain(endpoint)));
+        if let Some(node) = node.filter(|n| n.pipeline.is_usable() && n.certificates >= certificates) {
             return Ok(Arc::clone(&node.pipeline));
         }
-        let pipeline = Arc::new(Pipeline::new(&addr, self.connect(&addr)?, self.cluster().clone()));
+        let addr = plain(endpoint);
+        let pipeline = self.connect(&addr)?;
         if let Some(node) = nodes.get_mut(&addr) {
             node.pipeline = Arc::clone(&pipeline);
             node.certificates = certificates;
@@ -262,7 +264,7 @@ impl Route {
     }
 
     /// Creates a channel. It connects when it is first used, and again if a call finds the connection broken.
-    fn connect(&self, addr: &str) -> Result<Connection> {
+    fn connect(&self, addr: &str) -> Result<Arc<Pipeline>> {
         let bad = |text: String| Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text);
         let has_port =
             addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
@@ -287,16 +289,17 @@ impl Route {
             .initial_stream_window_size(STREAM_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_BYTES_MAX)
             .connect_lazy();
-        Ok(InterceptedService::new(channel, self.caller.clone()))
+        let way = Way { addr: addr.to_owned(), tls: self.tls.clone(), caller: self.caller.clone() };
+        Ok(Arc::new(Pipeline::new(way, InterceptedService::new(channel, self.caller.clone()))))
     }
 
     /// Replaces the connection to a node that did not answer. The old connection may need seconds to recover after the
     /// node has restarted.
     fn reconnect(&self, addr: &str) {
         if let Some(node) = self.nodes().get_mut(addr).filter(|n| !n.answers)
-            && let Ok(channel) = self.connect(addr)
+            && let Ok(pipeline) = self.connect(addr)
         {
-            node.pipeline = Arc::new(Pipeline::new(addr, channel, self.cluster().clone()));
+            node.pipeline = pipeline;
         }
     }
 

@@ -4,6 +4,11 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status};
 
@@ -23,9 +28,52 @@ use crate::tls_files::Files;
 #[derive(Clone)]
 pub struct Tls {
     /// Everything that does not come from `files`.
-    fixed: ClientTlsConfig,
+    fixed: Pems,
     /// The CA, and possibly the certificate and the key of the client.
     files: Option<Arc<Mutex<Files>>>,
+}
+
+/// The texts from which the settings of a connection are made.
+#[derive(Clone, Default)]
+struct Pems {
+    ca: Vec<u8>,
+    /// The certificate and the key of the client.
+    identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Pems {
+    fn with(&self, files: &[Vec<u8>]) -> Self {
+        match files {
+            [ca, certificate, key] => Self { ca: ca.clone(), identity: Some((certificate.clone(), key.clone())) },
+            [ca] => Self { ca: ca.clone(), identity: self.identity.clone() },
+            _ => self.clone(),
+        }
+    }
+
+    fn for_grpc(self) -> ClientTlsConfig {
+        let config = ClientTlsConfig::new().domain_name(Tls::NODE_NAME).ca_certificate(Certificate::from_pem(self.ca));
+        match self.identity {
+            Some((certificate, key)) => config.identity(Identity::from_pem(certificate, key)),
+            None => config,
+        }
+    }
+
+    fn for_frames(self) -> Result<ClientConfig, Box<dyn std::error::Error + Send + Sync>> {
+        let certificates = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates(&self.ca)?);
+        // Like gRPC, this uses the cryptography that the program has chosen.
+        let chosen = crypto::CryptoProvider::get_default().cloned();
+        let config =
+            ClientConfig::builder_with_provider(chosen.unwrap_or_else(|| crypto::ring::default_provider().into()));
+        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        Ok(match self.identity {
+            Some((own, key)) => {
+                config.with_client_auth_cert(certificates(&own)?, PrivateKeyDer::from_pem_slice(&key)?)?
+            }
+            None => config.with_no_client_auth(),
+        })
+    }
 }
 
 impl Tls {
@@ -36,8 +84,7 @@ impl Tls {
     /// Accepts nodes whose certificate is signed by this CA.
     #[must_use]
     pub fn new(ca: impl AsRef<[u8]>) -> Self {
-        let fixed = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).domain_name(Self::NODE_NAME);
-        Self { fixed, files: None }
+        Self { fixed: Pems { ca: ca.as_ref().to_vec(), identity: None }, files: None }
     }
 
     /// Reads the CA, the certificate of this client and its key from files. When they are renewed, the client connects again
@@ -59,13 +106,13 @@ impl Tls {
 
     fn following(paths: &[&Path]) -> io::Result<Self> {
         let files = Some(Arc::new(Mutex::new(Files::read(paths)?)));
-        Ok(Self { fixed: ClientTlsConfig::new().domain_name(Self::NODE_NAME), files })
+        Ok(Self { fixed: Pems::default(), files })
     }
 
     /// Identifies this client by a certificate and its private key.
     #[must_use]
     pub fn identity(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.fixed = self.fixed.identity(Identity::from_pem(certificate, key));
+        self.fixed.identity = Some((certificate.as_ref().to_vec(), key.as_ref().to_vec()));
         self
     }
 
@@ -74,22 +121,27 @@ impl Tls {
         let Some(files) = &self.files else { return 0 };
         let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
         // This checks that the key belongs to the certificate, and does not connect.
-        files.refresh(|new| Endpoint::from_static("https://localhost").tls_config(self.with(new)).is_ok());
+        files.refresh(|new| {
+            Endpoint::from_static("https://localhost").tls_config(self.fixed.with(new).for_grpc()).is_ok()
+        });
         files.version
     }
 
     /// Returns the settings for a new connection.
     pub(crate) fn config(&self) -> ClientTlsConfig {
-        let Some(files) = &self.files else { return self.fixed.clone() };
-        self.with(&files.lock().unwrap_or_else(PoisonError::into_inner).contents)
+        self.pems().for_grpc()
     }
 
-    fn with(&self, files: &[Vec<u8>]) -> ClientTlsConfig {
-        let config = self.fixed.clone().ca_certificates(files.first().map(Certificate::from_pem));
-        match files {
-            [_, certificate, key] => config.identity(Identity::from_pem(certificate, key)),
-            _ => config,
-        }
+    /// Secures a connection that does not carry HTTP/2.
+    pub(crate) async fn connect(&self, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let config = self.pems().for_frames().map_err(io::Error::other)?;
+        let name = ServerName::try_from(Self::NODE_NAME).map_err(io::Error::other)?;
+        tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await
+    }
+
+    fn pems(&self) -> Pems {
+        let Some(files) = &self.files else { return self.fixed.clone() };
+        self.fixed.with(&files.lock().unwrap_or_else(PoisonError::into_inner).contents)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The token that identifies a client without a certificate.
 
+use mainstay_proto::frames::Hello;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -17,6 +18,14 @@ pub(crate) type Connection = InterceptedService<Channel, Caller>;
 pub(crate) struct Caller {
     pub(crate) token: Token,
     pub(crate) cluster: Cluster,
+}
+
+impl Caller {
+    /// The same for a connection without HTTP/2.
+    pub(crate) fn hello(&self) -> Hello {
+        let bytes = |value: Option<MetadataValue<Ascii>>| value.map(|v| v.as_bytes().to_vec()).unwrap_or_default();
+        Hello { authorization: bytes(self.token.0.clone()), cluster: bytes(self.cluster.header()) }
+    }
 }
 
 impl Interceptor for Caller {

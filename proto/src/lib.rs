@@ -3,6 +3,8 @@
 //! After changing a `.proto` file, run `cargo run -p mainstay-proto-gen` and commit the result.
 
 mod checked;
+#[doc(hidden)]
+pub mod frames;
 
 pub use checked::CheckedCodec;
 

@@ -59,6 +59,8 @@ pub(super) struct Activity {
     written: AtomicU64,
     /// Number of calls in progress that count towards the limit.
     calls: AtomicUsize,
+    /// Whether most places were free when the connection got its own.
+    had_room: bool,
     must_close: AtomicBool,
     reader: AtomicWaker,
 }
@@ -109,7 +111,8 @@ impl Places {
             }
         };
         let id = self.tick();
-        let activity = Arc::new(Activity { last: AtomicU64::new(id), ..Activity::default() });
+        let had_room = self.free.available_permits() > self.max / 2;
+        let activity = Arc::new(Activity { last: AtomicU64::new(id), had_room, ..Activity::default() });
         self.open().insert(id, Arc::clone(&activity));
         Place { places: Arc::clone(self), id, activity, _permit: permit }
     }
@@ -130,6 +133,18 @@ impl Activity {
     /// Number of bytes written to the socket.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Relaxed)
+    }
+
+    /// Whether most places were free when the connection got its own.
+    pub(super) const fn had_room(&self) -> bool {
+        self.had_room
+    }
+
+    /// Is ready when the connection must close, for example because another one has taken its place.
+    pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
+        // Register first, so that no wake-up is lost.
+        self.reader.register(cx.waker());
+        if self.must_close.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Closes the connection.
@@ -179,11 +194,9 @@ impl Place {
         Arc::clone(&self.activity)
     }
 
-    /// Is ready when the connection must close, for example because another one has taken this place.
+    /// Is ready when the connection must close.
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {
-        // Register first, so that no wake-up is lost.
-        self.activity.reader.register(cx.waker());
-        if self.activity.must_close.load(Relaxed) { Poll::Ready(()) } else { Poll::Pending }
+        self.activity.poll_closed(cx)
     }
 }
 
@@ -216,6 +229,13 @@ mod tests {
         for place in [&first, &third] {
             assert!(poll_fn(|cx| Poll::Ready(place.poll_closed(cx))).await.is_pending());
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_first_half_of_the_connections_may_get_frames() {
+        let places = Places::new(7, Limit::Connections);
+        let all = futures::future::join_all([(); 5].map(|()| places.take())).await;
+        assert_eq!(all.iter().map(|p| p.activity.had_room()).collect::<Vec<_>>(), [true, true, true, false, false]);
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_proto::frames;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,11 +20,11 @@ use tokio::time::Instant;
 use tokio_util::either::Either;
 
 use super::limit::Places;
-use super::stream::{AcceptedStream, Bytes, Socket};
+use super::stream::{AcceptedStream, Bytes, Protocol, Socket};
 use super::{Certificate, Connection, H2, Port, Tls};
 
 /// Maximum time from the connection to the first bytes of HTTP.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for a caller to read why its handshake has failed.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after the system refused to accept a connection, for example because too many files are open.
@@ -165,16 +166,18 @@ impl PortState {
         };
         let connection = Connection { remote, certificate, activity };
         let first = first_bytes(&mut bytes).await?;
-        let is_http2 = first == PREFACE;
-        if self.port.alpn == [H2] && !is_http2 {
-            return Err(rejected("the caller does not speak HTTP/2"));
-        }
+        let (protocol, unread) = match first {
+            _ if first == PREFACE => (Protocol::Http2, first),
+            _ if first == frames::PREFACE && self.port.has_frames => (Protocol::Frames, Vec::new()),
+            _ if self.port.alpn == [H2] => return Err(rejected("the caller does not speak HTTP/2")),
+            _ => (Protocol::Http1, first),
+        };
         match &bytes {
             Either::Left(socket) => socket.place.opened(),
             Either::Right(tls) => tls.get_ref().0.place.opened(),
         }
-        let adapter = (is_http2 && !self.port.is_for_nodes).then(Box::default);
-        Ok(AcceptedStream { bytes, connection, is_http2, unread: first.into(), adapter, _watching: watching })
+        let adapter = (protocol == Protocol::Http2 && !self.port.is_for_nodes).then(Box::default);
+        Ok(AcceptedStream { bytes, connection, protocol, unread: unread.into(), adapter, _watching: watching })
     }
 
     /// Closes a connection when its certificate, which was valid at the time `at`, no longer is. That also ends its watches.
@@ -212,10 +215,10 @@ impl Default for Rejections {
     }
 }
 
-/// Reads until the bytes are the preface of HTTP/2, or cannot become it.
+/// Reads until the bytes are the preface of HTTP/2 or of frames, or cannot become one.
 async fn first_bytes(stream: &mut Bytes) -> io::Result<Vec<u8>> {
     let (mut first, mut read) = ([0; PREFACE.len()], 0);
-    while read < first.len() && PREFACE.starts_with(&first[..read]) {
+    while read < first.len() && [PREFACE, frames::PREFACE].iter().any(|p| p.starts_with(&first[..read])) {
         match stream.read(&mut first[read..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             more => read += more,

@@ -9,6 +9,7 @@ pub(crate) mod authority;
 mod certificate;
 mod channels;
 mod executor;
+mod frames;
 mod limit;
 mod listener;
 #[cfg(feature = "otel")]
@@ -28,6 +29,7 @@ pub use admin_token::AdminToken;
 pub use arrivals::{Arrival, Arrivals};
 pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
 pub use channels::{AddressError, Channels, Identified};
+pub use frames::spawn_for_call;
 pub use limit::{Call, Places, calls_max, connections_max};
 pub use listener::Listener;
 pub use reply_budget::{Counted, ReplyBudget};
@@ -66,6 +68,8 @@ pub struct Port {
     pub alpn: &'static [&'static str],
     /// With TLS, the port accepts only the certificates of nodes.
     pub is_for_nodes: bool,
+    /// A connection may also start with the preface of [`mainstay_proto::frames`].
+    pub has_frames: bool,
 }
 
 /// The name of HTTP/2 in TLS.

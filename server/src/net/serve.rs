@@ -18,9 +18,9 @@ use tokio_util::task::TaskTracker;
 use tonic::codegen::Service as _;
 use tracing::Instrument;
 
-use super::executor::Executor;
-use super::stream::AcceptedStream;
-use super::{Connection, Listener, trace};
+use super::executor::{Executor, without_own_wake_ups};
+use super::stream::{AcceptedStream, Protocol};
+use super::{Connection, Listener, frames, trace};
 
 /// Time that open connections have to finish when the node stops.
 const GRACE: Duration = Duration::from_secs(2);
@@ -69,11 +69,15 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2, end: Ca
     let router = router.with_state(());
     let connections = TaskTracker::new();
     while let Some(Some(stream)) = end.run_until_cancelled(listener.next()).await {
-        if stream.is_http2 {
-            connections.spawn(serve_http2(router.clone(), stream, http2, end.clone()));
-        } else {
-            connections.spawn(serve_http1(router.clone(), stream, end.clone()));
-        }
+        let (router, end) = (router.clone(), end.clone());
+        match stream.protocol {
+            Protocol::Http1 => connections.spawn(serve_http1(router, stream, end)),
+            Protocol::Http2 => connections.spawn(serve_http2(router, stream, http2, end)),
+            Protocol::Frames => {
+                let patience = http2.pings.0 + http2.pings.1;
+                connections.spawn(without_own_wake_ups(Box::pin(frames::serve(router, stream, patience, end))))
+            }
+        };
     }
     drop(listener);
     connections.close();

@@ -98,12 +98,20 @@ impl AsyncWrite for Socket {
 /// The bytes of a connection.
 pub(super) type Bytes = Either<Socket, Box<TlsStream<Socket>>>;
 
+/// What a caller has started to speak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Http1,
+    Http2,
+    Frames,
+}
+
 /// A connection that a [`Listener`](super::Listener) has accepted and checked.
 #[derive(Debug)]
 pub(super) struct AcceptedStream {
     pub(super) bytes: Bytes,
     pub(super) connection: Connection,
-    pub(super) is_http2: bool,
+    pub(super) protocol: Protocol,
     /// What was read from `bytes`, but not by the HTTP server.
     pub(super) unread: bytes::Bytes,
     /// Removed if the first request does not need it.

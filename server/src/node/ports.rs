@@ -46,7 +46,7 @@ pub static PORTS: &[PortEntry] = &[
         address: |config| Some(config.listen),
         fallback: None,
         scheme: None,
-        port: Port { callers: "clients", alpn: &[H2], is_for_nodes: false },
+        port: Port { callers: "clients", alpn: &[H2], is_for_nodes: false, has_frames: true },
         serve: Servers::clients,
     },
     PortEntry {
@@ -54,7 +54,7 @@ pub static PORTS: &[PortEntry] = &[
         address: |config| Some(config.peer_listen),
         fallback: None,
         scheme: None,
-        port: Port { callers: "peers", alpn: &[H2], is_for_nodes: true },
+        port: Port { callers: "peers", alpn: &[H2], is_for_nodes: true, has_frames: false },
         serve: Servers::peers,
     },
     PortEntry {
@@ -62,7 +62,7 @@ pub static PORTS: &[PortEntry] = &[
         address: |config| config.http_listen,
         fallback: Some(7402),
         scheme: Some("http"),
-        port: Port { callers: "HTTP", alpn: &[HTTP1], is_for_nodes: false },
+        port: Port { callers: "HTTP", alpn: &[HTTP1], is_for_nodes: false, has_frames: false },
         serve: Servers::http,
     },
     PortEntry {
@@ -70,7 +70,7 @@ pub static PORTS: &[PortEntry] = &[
         address: |config| config.etcd_listen,
         fallback: None,
         scheme: Some("http"),
-        port: Port { callers: "etcd clients", alpn: &[H2, HTTP1], is_for_nodes: false },
+        port: Port { callers: "etcd clients", alpn: &[H2, HTTP1], is_for_nodes: false, has_frames: false },
         serve: Servers::etcd,
     },
 ];

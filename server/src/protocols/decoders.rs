@@ -3,17 +3,19 @@
 use std::sync::LazyLock;
 
 use axum::http::Request;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstay_engine::Lsn;
 use mainstay_engine::decoders::Decoder;
+use mainstay_proto::frames::{self, Hello};
+use mainstay_proto::v1;
 use prost::Message;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use super::etcd::gateway::json;
 use super::forward::envelope::Envelope;
 use super::http::batch;
-use crate::net::Connection;
 use crate::net::authority::{self, Adapter};
+use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::service::metadata::{EtcdField, Portable};
 
 /// All decoders of this crate.
@@ -50,6 +52,14 @@ pub fn all() -> Vec<Decoder> {
             },
         ),
         Decoder::new("http2_headers", headers, || vec![authority::sample("a:1"), authority::sample("a:1,b:2")]),
+        Decoder::new("pipeline_frames", pipeline_frames, || {
+            let mut bytes = Vec::new();
+            frames::put(&Hello { authorization: "Bearer secret".into(), cluster: "a/1/10".into() }, &mut bytes);
+            bytes.extend(frames::EMPTY);
+            let reply = Some(v1::reply::Reply::Write(v1::WriteResponse { lsn: 7, ..Default::default() }));
+            frames::put(&v1::Replies { replies: vec![v1::Reply { number: 1, reply }] }, &mut bytes);
+            vec![bytes]
+        }),
     ]
 }
 
@@ -93,6 +103,28 @@ fn headers(bytes: &[u8]) -> bool {
     };
     let whole = adapt(usize::MAX);
     assert_eq!(whole, adapt(7));
+    whole.is_some()
+}
+
+/// A hello, and then replies. The result must not depend on how the network splits the bytes.
+fn pipeline_frames(bytes: &[u8]) -> bool {
+    let receive = |part: usize| {
+        let (mut arrived, mut hello, mut replies) = (BytesMut::new(), None::<Hello>, Vec::<v1::Replies>::new());
+        for part in bytes.chunks(part) {
+            arrived.extend_from_slice(part);
+            if hello.is_none() {
+                hello = frames::take(&mut arrived, frames::HELLO_BYTES_MAX).ok()?;
+            }
+            while hello.is_some()
+                && let Some(next) = frames::take(&mut arrived, MESSAGE_BYTES_MAX).ok()?
+            {
+                replies.push(next);
+            }
+        }
+        Some((hello?, replies))
+    };
+    let whole = receive(usize::MAX);
+    assert_eq!(whole, receive(7));
     whole.is_some()
 }
 

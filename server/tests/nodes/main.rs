@@ -39,6 +39,7 @@ mod expiry;
 mod failing_disk;
 mod first_steps;
 mod forwarding;
+mod frames;
 mod healing;
 mod hooks;
 mod http;

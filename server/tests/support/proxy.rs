@@ -3,14 +3,18 @@
 //! The node listens at 127.0.0.1 and tells clients to use 127.0.0.2, where the proxy listens at the same port. So clients
 //! that follow the node's hints also use the proxy. Connections between nodes do not.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
+use tokio_util::io::InspectReader;
 
 /// What happens to the bytes between the clients and the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +39,15 @@ pub struct Proxy {
     /// Address for clients.
     pub addr: String,
     fault: watch::Sender<Fault>,
+    routes: Arc<Mutex<Routes>>,
     _connections: JoinSet<()>,
+}
+
+struct Routes {
+    /// Where the next connection leads.
+    node: String,
+    /// The task of each connection so far, and how many bytes its client has sent.
+    connections: Vec<(AbortHandle, Arc<AtomicUsize>)>,
 }
 
 impl Proxy {
@@ -47,17 +59,35 @@ impl Proxy {
         let addr = node.replace("127.0.0.1", "127.0.0.2");
         let listener = TcpListener::bind(&addr).await.unwrap();
         let fault = watch::Sender::new(Fault::None);
-        let node = node.to_owned();
+        let routes = Arc::new(Mutex::new(Routes { node: node.to_owned(), connections: Vec::new() }));
+        let shared = Arc::clone(&routes);
         let faults = fault.subscribe();
         let mut all = JoinSet::new();
         all.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((near, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                connections.spawn(connect(near, node.clone(), faults.clone()));
+                let (mut routes, sent) = (shared.lock(), Arc::default());
+                let task = connections.spawn(connect(near, routes.node.clone(), faults.clone(), Arc::clone(&sent)));
+                routes.connections.push((task, sent));
             }
         });
-        Self { addr, fault, _connections: all }
+        Self { addr, fault, routes, _connections: all }
+    }
+
+    /// Leads further connections to another address, as a load balancer may.
+    pub fn divert(&self, to: &str) {
+        to.clone_into(&mut self.routes.lock().node);
+    }
+
+    /// Returns how many bytes the client of each connection has sent, from the oldest connection on.
+    pub fn request_bytes(&self) -> Vec<usize> {
+        self.routes.lock().connections.iter().map(|(_, sent)| sent.load(Relaxed)).collect()
+    }
+
+    /// Closes the connection with this index in [`Self::request_bytes`].
+    pub fn close(&self, connection: usize) {
+        self.routes.lock().connections[connection].0.abort();
     }
 
     pub fn set(&self, fault: Fault) {
@@ -71,12 +101,13 @@ impl Proxy {
     }
 }
 
-async fn connect(near: TcpStream, node: String, mut faults: watch::Receiver<Fault>) {
+async fn connect(near: TcpStream, node: String, mut faults: watch::Receiver<Fault>, sent: Arc<AtomicUsize>) {
     let Ok(far) = TcpStream::connect(node).await else { return };
     near.set_nodelay(true).unwrap();
     far.set_nodelay(true).unwrap();
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
+    let near_in = InspectReader::new(near_in, |bytes| _ = sent.fetch_add(bytes.len(), Relaxed));
     let requests = faults.clone();
     let responses = faults.clone();
     tokio::select! {
@@ -86,7 +117,7 @@ async fn connect(near: TcpStream, node: String, mut faults: watch::Receiver<Faul
     }
 }
 
-async fn copy(mut from: OwnedReadHalf, to: OwnedWriteHalf, faults: watch::Receiver<Fault>, hold: Fault) {
+async fn copy(mut from: impl AsyncRead + Unpin, to: OwnedWriteHalf, faults: watch::Receiver<Fault>, hold: Fault) {
     // As on a long cable, several pieces are on their way at the same time.
     let (pieces, arriving) = mpsc::channel(16);
     let read = async move {

@@ -6,21 +6,22 @@ use std::time::Duration;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 use mainstay_engine::store::WriteId;
 use mainstay_engine::{CommitTs, Epoch, Lsn};
-use mainstay_proto::v1;
 use mainstay_proto::v1::kv_server::Kv;
 use mainstay_proto::v1::operation::Op;
+use mainstay_proto::{frames, v1};
 use mainstay_replication::driver::RoleName;
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{pipeline, status};
 use crate::access::{Action, Caller, Keys};
 use crate::links::Links;
 use crate::metrics::Request as Call;
-use crate::net::grpc_timeout;
+use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::service::watch::Seen;
 use crate::service::{
@@ -205,7 +206,12 @@ impl Kv for KvApi {
 
     async fn pipeline(&self, request: Request<Streaming<v1::Requests>>) -> Answer<Self::PipelineStream> {
         let caller = caller(&request)?;
-        Ok(Response::new(pipeline::serve(self.service.clone(), caller, request.into_inner(), self.end.clone())))
+        let offer = request.extensions().get::<Connection>().and_then(Connection::offer_of_frames);
+        let mut response = Response::new(pipeline::serve(self.service.clone(), caller, request, self.end.clone()));
+        if let Some(offer) = offer {
+            response.metadata_mut().insert(frames::OFFER, MetadataValue::from_static(offer));
+        }
+        Ok(response)
     }
 
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::Lease> {

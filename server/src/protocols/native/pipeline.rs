@@ -19,12 +19,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::{detail, kv};
 use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
-use crate::net::ReplyBudget;
+use crate::net::{ReplyBudget, spawn_for_call};
 use crate::service::{
     Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline, not_arrived,
 };
@@ -47,13 +47,13 @@ type Room<'a> = mpsc::Permit<'a, Result<v1::Replies, Status>>;
 pub(super) fn serve(
     service: Service,
     caller: Caller,
-    requests: Streaming<v1::Requests>,
+    call: Request<Streaming<v1::Requests>>,
     end: CancellationToken,
 ) -> ReceiverStream<Result<v1::Replies, Status>> {
     let (replies, stream) = mpsc::channel(MESSAGES_MAX);
-    let end = end.cancelled_owned();
-    tokio::spawn(async move {
-        let requests = std::pin::pin!(requests.take_until(end));
+    let (_, call, requests) = call.into_parts();
+    spawn_for_call(&call, async move {
+        let requests = std::pin::pin!(requests.take_until(end.cancelled_owned()));
         Pipeline::new(service, caller, replies).run(requests).await;
     });
     ReceiverStream::new(stream)

@@ -1,0 +1,5 @@
+//! Fuzz target of the decoder `pipeline_frames`.
+
+#![no_main]
+
+mainstay_fuzz::target!("pipeline_frames");
