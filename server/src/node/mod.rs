@@ -142,7 +142,7 @@ struct PeersRuntime {
 impl PeersRuntime {
     fn start() -> std::io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        // Whoever wakes one worker also wakes a second one, which finds no work. Only a large machine can use it for TLS.
+        // A worker that another thread wakes also wakes a second one, in vain. Only a large machine can use it for TLS.
         let workers = if std::thread::available_parallelism().is_ok_and(|cores| cores.get() >= 8) { 2 } else { 1 };
         let runtime = builder.worker_threads(workers).thread_name("peers").enable_all().build()?;
         runtime.spawn(systemd::watchdog(tokio::runtime::Handle::current()));
@@ -175,10 +175,11 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
     let (env, _fetching) = archive.open_remote_tables(env, &config.data)?;
     let settings = settings(config, replication_start(config, &listeners, &env, archive.standby().is_some()));
     let peers_runtime = PeersRuntime::start().context("cannot start threads")?;
+    let transport = Arc::new(GrpcTransport::new(tls.clone()));
     let entered = peers_runtime.handle.enter();
     let own_addr = settings.start.addr.clone();
     let own_port = listeners.peer_addr.port();
-    let driver = Driver::new(env.clone(), settings, Arc::new(GrpcTransport::new(tls.clone())))?;
+    let driver = Driver::new(env.clone(), settings, transport)?;
     drop(entered);
     let identity = Identity::read(&env, &config.data)?;
     let data_check =

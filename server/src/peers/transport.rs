@@ -14,6 +14,7 @@ use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Send
 use mainstay_replication::rule::{DiskId, NodeId};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -65,6 +66,9 @@ pub enum Unidentified {
 #[derive(Debug)]
 pub struct GrpcTransport {
     channels: Arc<Channels>,
+    tls: Option<Arc<Tls>>,
+    /// The runtime that receives copies of the data.
+    for_copies: Handle,
     insecure: Arc<InsecureNodes>,
 }
 
@@ -87,10 +91,16 @@ impl InsecureNodes {
 }
 
 impl GrpcTransport {
-    /// Creates a transport without connections.
+    /// Creates a transport without connections. The current runtime will receive copies of the data. It should not be the one
+    /// for heartbeats: on an overloaded machine, a thread that is always busy waits long for a processor.
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
-        Self { channels: Arc::new(Channels::new(tls)), insecure: Arc::default() }
+        Self {
+            channels: Arc::new(Channels::new(tls.clone())),
+            tls,
+            for_copies: Handle::current(),
+            insecure: Arc::default(),
+        }
     }
 
     /// Asks the node at `addr` for its identity. Returns `None` if there is no answer within `timeout`.
@@ -232,9 +242,14 @@ impl Transport for GrpcTransport {
         cluster: ClusterId,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
         let request = v1::FetchCheckpointRequest { cluster_id: wire::cluster_bytes(cluster).into() };
-        let stream =
-            self.client(addr)?.fetch_checkpoint(request).await.map_err(failed(&self.channels, addr))?.into_inner();
-        Ok(pump(&self.channels, addr, stream, wire::part))
+        let (tls, to) = (self.tls.clone(), addr.to_owned());
+        let fetching = self.for_copies.spawn(async move {
+            // A connection belongs to the runtime that opens it.
+            let own = Self::new(tls);
+            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own.channels, &to))?;
+            Ok(pump(&own.channels, &to, stream.into_inner(), wire::part))
+        });
+        fetching.await.map_err(|e| TransportError { addr: addr.to_owned(), what: e.to_string() })?
     }
 
     async fn is_refused(&self, addr: &str, patience: Duration) -> bool {
