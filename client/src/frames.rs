@@ -19,7 +19,8 @@ use crate::token::Caller;
 
 /// Maximum time to open a connection. No request waits for that.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Silence after which the node counts as gone. It is the same as with the pings of HTTP/2.
+/// Silence after which the node counts as gone, as with the pings of HTTP/2. If only the client's bytes get lost, one more
+/// heartbeat arrives first.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Minimum room for one read in bytes.
 const READ_BYTES: usize = 4 << 10;

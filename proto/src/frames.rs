@@ -5,7 +5,8 @@
 //! 2. The client opens another connection to the same address, with the same TLS, and sends [`PREFACE`].
 //! 3. The node answers with a frame that names its process. Behind a load balancer, that may be another one.
 //! 4. The client sends a frame with a [`Hello`]. The node accepts it with an [`EMPTY`] frame, or closes the connection.
-//! 5. Both send their messages, and an empty one at each [`HEARTBEAT`].
+//! 5. Both send their messages, and an empty one at each [`HEARTBEAT`]. The node omits it if it has waited in vain for the
+//!    client since the last one.
 //!
 //! A frame is a zero byte, a length of four bytes in big-endian order, and a message, as in the body of a gRPC call.
 

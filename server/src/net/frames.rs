@@ -31,8 +31,6 @@ use super::stream::AcceptedStream;
 
 /// Maximum size of one read in bytes.
 const READ_BYTES: usize = 16 << 10;
-/// Silence of the client after which it gets no more heartbeats. So it also notices if only its own bytes get lost.
-const ANSWER_SILENCE: Duration = Duration::from_secs(6);
 
 /// Tells this process from others behind the same address.
 static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:016x}", mainstay_engine::Env::real().rng.next_u64()));
@@ -151,7 +149,8 @@ async fn call(
 /// Writes replies and heartbeats until the response ends.
 async fn reply(wire: &Mutex<Wire>, replies: Body, patience: Duration) -> anyhow::Result<()> {
     let mut replies = replies.into_data_stream();
-    let mut heartbeats = interval_at(Instant::now() + HEARTBEAT, HEARTBEAT);
+    // Halfway between those of the client, so that each of them gets its answer.
+    let mut heartbeats = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Each part of the body consists of whole messages, so a heartbeat fits between any two.
     let mut part = Bytes::from_static(&EMPTY);
@@ -174,7 +173,8 @@ async fn reply(wire: &Mutex<Wire>, replies: Body, patience: Duration) -> anyhow:
                 let silence = wire.silence.unwrap_or_default();
                 anyhow::ensure!(silence < patience, "the client is silent");
                 wire.silence = wire.silence.map(|silence| silence + HEARTBEAT);
-                if silence < ANSWER_SILENCE { Bytes::from_static(&EMPTY) } else { Bytes::new() }
+                // A silent client gets none. So it also notices if only its own bytes get lost.
+                if silence.is_zero() { Bytes::from_static(&EMPTY) } else { Bytes::new() }
             }
         };
     }

@@ -198,7 +198,7 @@ async fn a_node_keeps_an_idle_client_and_drops_a_silent_one() {
             idle.next::<()>().await.expect("a heartbeat");
         }
     };
-    assert_eq!(tokio::join!(silent.rest(), answer).0, (Vec::new(), 3));
+    assert_eq!(tokio::join!(silent.rest(), answer).0, (Vec::new(), 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,9 +214,14 @@ async fn a_node_closes_frames_for_another_cluster_and_those_that_are_malformed_o
         let mut raw = Raw::open(&node, &Hello::default()).await.unwrap();
         // The node may close it before everything has arrived.
         let _ = raw.0.write_all(bad).await;
-        // A node that waits for more would send three heartbeats.
-        let (replies, heartbeats) = raw.rest().await;
-        assert!(replies.is_empty() && heartbeats < 3, "{:?}", &bad[..5]);
+        // A node that waits for more would answer heartbeats forever.
+        let closed = async {
+            while let Some(v1::Replies { replies }) = raw.next().await {
+                assert_eq!(replies, []);
+                let _ = raw.0.write_all(&EMPTY).await;
+            }
+        };
+        assert!(tokio::time::timeout(PATIENCE, closed).await.is_ok(), "{:?}", &bad[..5]);
     }
 }
 
