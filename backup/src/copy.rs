@@ -7,6 +7,7 @@
 
 mod bases;
 mod log;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -130,6 +131,8 @@ pub struct Copier {
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
     known: BTreeSet<TimelineId>,
     known_at: Mutex<Duration>,
+    /// The newest object of the history of the objectives in the copy, once that was listed.
+    newest_history: Mutex<Option<ObjectName>>,
 }
 
 /// The base backups of a timeline itself, oldest first.
@@ -169,7 +172,9 @@ impl Copier {
         let copy = Catalog::load(to).await?;
         let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
         let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
-        let this = Self { from, to, source, target, timeline, scope, progress, documents, known, known_at };
+        let newest_history = Mutex::default();
+        let this =
+            Self { from, to, source, target, timeline, scope, progress, documents, known, known_at, newest_history };
         let scope = match scope {
             Scope::Continue if copy.bases.is_empty() => Scope::Latest,
             scope => scope,
@@ -229,12 +234,16 @@ impl Copier {
     }
 
     /// Copies the base backups that are newer than those of the copy, and the restore points. With [`Scope::Latest`], copies only the
-    /// restore points whose names stand for another base backup in the copy.
+    /// restore points whose names stand for another base backup in the copy. Then copies what a report needs.
     ///
     /// # Errors
     /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
     pub async fn copy_bases(&self) -> Result<()> {
-        self.bases_of(&self.timeline).await
+        let bases = self.bases_of(&self.timeline).await;
+        if matches!(bases, Ok(()) | Err(Error::Uncopied { .. })) {
+            self.copy_reports().await?;
+        }
+        bases
     }
 
     /// Copies the newest base backup again, as far as the copy has lost it, and continues the log from there.

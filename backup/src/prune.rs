@@ -18,6 +18,7 @@ use ulid::Ulid;
 use crate::base::BaseInfo;
 use crate::catalog::{Catalog, TimelineArchive};
 use crate::error::{Error, Result};
+use crate::objectives::AGE_MAX_US;
 use crate::pin::{Pin, delete_without_pin};
 use crate::repository::access::Access;
 use crate::repository::documents::BaseDoc;
@@ -185,10 +186,14 @@ impl<'a> Sweep<'a> {
         for (timeline, archive) in &self.catalog.archives {
             log.add(self.sweep_log(*timeline, archive, kept.log.get(timeline).copied()).await?);
         }
-        // Pins and test objects belong to no backup, so it is no error if they stay.
+        // Pins, test objects and the history belong to no backup, so it is no error if they stay.
         let refusal = self.refusal.lock().take();
         self.sweep(Listing::Pins, |l| Some(self.is_old(l))).await?;
         self.sweep(Listing::Probes, |l| Some(self.is_old(l))).await?;
+        let oldest_us = self.store_time.0.saturating_sub(AGE_MAX_US);
+        // A copy gets an object later than its name says.
+        let named_before = ObjectName::Objectives(now.0.saturating_sub(AGE_MAX_US));
+        self.sweep(Listing::Objectives, |l| Some(l.written_us < oldest_us || l.name < named_before)).await?;
         if let Some(e) = refusal {
             return Err(Error::Undeleted(Box::new(e)));
         }

@@ -234,6 +234,17 @@ impl Client {
         self.promote_with(endpoint, request).await
     }
 
+    /// Does the same as [`Client::promote`] with `accept_loss`, and records that the old primary or cluster failed at
+    /// `failed_at_us`, in microseconds since the Unix epoch. The achieved RPO and RTO then count from there.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn promote_after(&self, endpoint: &str, failed_at_us: u64, destroyed: &[u64]) -> Result<PromoteResponse> {
+        let request =
+            PromoteRequest { accept_loss: true, destroyed: destroyed.to_vec(), exercise: false, failed_at_us };
+        self.promote_with(endpoint, request).await
+    }
+
     /// Makes a standby the primary of a separate cluster, to practice a takeover. The cluster that it followed is not affected.
     ///
     /// # Errors

@@ -1,7 +1,8 @@
 //! Information for the support of a node.
 
-use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse};
+use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, RecordDrillRequest};
 
+use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
 
@@ -18,5 +19,14 @@ impl Client {
             })
             .await?;
         Ok(answer.into_inner())
+    }
+
+    /// Tells a node the result of a drill of its cluster's backups, for `mainstay events` and `mainstay report`.
+    ///
+    /// # Errors
+    /// The node does not answer, or runs a release up to 0.4.0.
+    pub async fn record_drill(&self, endpoint: &str, result: &RecordDrillRequest) -> Result<()> {
+        let call = |a: Attempt| async move { a.admin().record_drill(a.request(result.clone())).await };
+        self.at(endpoint, true, self.end(), call).await.map(drop)
     }
 }

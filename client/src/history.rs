@@ -22,7 +22,27 @@ impl Client {
         since_us: u64,
         limit: u32,
     ) -> Result<HistoryResponse> {
-        let request = &HistoryRequest { start: start.into().into(), end: end.into().into(), since_us, limit };
+        let (start, end) = (start.into().into(), end.into().into());
+        self.changes(&HistoryRequest { start, end, since_us, limit, group_deletes: false }).await
+    }
+
+    /// Does the same as [`Client::history`], but all deletes of one write are one change, with `more_keys` and `last_key`. So a
+    /// large range delete does not hide the changes before it. Nodes up to release 0.4.0 still return each key.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
+    pub async fn grouped_history(
+        &self,
+        start: impl Into<Vec<u8>>,
+        end: impl Into<Vec<u8>>,
+        since_us: u64,
+        limit: u32,
+    ) -> Result<HistoryResponse> {
+        let (start, end) = (start.into().into(), end.into().into());
+        self.changes(&HistoryRequest { start, end, since_us, limit, group_deletes: true }).await
+    }
+
+    async fn changes(&self, request: &HistoryRequest) -> Result<HistoryResponse> {
         let call = |a: Attempt| async move { a.kv().history(a.request(request.clone())).await };
         let end = self.end();
         let Some(fallback) = self.fallback() else { return Ok(self.at_primary(Kind::Read, call).await?.into_inner()) };

@@ -106,7 +106,7 @@ pub use lease::Lease;
 pub use mainstay_proto::v1::{
     Conflict, Invitation, JoinLinkResponse, LinkStatus, ListConflictsResponse, ListLinksResponse, TakeConflictResponse,
 };
-pub use mainstay_proto::v1::{CorrectTimeResponse, Quota, SetQuotaRequest};
+pub use mainstay_proto::v1::{CorrectTimeResponse, Quota, RecordDrillRequest, SetQuotaRequest};
 pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
     ListUsersResponse, LostWrites, MaxLag, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,

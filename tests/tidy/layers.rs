@@ -28,7 +28,7 @@ const SERVER: [&str; 20] = [
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 13] = [
+const APPENDS: [&str; 11] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
     "links/copy.rs",
@@ -38,13 +38,11 @@ const APPENDS: [&str; 13] = [
     "service/expiry.rs",
     "service/drop_history.rs",
     "links/upkeep.rs",
-    "admin/losses.rs",
+    "service/system_keys.rs",
     "admin/time.rs",
     "links/unstamped.rs",
     "archive/known_repository.rs",
-    "archive/settings.rs",
     "archive/standby.rs",
-    "archive/test_restore.rs",
 ];
 
 /// Returns the modules that a text uses by their path from the root of the crate.

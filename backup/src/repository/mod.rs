@@ -16,6 +16,7 @@ pub mod names;
 pub mod parts;
 mod patience;
 mod probe;
+pub mod scratch;
 pub(crate) mod spelling;
 mod upload_checksum;
 pub(crate) mod url;

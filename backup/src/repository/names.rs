@@ -178,6 +178,10 @@ pub enum ObjectName {
     PinEnd(Ulid),
     /// A test object.
     Probe(Ulid),
+    /// A version of the record of a recovery. Never deleted.
+    Recovery(ContentHash),
+    /// The history of the objectives that was uploaded in the hour from this time, in microseconds since the Unix epoch.
+    Objectives(u64),
 }
 
 impl fmt::Display for ObjectName {
@@ -197,6 +201,8 @@ impl fmt::Display for ObjectName {
             ObjectName::Pin(id) => write!(f, "pin/{id}.json"),
             ObjectName::PinEnd(id) => write!(f, "pin/{id}.end"),
             ObjectName::Probe(id) => write!(f, "probe/{id}"),
+            ObjectName::Recovery(h) => write!(f, "recovery/{h}.json"),
+            ObjectName::Objectives(us) => write!(f, "objectives/{us:016x}.json"),
         }
     }
 }
@@ -226,6 +232,8 @@ impl ObjectName {
                 (id, _) => ObjectName::Pin(Ulid::from_string(id).ok()?),
             },
             ["probe", id] => ObjectName::Probe(Ulid::from_string(id).ok()?),
+            ["recovery", hash] => ObjectName::Recovery(ContentHash::parse(hash.strip_suffix(".json")?)?),
+            ["objectives", us] => ObjectName::Objectives(hex_u64(us.strip_suffix(".json")?)?),
             _ => return None,
         };
         // Reject other spellings, such as lower-case ULIDs and a directory that does not match the hash.
@@ -268,6 +276,10 @@ pub enum Listing {
     Pins,
     /// Test objects.
     Probes,
+    /// The records of all recoveries.
+    Recoveries,
+    /// The history of the objectives.
+    Objectives,
 }
 
 impl Listing {
@@ -288,6 +300,8 @@ impl Listing {
             Listing::Points => "point".to_owned(),
             Listing::Pins => "pin".to_owned(),
             Listing::Probes => "probe".to_owned(),
+            Listing::Recoveries => "recovery".to_owned(),
+            Listing::Objectives => "objectives".to_owned(),
         })
     }
 }
@@ -311,6 +325,8 @@ mod tests {
                 ObjectName::Wal(WalName { is_first_lsn_first: old && name.first < last, ..name })
             }),
             hash.clone().prop_map(ObjectName::Table),
+            hash.clone().prop_map(ObjectName::Recovery),
+            any::<u64>().prop_map(ObjectName::Objectives),
             hash.prop_map(ObjectName::Manifest),
             any::<u128>().prop_map(|u| ObjectName::Base(Ulid(u))),
             "[a-zA-Z0-9][a-zA-Z0-9._-]{0,39}".prop_map(|n| ObjectName::Point(PointName::parse(&n).unwrap())),

@@ -24,6 +24,7 @@ mod probing;
 mod proof;
 mod pruning;
 mod refusing;
+mod reporting;
 mod restoring;
 mod resuming;
 mod trials;

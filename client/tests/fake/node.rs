@@ -306,6 +306,13 @@ impl Admin for FakeApi {
         Err(Status::unimplemented(""))
     }
 
+    async fn record_drill(
+        &self,
+        _: Request<v1::RecordDrillRequest>,
+    ) -> Result<Response<v1::RecordDrillResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn promote(&self, _: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
         Err(Status::unimplemented(""))
     }

@@ -351,6 +351,9 @@ pub struct HistoryRequest {
     /// Maximum number of changes, up to 10000. 0 means 1000. The newest ones are returned.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
+    /// Return all deletes of one write as one change. Releases up to 0.4.0 ignore this field.
+    #[prost(bool, tag = "5")]
+    pub group_deletes: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HistoryResponse {
@@ -378,6 +381,11 @@ pub struct KeyChange {
     /// Length of the whole value.
     #[prost(uint64, tag = "5")]
     pub value_bytes: u64,
+    /// With `group_deletes`: how many more keys the write has deleted after `key`, and the last of them.
+    #[prost(uint64, tag = "6")]
+    pub more_keys: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub last_key: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
@@ -3408,6 +3416,9 @@ pub struct PromoteRequest {
     /// Only for a standby: give it a cluster ID of its own, so that it cannot be mixed up with the cluster that it follows.
     #[prost(bool, tag = "3")]
     pub exercise: bool,
+    /// When the old cluster failed, in microseconds since the Unix epoch, or 0 if that is not known. It is only recorded.
+    #[prost(uint64, tag = "4")]
+    pub failed_at_us: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
@@ -3685,7 +3696,29 @@ pub struct DiagnoseResponse {
     pub metrics: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub status: ::core::option::Option<StatusResponse>,
+    /// The records of the cluster's recoveries, oldest first, as JSON.
+    #[prost(string, repeated, tag = "5")]
+    pub recoveries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What was measured for the recovery objectives and is not in the repository yet, as JSON. Empty if no events are requested.
+    #[prost(string, tag = "6")]
+    pub objectives: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordDrillRequest {
+    /// URL of the restored repository, without credentials.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Whether the restore failed.
+    #[prost(bool, tag = "2")]
+    pub failed: bool,
+    /// The age of the oldest write that it lacked, and the time until the first write. Absent if they were not measured.
+    #[prost(uint64, optional, tag = "3")]
+    pub rpo_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub rto_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordDrillResponse {}
 /// The source of a good copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4164,6 +4197,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mainstay.v1.Admin", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells a node the result of a drill of the backups, which it reports as an event.
+        pub async fn record_drill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordDrillRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordDrillResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/RecordDrill",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "RecordDrill"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4313,6 +4371,14 @@ pub mod admin_server {
             request: tonic::Request<super::DiagnoseRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        >;
+        /// Tells a node the result of a drill of the backups, which it reports as an event.
+        async fn record_drill(
+            &self,
+            request: tonic::Request<super::RecordDrillRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordDrillResponse>,
             tonic::Status,
         >;
     }
@@ -5045,6 +5111,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnoseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/RecordDrill" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordDrillSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::RecordDrillRequest>
+                    for RecordDrillSvc<T> {
+                        type Response = super::RecordDrillResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordDrillRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::record_drill(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordDrillSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

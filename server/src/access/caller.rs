@@ -221,6 +221,15 @@ impl Caller {
         }
     }
 
+    /// Names the caller as the subject of a sentence, with the user that the first check has found.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let who = self.user().map(|user| format!("user {user}"));
+        let who = who.or_else(|| self.name().map(|name| format!("administrator {}", name.trim_start_matches(':'))));
+        let from = self.remote.map(|addr| format!(" at {}", addr.ip().to_canonical())).unwrap_or_default();
+        who.unwrap_or_else(|| "a client".to_owned()) + &from
+    }
+
     fn entry(&self, result: &str) -> Entry {
         Entry {
             who: self.name(),

@@ -108,6 +108,12 @@ impl Pass {
 }
 
 impl PipelinePass {
+    /// The sender of the requests.
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
     /// Reads the permissions and the quota of the caller again. Call this for each group of requests that arrive together.
     pub fn refresh(&mut self) {
         self.permissions = self.caller.permissions();

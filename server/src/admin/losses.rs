@@ -6,10 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
-use mainstay_engine::value::Value;
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Lsn};
 use mainstay_proto::v1;
 use mainstay_replication::core::{Failover, LogEnd};
 use mainstay_replication::driver::{Driver, RoleName};
@@ -20,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::max_lag_message;
 use crate::events::{Kind, emit};
 use crate::format::time::now_us;
-use crate::service::system_keys::SystemKey;
+use crate::service::system_keys::{SystemKey, read_json, write_json};
 use crate::service::{Failure, RoleChecks, blocking};
 use crate::status::failover_loss_text;
 
@@ -127,10 +125,7 @@ impl Losses {
     /// Returns when no loss can be measured any more.
     async fn follow_epoch(&self, driver: &Driver, store: &Arc<Store>, epoch: Epoch, start: Lsn) -> Result<(), Failure> {
         let _ = store.applied().reached(start).await;
-        let from = Arc::clone(store);
-        let found = blocking(move || Ok(from.get(Keyspace::SYSTEM, KEY)?)).await?;
-        let data = found.as_ref().and_then(|found| Value::decode(&found.envelope).ok()).map(|value| value.data);
-        let mut stored: Vec<Loss> = data.and_then(|data| serde_json::from_slice(data).ok()).unwrap_or_default();
+        let mut stored: Vec<Loss> = read_json(store, KEY).await?.unwrap_or_default();
         let mut all = self.0.lock().clone();
         let is_new = |loss: &&Loss| all.iter().all(|known| known.epoch != loss.epoch);
         let earlier: Vec<_> = stored.iter().filter(is_new).cloned().collect();
@@ -156,7 +151,7 @@ impl Losses {
             }
             self.0.lock().clone_from(&all);
             if all != stored {
-                write(store, epoch, &all).await?;
+                write_json(store, epoch, KEY, &all).await?;
                 stored.clone_from(&all);
             }
             if !all.iter().any(Loss::is_open) {
@@ -165,17 +160,6 @@ impl Losses {
             tokio::time::sleep(INTERVAL).await;
         }
     }
-}
-
-async fn write(store: &Arc<Store>, epoch: Epoch, all: &[Loss]) -> Result<(), Failure> {
-    let data = serde_json::to_vec(all).map_err(|e| Failure::bad(e.to_string()))?;
-    let store = Arc::clone(store);
-    blocking(move || {
-        let mut batch = Batch::new();
-        batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(&data)).map_err(Error::from)?;
-        Ok(store.append(epoch, &batch, &[]).map(drop)?)
-    })
-    .await
 }
 
 #[cfg(test)]

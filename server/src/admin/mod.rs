@@ -6,6 +6,8 @@ mod activity;
 mod cluster;
 mod losses;
 mod lost;
+mod objectives;
+mod recoveries;
 mod repair;
 mod report;
 mod time;
@@ -15,21 +17,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_engine::Epoch;
+use mainstay_engine::store::Store;
 use mainstay_proto::v1;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, RoleName};
 use tokio::sync::mpsc;
 
 use crate::access::suspended_users;
-use crate::archive::Archive;
+use crate::archive::{Archive, leave_record};
 use crate::config::Config;
-use crate::events;
+use crate::events::{self, Details, Kind};
+use crate::format::size::millis_up;
+use crate::format::time::now_us;
 use crate::links::Links;
 use crate::metrics::StorageFacts;
 use crate::net::{AddressBook, Addresses, AdminToken, Channels, Tls};
-use crate::service::{Class, Code, Failure, Service};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
 pub use cluster::{Cluster, Forced};
 pub use losses::Losses;
 pub use lost::Lost;
+use objectives::Objectives;
+use recoveries::Recoveries;
 pub use repair::Repair;
 pub use report::bounded_loss::{max_lag_message, max_lag_of};
 use report::{DiskQuery, bounded_loss};
@@ -53,6 +62,8 @@ pub struct Node {
     pub repair: Repair,
     /// What the failovers in mode `async` have lost.
     pub losses: Losses,
+    recoveries: Recoveries,
+    objectives: Objectives,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
     /// The same for repositories in directories, which may be on a network share.
@@ -102,6 +113,8 @@ impl Node {
             disk_query: DiskQuery::default(),
             repository_query: DiskQuery::default(),
             losses: Losses::default(),
+            recoveries: Recoveries::default(),
+            objectives: Objectives::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
             cluster: Cluster(Arc::clone(&driver)),
@@ -158,7 +171,10 @@ impl Node {
         let expires = self.tls.as_ref().map(|t| t.expires());
         let mut configuration = HashMap::clone(&self.configuration);
         configuration.extend(self.archive.shared_texts());
+        let waiting = (since_us != u64::MAX).then(|| self.objectives.waiting()).flatten();
         v1::DiagnoseResponse {
+            recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
+            objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),
             configuration,
             events: events::since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
             metrics: self.service.metrics().text(&status, storage.as_ref(), expires),
@@ -190,14 +206,80 @@ impl Node {
     ///
     /// # Errors
     /// Those of [`Cluster::force`], or of the standby.
-    pub async fn promote(&self, accept_loss: bool, destroyed: &[u64], exercise: bool) -> Result<Forced, Failure> {
+    pub async fn promote(&self, request: v1::PromoteRequest) -> Result<Forced, Failure> {
+        let v1::PromoteRequest { accept_loss, destroyed, exercise, failed_at_us } = request;
+        let failed_us = Some(failed_at_us).filter(|us| *us > 0);
         match self.archive.standby() {
-            Some(standby) => Ok(Forced { epoch: standby.promote(&self.driver, exercise).await?, lossy: true }),
+            Some(standby) => {
+                Ok(Forced { epoch: standby.promote(&self.driver, exercise, failed_us).await?, lossy: true })
+            }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
-                let timeline = self.driver.store().map(|store| store.identity().timeline).unwrap_or_default();
-                let used = self.archive.prepare_promotion(timeline).await;
-                self.cluster.force(accept_loss, destroyed, used).await
+                let store = self.driver.store();
+                let recorded = store.filter(|_| accept_loss);
+                if let Some(store) = recorded {
+                    leave_record(store, self.begin_recovery(store, failed_us)).await;
+                }
+                let used =
+                    self.archive.prepare_promotion(store.map(|s| s.identity().timeline).unwrap_or_default()).await;
+                let forced = self.cluster.force(accept_loss, &destroyed, used).await;
+                let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
+                if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
+                    let _ =
+                        tokio::task::spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
+                }
+                forced
+            }
+        }
+    }
+
+    /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
+    fn begin_recovery(&self, store: &Store, failed_us: Option<u64>) -> Recovery {
+        let (began_us, time_us) = (now_us(), store.time().0);
+        let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
+        let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
+        Recovery {
+            method: Method::Promotion,
+            source: format!("node {}", self.driver.me()),
+            kept_until_us: followed_us,
+            last_sign_us: followed_us,
+            ahead_us: time_us.saturating_sub(began_us),
+            failed_us,
+            began_us,
+            ..Recovery::default()
+        }
+    }
+
+    /// Reports the result of a drill of the backups as an event.
+    pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
+        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms } = *drill;
+        let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
+        let (kind, text) = match failed {
+            true => (Kind::DrillFailed, format!("a drill could not restore {repository}")),
+            false => (
+                Kind::DrillFinished,
+                format!("a drill restored {repository}: RPO {}, RTO {}", figure(rpo_ms), figure(rto_ms)),
+            ),
+        };
+        events::emit_with(kind, text, Details { loss_ms: rpo_ms, took_ms: rto_ms, ..Details::default() });
+    }
+
+    /// Does `work` once in each epoch that this node leads, from the commit of its first record until at most its end.
+    async fn whenever_primary<F: Future<Output = ()>>(&self, work: impl Fn(Arc<Store>, Epoch) -> F) {
+        let mut role = self.driver.role();
+        loop {
+            let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
+            let (Ok((epoch, start)), Some(store)) = (led, self.driver.store()) else { return };
+            let working = async {
+                if store.applied().reached(start).await.is_ok() {
+                    work(Arc::clone(store), epoch).await;
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                () = self.driver.until_role_ends(epoch) => {}
+                () = working => {}
             }
         }
     }

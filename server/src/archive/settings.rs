@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::recovery::Recovery;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::Epoch;
-use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
@@ -24,8 +25,8 @@ use super::Archive;
 use super::succession::origin_of;
 use crate::config::{Backups, COPY, COPY_KEEP, Config, KEEP, Place, REPOSITORY, Texts, default_text};
 use crate::events::{Kind, emit};
-use crate::service::system_keys::SystemKey;
-use crate::service::{Class, Code, Failure, RoleChecks, Service, blocking};
+use crate::service::system_keys::{SystemKey, read_json, write_json};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
 
 const KEY: &[u8] = &[SystemKey::BackupSettings as u8];
 /// Time between two looks at the stored settings.
@@ -57,14 +58,22 @@ pub struct Stored {
 }
 
 impl Stored {
-    fn decode(envelope: &[u8]) -> Option<Self> {
-        serde_json::from_slice(Value::decode(envelope).ok()?.data).ok()
-    }
-
     /// Reads the settings in restored data.
     #[must_use]
     pub fn restored(data: &Builder) -> Option<Self> {
-        Self::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??)
+        serde_json::from_slice(Value::decode(&data.get(Keyspace::SYSTEM, KEY).ok()??).ok()?.data).ok()
+    }
+
+    /// Reads the settings in the data of a node, whichever cluster has stored them.
+    pub(super) async fn of(store: &Arc<Store>) -> Option<Self> {
+        read_json(store, KEY).await.ok()?
+    }
+
+    /// Adds the objectives to the record of a recovery. Those of the old cluster count, because they applied when it failed.
+    #[must_use]
+    pub fn with_objectives(settings: Option<&Self>, recovery: Recovery) -> Recovery {
+        let ms = |path| u64::try_from(settings?.duration(path)?.as_millis()).ok();
+        Recovery { rpo_objective_ms: ms("recovery.rpo"), rto_objective_ms: ms("recovery.rto"), ..recovery }
     }
 
     /// Whether the setting `path` names the same repository as `url`.
@@ -215,26 +224,13 @@ fn shown(text: &str) -> String {
     if text.is_empty() { "none".to_owned() } else { format!("{text:?}") }
 }
 
-async fn read(store: &Arc<Store>) -> Result<Option<Stored>, Failure> {
-    let store = Arc::clone(store);
-    blocking(move || Ok(store.get(Keyspace::SYSTEM, KEY)?.and_then(|found| Stored::decode(&found.envelope)))).await
-}
-
 /// Writes the record, and waits until it is committed.
 async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &Stored) -> Result<(), Failure> {
-    let data = serde_json::to_vec(stored).map_err(|e| Failure::bad(e.to_string()))?;
-    let store = Arc::clone(store);
-    let applied = store.applied().clone();
-    let written = blocking(move || {
-        let mut batch = Batch::new();
-        batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(&data)).map_err(mainstay_engine::Error::from)?;
-        Ok(store.append(epoch, &batch, &[])?)
-    });
-    let lsn = written.await?.lsn;
+    let lsn = write_json(store, epoch, KEY, stored).await?;
     tokio::select! {
         biased;
         () = driver.until_role_ends(epoch) => {}
-        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, applied.reached(lsn)) => return Ok(()),
+        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => return Ok(()),
     }
     Err(Failure::new(Code::Indeterminate, Class::Indeterminate, "the settings may not be stored; try again"))
 }
@@ -322,7 +318,7 @@ impl Archive {
         service: &Service,
     ) -> Option<(Option<Stored>, bool)> {
         let own = &self.inner.own;
-        let record = read(store).await.ok();
+        let record = read_json::<Stored>(store, KEY).await.ok();
         let is_own =
             |s: &&Stored| s.timeline == store.identity().timeline.0 || s.disks.contains(&driver.promise().disk.0);
         let found = record.as_ref().map(Option::as_ref);

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use mainstay_backup::destination::is_unfinished;
 use mainstay_backup::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
+use mainstay_backup::recovery::{Method, Recovery};
 use mainstay_backup::restore::Phase;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Repository, RestoreOptions, Target, plan, restore};
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::known_repository::IDLE_MAX;
+use super::leave_record;
 use super::timelines::PROMOTION_TIMEOUT;
 use crate::config::Config;
 use crate::directory;
@@ -189,7 +191,7 @@ impl Standby {
         let Some(store) = driver.store() else { return };
         if matches!(self.started_timeline(store), Ok(Some(_))) {
             tracing::info!("finishing an interrupted promotion");
-            if let Err(error) = self.take_over(Arc::clone(store), false).await {
+            if let Err(error) = self.take_over(Arc::clone(store), false, None).await {
                 tracing::error!(%error, "cannot finish the promotion");
                 self.progress().error = Some(error.to_string());
             }
@@ -340,7 +342,7 @@ impl Standby {
     /// # Errors
     /// The node has no data yet, the archive has records that it cannot append, or the new timeline cannot be written. The
     /// promotion can be repeated then.
-    pub async fn promote(&self, driver: &Driver, is_exercise: bool) -> Result<Epoch, Failure> {
+    pub async fn promote(&self, driver: &Driver, is_exercise: bool, failed_us: Option<u64>) -> Result<Epoch, Failure> {
         // Opening the data takes a moment after a start.
         let mut ready = driver.ready();
         let _ = tokio::time::timeout(OPEN_TIMEOUT, ready.wait_for(|r| *r)).await;
@@ -351,7 +353,7 @@ impl Standby {
         let this = self.clone();
         let promoting = tokio::spawn(async move {
             this.progress().promotions += 1;
-            let promoted = this.take_over(store, is_exercise).await;
+            let promoted = this.take_over(store, is_exercise, failed_us).await;
             this.progress().promotions -= 1;
             promoted
         });
@@ -361,7 +363,8 @@ impl Standby {
         })
     }
 
-    async fn take_over(&self, store: Arc<Store>, is_exercise: bool) -> Result<Epoch, Failure> {
+    async fn take_over(&self, store: Arc<Store>, is_exercise: bool, failed_us: Option<u64>) -> Result<Epoch, Failure> {
+        let began_us = self.inner.env.clock.wall().0;
         let _appending = self.inner.appending.lock().await;
         if *self.inner.promoted.borrow() {
             // An earlier request has done this, and the process is about to restart.
@@ -372,6 +375,14 @@ impl Standby {
         }
         // An interrupted promotion may have been an exercise.
         let takes_over = !is_exercise && self.started_timeline(&store)?.is_none();
+        if takes_over {
+            let source = self.inner.repository.url().to_owned();
+            leave_record(
+                &store,
+                Recovery { method: Method::Standby, source, failed_us, began_us, ..Recovery::default() },
+            )
+            .await;
+        }
         let this = self.clone();
         let used = tokio::time::timeout(PROMOTION_TIMEOUT, self.inner.repository.used_lsn()).await;
         let used = used.ok().and_then(Result::ok).unwrap_or_default();

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mainstay_backup::recovery::Recovery;
 use mainstay_backup::succession::{Decision, Facts, LastWrite, Observer, QUIET_TIME, Seen, Succession, Wait, judge};
 use mainstay_engine::TimelineId;
 use mainstay_engine::record::TimelineStart;
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 
 use super::known_repository::remembers_any;
 use super::settings::{Active, Stored};
-use super::timelines::{ANSWER_TIMEOUT, SHORT_INTERVAL, Standing, Whose};
+use super::timelines::{ANSWER_TIMEOUT, PROMOTION_TIMEOUT, SHORT_INTERVAL, Standing, Whose};
 use super::{Archive, COPY_TIMEOUT};
 use crate::directory::identity_written_us;
 use crate::service::{Archiving, Class, Code, Failure, Service};
@@ -54,6 +55,26 @@ pub(super) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>
     was_backed_up.map_or(Origin::Unknown, |was| if was { Origin::Restored } else { Origin::Own })
 }
 
+/// Leaves the beginning of a recovery's record for this node, which is about to be promoted. A promotion must not fail because of it.
+pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
+    let (identity, last) = (store.identity(), store.log().last());
+    let kept_until_us = recovery.kept_until_us.max(last.ts.0);
+    let recovery = Recovery {
+        cluster: identity.cluster,
+        parent: identity.timeline,
+        target: "its newest write".to_owned(),
+        kept_epoch: last.epoch,
+        kept_until_us,
+        last_sign_us: recovery.last_sign_us.max(last.ts.0),
+        ..Stored::with_objectives(timeout(PROMOTION_TIMEOUT, Stored::of(store)).await.ok().flatten().as_ref(), recovery)
+    };
+    let store = Arc::clone(store);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || recovery.leave_in(&*store.env().fs, store.dir())).await
+    {
+        tracing::warn!(%error, "the promotion leaves no record of what it has cost");
+    }
+}
+
 impl Archive {
     /// Notes where the data comes from. A failed read does not take back what is known.
     pub(super) fn set_origin(&self, origin: Origin) {
@@ -83,7 +104,7 @@ impl Archive {
     }
 
     /// Whether this node may act for its cluster, as far as a restore is concerned.
-    pub(super) fn is_settled(&self, driver: &Driver) -> bool {
+    pub(crate) fn is_settled(&self, driver: &Driver) -> bool {
         self.succession(driver).is_none_or(|succession| succession == Succession::Successor)
     }
 

@@ -15,10 +15,8 @@ use anyhow::{Context, bail};
 use mainstay_backup::repository::copy_variables;
 use mainstay_backup::repository::names::ObjectName;
 use mainstay_backup::{Target, plan};
-use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
-use mainstay_engine::value::Value;
-use mainstay_engine::{Epoch, Error, Lsn, TimelineId};
+use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::SCRATCH_DIR;
 use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
@@ -29,8 +27,9 @@ use super::audit::Audits;
 use super::backups::CHECK_INTERVAL;
 use super::copy::Copying;
 use crate::config::Place;
-use crate::events::{Kind, emit};
-use crate::service::system_keys::SystemKey;
+use crate::events::{Details, Kind, emit, emit_with};
+use crate::format::size::millis_up;
+use crate::service::system_keys::{SystemKey, read_json, write_json};
 
 /// Keys of the last results in the system keyspace.
 const KEY: &[u8] = &[SystemKey::TestRestore as u8];
@@ -140,8 +139,7 @@ impl Archive {
         let copy = copying.map(|copying| new(Arc::clone(&copying.audits), Some(copying)));
         let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
         for test in &tests {
-            let (store, key) = (Arc::clone(&store), test.key());
-            let last = tokio::task::spawn_blocking(move || recall(&store, key)).await.ok().flatten();
+            let last: Option<Tested> = read_json(&store, test.key()).await.ok().flatten();
             let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
             *test.audits.tested.lock() = last.filter(|last| last.is_about(repository, timeline));
         }
@@ -208,14 +206,17 @@ impl TestRestore {
         let (repository, timeline) =
             (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
         let tested = Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline };
-        let (store, epoch, key, new) = (Arc::clone(&self.store), self.epoch, self.key(), tested.clone());
-        if let Ok(Err(e)) = tokio::task::spawn_blocking(move || remember(&store, epoch, key, &new)).await {
+        if let Err(e) = write_json(&self.store, self.epoch, self.key(), &tested).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
         }
         *self.audits.tested.lock() = Some(tested.clone());
         let from = if self.copying.is_some() { " from the copy" } else { "" };
         if tested.error.is_empty() {
-            tracing::info!(ms, percent, "the test restore{from} succeeded");
+            let part =
+                if percent < 100 { format!(", but only verified {percent} % of the data") } else { String::new() };
+            let text = format!("the test restore{from} succeeded in {}{part}", millis_up(ms));
+            let details = Details { took_ms: (percent == 100).then_some(ms), ..Details::default() };
+            emit_with(Kind::TestRestoreSucceeded, text, details);
         } else {
             emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
             // This reads the objects that the test has found to be unusable.
@@ -319,20 +320,6 @@ async fn remove(store: &Arc<Store>, path: &Path) {
     let path = path.to_owned();
     // The next test and the next start try again.
     let _ = tokio::task::spawn_blocking(move || fs.remove_dir_all(&path).or_else(|_| fs.remove_file(&path))).await;
-}
-
-/// Returns the last result that the cluster remembers. May read from the disk.
-fn recall(store: &Store, key: &[u8]) -> Option<Tested> {
-    let found = store.get(Keyspace::SYSTEM, key).ok()??;
-    serde_json::from_slice(Value::decode(&found.envelope).ok()?.data).ok()
-}
-
-/// Remembers the result in the cluster's data, so that the next primary knows it.
-fn remember(store: &Store, epoch: Epoch, key: &[u8], tested: &Tested) -> mainstay_engine::Result<()> {
-    let data = serde_json::to_vec(tested).map_err(|e| Error::Stopped(e.to_string()))?;
-    let mut batch = Batch::new();
-    batch.put_with(Keyspace::SYSTEM, key, &Value::plain(&data))?;
-    store.append(epoch, &batch, &[]).map(drop)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("subscribe, psubscribe, monitor, tail", "`mainstay watch [PREFIX]` follows changes"),
     ("dump", "`mainstay export [PREFIX]` prints keys and values"),
     ("load", "`mainstay import FILE` writes the keys of a file"),
-    ("rollback, revert", "`mainstay undo KEY --to TIME` writes an earlier value again"),
+    ("rollback, revert", "`mainstay undo --write LSN` reverts a write"),
     ("version", "`mainstay --version` prints the version"),
     ("start, serve, run", "`mainstay server --data DIR` runs a node"),
     ("info, ping, health, stats, endpoint, alarm, cluster status, cluster info, cluster health", STATUS),

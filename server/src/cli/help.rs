@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Data", &["put", "get", "incr", "delete", "scan", "watch", "history", "undo", "import", "export"]),
     ("Backup and restore", &["backup", "restore"]),
     ("Drills", &["drill", "demo", "bench"]),
-    ("Monitoring", &["top", "events", "runbook", "incident", "debug"]),
+    ("Monitoring", &["top", "events", "runbook", "incident", "report", "debug"]),
     ("Damage and repair", &["scrub", "repair", "inspect"]),
     ("Setup and security", &["doctor", "config", "cert", "user", "generate"]),
 ];

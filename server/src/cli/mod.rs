@@ -17,6 +17,7 @@ mod notation;
 mod observe;
 mod one_cluster;
 mod output;
+mod page;
 mod progress;
 mod repair;
 mod server;
@@ -36,7 +37,7 @@ use access::{cert, user};
 use backup::restore;
 use data::{delete, export, get, history, import, incr, put, scan, undo, watch};
 pub use failure::Usage;
-use observe::{debug, doctor, events, incident, runbook, status, top};
+use observe::{debug, doctor, events, incident, report, runbook, status, top};
 pub use output::Format;
 use server::{config, generate};
 
@@ -130,7 +131,7 @@ pub enum Command {
     Watch(watch::WatchArgs),
     /// Show when and how keys were changed
     History(history::HistoryArgs),
-    /// Revert keys to the values that they had at an earlier moment
+    /// Revert one write, or revert keys to an earlier moment
     Undo(undo::UndoArgs),
     /// Import records from a JSON Lines or CSV file, or from a running etcd
     Import(import::ImportArgs),
@@ -147,6 +148,8 @@ pub enum Command {
     /// Write a report about an incident
     #[command(subcommand)]
     Incident(incident::IncidentCommand),
+    /// Write a page that shows whether the RPO and the RTO were met
+    Report(report::ReportArgs),
     /// Check all tables and sealed log segments of running nodes for damage
     Scrub(repair::ScrubArgs),
     /// Replace damaged tables with good copies
@@ -223,6 +226,9 @@ pub fn main() -> ExitCode {
 fn explain(e: &clap::Error) -> ExitCode {
     let format = if wants_json() { Format::Json } else { Format::Table };
     let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+    if e.use_stderr() && restore::prints_keys(&args) {
+        restore::mark_output_as_incomplete();
+    }
     if let Some(hint) = guess::hint(e, &args) {
         return failure::report(&hint.into(), format);
     }
@@ -259,9 +265,8 @@ async fn run(cli: Cli) -> anyhow::Result<Exit> {
 /// a new command must decide.
 fn handles_signals(command: &Command) -> bool {
     match command {
-        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) => true,
-        // The other drills and the demo end their scratch clusters when they are dropped.
-        Command::Drill(drill) => drill.is_chaos(),
+        Command::Server(_) | Command::Import(_) | Command::Restore(_) | Command::Bench(_) | Command::Drill(_) => true,
+        // The demo ends its scratch cluster when it is dropped.
         Command::Demo(_)
         | Command::Put(_)
         | Command::Get(_)
@@ -277,6 +282,7 @@ fn handles_signals(command: &Command) -> bool {
         | Command::Events(_)
         | Command::Runbook(_)
         | Command::Incident(_)
+        | Command::Report(_)
         | Command::Scrub(_)
         | Command::Repair(_)
         | Command::Backup(_)
@@ -312,6 +318,7 @@ async fn dispatch(global: &Global, command: Command) -> anyhow::Result<Exit> {
         Command::Events(args) => events::run(global, args).await,
         Command::Runbook(args) => runbook::run(&args),
         Command::Incident(command) => incident::run(global, command).await,
+        Command::Report(args) => report::run(global, args).await,
         Command::Scrub(args) => repair::scrub(global, args).await,
         Command::Repair(args) => repair::repair(global, args).await,
         Command::Backup(command) => backup::run(global, command).await,

@@ -24,6 +24,8 @@ fn needs_one_cluster(command: &Command) -> bool {
         Command::Cluster(cluster) => cluster.needs_one_cluster(),
         // These help an operator to sort out two clusters.
         Command::Status(_) | Command::Top(_) | Command::Events(_) | Command::Incident(_) | Command::Debug(_) => false,
+        // It uses only the nodes that belong to its repository.
+        Command::Report(_) => false,
         // These treat each node by itself.
         Command::Scrub(_) | Command::Repair(_) => false,
         // These need no running cluster.

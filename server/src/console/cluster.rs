@@ -19,6 +19,7 @@ use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::{Channels, Identified};
 use crate::service::{Class, Code, Failure};
 use crate::status::facts::{Archive, Facts, Primary, TestRestore};
+use crate::status::recovery::{self, Described};
 use crate::status::{Loss, Overview, primary};
 
 /// Maximum time to wait for another node.
@@ -54,6 +55,8 @@ pub(super) struct View {
     link_objective_ms: Option<u64>,
     /// The repository that this node follows, if it is a standby.
     standby_of: Option<String>,
+    /// Oldest first.
+    recoveries: Vec<Described>,
     #[serde(flatten)]
     overview: Overview,
     members: Vec<MemberView>,
@@ -231,6 +234,7 @@ impl View {
             archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),
             link_objective_ms: lead.and_then(|p| p.links.as_ref()).map(|links| links.rpo_ms),
             standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
+            recoveries: recovery::collect(Vec::new(), diagnoses.iter().filter_map(|(_, d)| d.as_ref().ok())),
             overview: Overview::of(&facts),
             members,
         }

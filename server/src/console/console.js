@@ -496,6 +496,12 @@ function showBackups() {
   drawArchive(range, bases, gaps);
 }
 
+function showRecoveries({ recoveries }) {
+  $("recoveries-section").hidden = !recoveries.length;
+  setRows("recoveries", recoveries.toReversed().map((r) =>
+    row(cell(time(r.began_us)), cell(r.text, r.rpo.is_met === false || r.rto.is_met === false ? "bad-text" : ""))));
+}
+
 function localTime(us) {
   const at = new Date(us / 1000);
   return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
@@ -791,6 +797,7 @@ async function update() {
   showLinks(view);
   showCallers(view, before);
   showBackups();
+  showRecoveries(view);
   showCharts();
   const roles = view.members.map((m) => m.role).join();
   if (roles !== state.roles) updateEvents();

@@ -82,6 +82,11 @@ impl Scenario {
         About { name, help, fault, must_hold }
     }
 
+    /// Returns the scenario with this name.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|scenario| scenario.as_str() == name)
+    }
+
     pub(crate) const fn as_str(self) -> &'static str {
         self.about().name
     }

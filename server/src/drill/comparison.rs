@@ -153,6 +153,7 @@ pub(crate) fn compare(old: &Value, new: &Value) -> Comparison {
     let differs = |pointer: &str| old.pointer(pointer) != new.pointer(pointer);
     out.other_conditions.extend(differs("/host/cpus").then_some("processors"));
     out.other_conditions.extend(differs("/host/debug_build").then_some("optimization"));
+    out.other_conditions.extend((differs("/store/url") || differs("/store/endpoint")).then_some("object storage"));
     for (scenario, old_runs, new_runs) in after.iter().filter_map(|(name, runs)| Some((name, before.get(name)?, runs)))
     {
         let mut add = |measure, old, new, is_better| {

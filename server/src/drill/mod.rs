@@ -3,6 +3,7 @@
 //! A drill observes the cluster only from outside: through the client library, signals and the command line. It trusts
 //! only its own ledger, and only `live` touches a live cluster. `restore` reads its backups.
 
+mod busy;
 mod catalog;
 mod checker;
 pub(crate) mod comparison;
@@ -18,6 +19,7 @@ pub(crate) mod restore;
 mod runner;
 pub(crate) mod scenario;
 mod scratch;
+pub(crate) mod store;
 pub(crate) mod strategies;
 mod verdict;
 mod volume;

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer with a report of its own")]
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +28,9 @@ pub(crate) struct DrillReport {
     /// When the drill began, in UTC.
     pub(crate) begun: String,
     pub(crate) host: Host,
+    /// The object storage of `--scratch-repository`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) store: Option<super::store::StoreReport>,
     pub(crate) runs: Vec<RunReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) linked_runs: Vec<super::linked::report::LinkedReport>,
@@ -60,6 +64,7 @@ impl DrillReport {
                 debug_build: cfg!(debug_assertions),
                 note: "all nodes, clients, ledger and bucket share one machine, its disk and its loopback",
             },
+            store: None,
             runs: Vec::new(),
             linked_runs: Vec::new(),
             summary: Vec::new(),
@@ -93,6 +98,8 @@ pub(crate) struct ModeCosts {
     pub(crate) latency_with_slow_replica: Option<Latency>,
     /// Whether the drill had to promote a replica, as an operator would.
     pub(crate) needs_operator: bool,
+    /// Why the machine was too busy to measure the latencies, if it was.
+    pub(crate) too_busy: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -118,6 +125,38 @@ pub(crate) struct Event {
     pub(crate) event: String,
 }
 
+/// One part of a recovery. Each begins where the one before has ended.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct RecoveryStep {
+    pub(crate) name: &'static str,
+    pub(crate) seconds: f64,
+}
+
+/// Divides the time until the end of `last` into steps. `earlier` has the name and the end of the other steps, in seconds since the
+/// fault. Those that ended later did not delay the recovery.
+pub(super) fn steps(earlier: &[(&'static str, f64)], last: (&'static str, Option<f64>)) -> Vec<RecoveryStep> {
+    let Some(total) = last.1 else { return Vec::new() };
+    let mut ends: Vec<_> = earlier.iter().copied().filter(|(_, end)| *end < total).collect();
+    ends.sort_by(|a, b| a.1.total_cmp(&b.1));
+    let mut start = 0.0;
+    let step =
+        |(name, end): (&'static str, f64)| RecoveryStep { name, seconds: end - std::mem::replace(&mut start, end) };
+    ends.into_iter().chain([(last.0, total)]).map(step).collect()
+}
+
+/// Returns the end of each phase of `mainstay restore`, which ran between two times. `phase` returns the length that it has printed.
+pub(super) fn restore_ends(from_s: f64, to_s: f64, phase: impl Fn(&str) -> Option<f64>) -> Vec<(&'static str, f64)> {
+    let mut end = to_s;
+    let mut ends = Vec::new();
+    for name in ["open", "replay", "fetch", "locate"] {
+        ends.push((name, end));
+        end = (end - phase(name).unwrap_or(0.0)).max(from_s);
+    }
+    ends.push(("start the restore", end));
+    ends.reverse();
+    ends
+}
+
 /// Recovery times in seconds since the fault, and the time of each phase.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Rto {
@@ -129,6 +168,9 @@ pub(crate) struct Rto {
     /// load. Returning nodes must not interrupt service.
     pub(crate) longest_gap_after_s: Option<f64>,
     pub(crate) phases: BTreeMap<&'static str, f64>,
+    /// The name and the end of each step that is over.
+    #[serde(skip)]
+    pub(super) step_ends: Vec<(&'static str, f64)>,
     /// Start of the times, if it is not the fault itself.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) basis: &'static str,
@@ -140,6 +182,9 @@ impl Rto {
         let longest = |clock: fn(&Rto) -> Option<f64>| {
             recoveries.iter().map(|r| clock(&r.rto)).try_fold(0.0, |longest: f64, s| Some(longest.max(s?)))
         };
+        let slowest = recoveries
+            .iter()
+            .max_by(|a, b| a.rto.sustained_s.partial_cmp(&b.rto.sustained_s).unwrap_or(Ordering::Equal));
         let mut phases = BTreeMap::new();
         for (phase, s) in recoveries.iter().flat_map(|r| &r.rto.phases) {
             phases.entry(*phase).and_modify(|longest: &mut f64| *longest = longest.max(*s)).or_insert(*s);
@@ -151,6 +196,7 @@ impl Rto {
             reprotected_s: longest(|r| r.reprotected_s),
             longest_gap_after_s: longest(|r| r.longest_gap_after_s),
             phases,
+            step_ends: slowest.map(|r| r.rto.step_ends.clone()).unwrap_or_default(),
             basis: "",
         }
     }
@@ -222,6 +268,13 @@ pub(crate) struct RunReport {
     pub(crate) rto: Rto,
     /// The recovery time that is compared with the objective; `None` if service did not come back in time.
     pub(crate) recovery_s: Option<f64>,
+    /// Its parts in their order. They add up to it.
+    pub(crate) steps: Vec<RecoveryStep>,
+    /// After a restore to an earlier moment: the acknowledged writes after the mistake, which the restored node lacks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) later_writes: Option<u64>,
+    /// Whether the bucket was the store of `--scratch-repository`, and not a directory on this machine.
+    pub(crate) uses_store: bool,
     /// Time of each fault on the drill's clock.
     pub(crate) faults_at_s: Vec<f64>,
     /// All faults, if there are several. `rto` then has the longest times.
@@ -328,6 +381,18 @@ pub(crate) fn create_dir(dir: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_steps_are_in_order_and_add_up() {
+        let mut ends = restore_ends(1.0, 5.0, |phase| (phase != "replay").then_some(1.0));
+        ends.extend([("verify", 9.0), ("notice", 0.5)]);
+        let steps: Vec<_> =
+            steps(&ends, ("write", Some(7.0))).iter().map(|s| format!("{} {}", s.name, s.seconds)).collect();
+        assert_eq!(
+            steps,
+            ["notice 0.5", "start the restore 1.5", "locate 1", "fetch 1", "replay 0", "open 1", "write 2"]
+        );
+    }
 
     #[test]
     fn a_run_reports_its_slowest_recovery() {

@@ -1,12 +1,14 @@
 //! Runs the chosen scenarios one after the other, and collects their reports.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_replication::policy::MaxLag;
 
 use super::fault::Sabotage;
 use super::report::{self, DrillReport};
+use super::store::ScratchStore;
 use super::{Choice, Scenario, Verdict, linked, scenario, strategies};
 
 /// Receives a line of text for each step of a drill.
@@ -32,6 +34,13 @@ pub(crate) struct Options {
     pub(crate) rto_seconds: f64,
     pub(crate) archive_interval_ms: u64,
     pub(crate) sabotage: Option<Sabotage>,
+    /// The caller removes its objects.
+    pub(crate) scratch_repository: Option<Arc<ScratchStore>>,
+}
+
+/// Adds to each line which of all runs it belongs to.
+pub(super) fn numbered(progress: Progress<'_>, done: usize, all: usize) -> impl Fn(String) {
+    move |text| progress(if all > 1 { format!("[{} of {all}] {text}", done + 1) } else { text })
 }
 
 /// Runs the chosen scenarios. Dropping the future kills their nodes.
@@ -44,6 +53,11 @@ pub(crate) async fn run_scenarios(
     progress: Progress<'_>,
 ) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
+    if let Some(store) = &options.scratch_repository {
+        report.store = Some(store.measure().await?);
+        report.host.note = "all nodes, clients and the ledger share one machine, its disk and its loopback";
+    }
+    let mut runs = Vec::new();
     for scenario in choice.scenarios() {
         if let Some(file_system) = scenario.file_system()
             && let Some(why) = file_system.obstacle(&options.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
@@ -58,11 +72,14 @@ pub(crate) async fn run_scenarios(
         for (mode, max_lag) in modes {
             let options = Options { max_lag, ..options.clone() };
             let runs_of_this = if scenario.keeps_cluster() { 1 } else { options.repeat };
-            for n in 0..u64::from(runs_of_this) {
-                let seed = options.seed.wrapping_add(n);
-                report.runs.push(scenario::run_once(&options, scenario, mode, seed, progress).await?);
-            }
+            runs.extend(
+                (0..runs_of_this).map(|n| (scenario, mode, options.seed.wrapping_add(n.into()), options.clone())),
+            );
         }
+    }
+    for (done, (scenario, mode, seed, options)) in runs.iter().enumerate() {
+        let progress = numbered(progress, done, runs.len());
+        report.runs.push(scenario::run_once(options, *scenario, mode, *seed, &progress).await?);
     }
     report.linked_runs = linked::run_all(choice, options, progress).await?;
     let verdicts = report.runs.iter().map(|r| r.verdict).chain(report.linked_runs.iter().map(|r| r.verdict));

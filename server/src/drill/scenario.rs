@@ -25,8 +25,10 @@ use super::ledger::{self, Entry, Ledger, Recorded, Reply};
 use super::measure::{Clock, SampleKind, latency, longest_gap, rate, series, sustained};
 use super::report::{
     Copies, Dataset, Event, LedgerReport, LoadReport, ModeCosts, PointInTimeRestore, Recovery, Rto, RunReport,
+    restore_ends, steps,
 };
 use super::scratch::{Cluster, ClusterOptions, Node, POLL_EVERY, ScratchDir, wait_for};
+use super::store::ScratchStore;
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
 use super::{Options, Progress, Scenario};
@@ -43,6 +45,8 @@ struct ScenarioRun<'a> {
     mode: String,
     scratch: ScratchDir,
     repository: String,
+    /// Set if that is in the user's store: its name there.
+    in_store: Option<(&'a ScratchStore, String)>,
     clock: Clock,
     work: Arc<Workload>,
     progress: Progress<'a>,
@@ -120,7 +124,11 @@ pub(super) async fn run_once(
         }
         Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
     };
-    run.evaluate(seed, &read_back)
+    let archive_size = match &run.in_store {
+        Some((store, name)) => store.prefix.log_size(name).await.unwrap_or_default(),
+        None => archive_size(&run.scratch.bucket()),
+    };
+    run.evaluate(seed, &read_back, archive_size)
 }
 
 impl<'a> ScenarioRun<'a> {
@@ -136,11 +144,16 @@ impl<'a> ScenarioRun<'a> {
         let scratch = ScratchDir::new(&parent, options.keep)?;
         let ledger = Ledger::create(&scratch.join("ledger"))?;
         let clock = Clock::start();
+        let store = options.scratch_repository.as_deref().filter(|_| ScratchStore::SCENARIOS.contains(&scenario));
+        let in_store = store.map(|store| (store, store.next_name()));
         Ok(Self {
             options,
             scenario,
             mode: mode.to_owned(),
-            repository: scratch.repository()?,
+            repository: in_store
+                .as_ref()
+                .map_or_else(|| scratch.repository(), |(store, name)| Ok(store.prefix.repository(name)))?,
+            in_store,
             scratch,
             clock,
             work: Workload::new(clock, ledger, seed, options.records),
@@ -182,12 +195,34 @@ impl ScenarioRun<'_> {
     }
 
     fn mark(&mut self, text: impl Into<String>) -> u64 {
-        let at_us = self.clock.us();
-        let event = text.into();
+        self.mark_at(self.clock.us(), text.into())
+    }
+
+    /// Adds an event that is only known afterward.
+    fn mark_at(&mut self, at_us: u64, event: String) -> u64 {
         let at_s = at_us as f64 / 1e6;
         (self.progress)(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode_name()));
-        self.timeline.push(Event { at_s, event });
+        self.timeline.insert(self.timeline.partition_point(|earlier| earlier.at_s <= at_s), Event { at_s, event });
         at_us
+    }
+
+    /// Notes that a step of the recovery has ended.
+    fn end_step(&mut self, name: &'static str, at_us: u64) {
+        self.rto.step_ends.push((name, self.since_fault(at_us)));
+    }
+
+    /// Notes when another node was found to be the primary.
+    fn elected(&mut self, at_us: u64) {
+        self.rto.phases.insert("elect", self.since_fault(at_us));
+        self.end_step("elect a primary", at_us);
+    }
+
+    /// Notes the first write as a step, when it is known. Service can only be sustained after it.
+    fn end_first_write(&mut self) {
+        let end = self.rto.first_write_s.filter(|_| self.rto.sustained_s.is_some());
+        // The drill may have noticed an earlier step only after a client had profited from it.
+        self.rto.step_ends.iter_mut().for_each(|(_, at)| *at = at.min(end.unwrap_or(*at)));
+        self.rto.step_ends.extend(end.map(|end| ("first write", end)));
     }
 
     fn note(&mut self, text: String) {
@@ -204,7 +239,7 @@ impl ScenarioRun<'_> {
     fn count_copies<'n>(&mut self, all: impl Iterator<Item = &'n Node>, spared: impl Iterator<Item = &'n Node>) {
         let has_data = |node: &&Node| node.data.join("IDENTITY").exists();
         let spared: Vec<&Node> = spared.filter(has_data).collect();
-        let bucket = usize::from(self.scratch.bucket().exists());
+        let bucket = usize::from(self.in_store.is_some() || self.scratch.bucket().exists());
         self.copies = Some(Copies {
             all: all.filter(has_data).count() + bucket,
             elsewhere: spared.len() + bucket,
@@ -230,6 +265,7 @@ impl ScenarioRun<'_> {
     /// Stores the recovery times of a fault, so that the next fault can follow.
     fn end_recovery(&mut self, fault: String) {
         self.check_gap(self.clock.us());
+        self.end_first_write();
         self.recoveries.push(Recovery { fault, rto: std::mem::take(&mut self.rto) });
     }
 
@@ -347,7 +383,7 @@ impl ScenarioRun<'_> {
         });
         let at = looked.await.ok()?;
         self.rto.sustained_s = Some(self.since_fault(at));
-        self.mark("service is sustained");
+        self.mark_at(at, format!("service is sustained, {:.2} s after the fault", self.since_fault(at)));
         Some(at)
     }
 
@@ -441,9 +477,14 @@ impl ScenarioRun<'_> {
         let total = (self.clock.us() - begun) as f64 / 1e6;
         let number = |name: &str| printed.get(name).and_then(Value::as_u64);
         let landed = number("lsn").context("`mainstay restore` printed no LSN")?;
+        let length = |phase: &str| printed.get("phases")?.get(phase)?.as_f64();
+        // In `bucket-loss`, the restore is only a check.
+        if self.rto.sustained_s.is_none() {
+            self.rto.step_ends.extend(restore_ends(self.since_fault(begun), self.since_fault(begun) + total, length));
+        }
         let mut inside = 0.0;
         for phase in ["locate", "fetch", "replay", "open"] {
-            if let Some(s) = printed.get("phases").and_then(|p| p.get(phase)).and_then(Value::as_f64) {
+            if let Some(s) = length(phase) {
                 self.rto.phases.insert(phase, s);
                 inside += s;
             }
@@ -501,7 +542,9 @@ impl ScenarioRun<'_> {
         ReadBack { found, upto }: &ReadBack,
     ) -> anyhow::Result<(Recorded, Comparison, Facts)> {
         let recorded = ledger::read(self.work.ledger.path())?;
-        if !self.recoveries.is_empty() {
+        if self.recoveries.is_empty() {
+            self.end_first_write();
+        } else {
             self.rto = Rto::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
@@ -533,7 +576,7 @@ impl ScenarioRun<'_> {
         Ok((recorded, compared, facts))
     }
 
-    fn evaluate(mut self, seed: u64, read_back: &ReadBack) -> anyhow::Result<RunReport> {
+    fn evaluate(mut self, seed: u64, read_back: &ReadBack, archive_size: (u64, u64)) -> anyhow::Result<RunReport> {
         let (recorded, compared, facts) = self.judge(seed, read_back)?;
         let objectives = Objectives {
             allowed_loss: self.allowed(),
@@ -544,6 +587,11 @@ impl ScenarioRun<'_> {
         self.mark(format!("verdict: {}", verdict.as_str()));
         self.keep_evidence(verdict, seed);
         let (attempted, acked, refused, unknown) = tally(&recorded);
+        // The first write after the target is the mistake itself.
+        let later = |upto| {
+            recorded.attempts.iter().filter(move |a| matches!(a.reply, Reply::Acked { lsn, .. } if lsn > upto)).skip(1)
+        };
+        let last_step = if self.scenario == Scenario::FatFinger { "first write" } else { "reach the full rate" };
         Ok(RunReport {
             scenario: self.scenario.as_str(),
             nodes: self.options.nodes,
@@ -558,6 +606,9 @@ impl ScenarioRun<'_> {
             unknown,
             rpo: facts.rpo,
             recovery_s: facts.rto_s,
+            steps: steps(&self.rto.step_ends, (last_step, facts.rto_s)),
+            later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
+            uses_store: self.in_store.is_some(),
             faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
             counts: compared.counts.clone(),
             prefix_rule_holds: compared.prefix_rule_holds(),
@@ -566,7 +617,7 @@ impl ScenarioRun<'_> {
             replicas_agree: self.replicas_agree,
             pitr: self.pitr.take(),
             load: self.load_report(),
-            dataset: self.dataset(&read_back.found),
+            dataset: self.dataset(&read_back.found, archive_size),
             ledger: LedgerReport { entries: recorded.entries, digest: format!("{:016x}", recorded.digest) },
             findings: compared.findings,
             series: series(&self.work.samples()),
@@ -606,8 +657,7 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn dataset(&self, found: &Contents) -> Dataset {
-        let (archive_objects, archive_bytes) = archive_size(&self.scratch.bucket());
+    fn dataset(&self, found: &Contents, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
         Dataset {
             records: self.options.records,
             keys_found: found.len() as u64,

@@ -35,6 +35,15 @@ pub struct Details {
     /// With a handover: its cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<HandOverCause>,
+    /// With a range delete: its LSN.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lsn: Option<u64>,
+    /// With a test restore or a drill: how long the restore took.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub took_ms: Option<u64>,
+    /// With a drill: the age of the oldest write that the restore lacked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss_ms: Option<u64>,
 }
 
 impl Details {

@@ -24,6 +24,8 @@ pub use merge::{Merged, merge};
 
 /// Number of events that a node keeps.
 const EVENTS_MAX: usize = 1_000;
+/// How many of them can be range deletes. Clients must not push out the other events.
+const RANGE_DELETES_MAX: usize = 200;
 /// Maximum number of events that wait for the hook.
 pub const WAITING_MAX: usize = 256;
 /// Maximum length of an event's text in bytes. Longer texts are cut.
@@ -99,6 +101,12 @@ kinds! {
     RoleChanged "role_changed" Info,
     /// The node has replaced another primary, and measured how long writes had to wait.
     TookOver "took_over" Info,
+    /// The primary has not run for a while, and no other node has taken over.
+    Resumed "resumed" Warning,
+    /// A restore or a promotion has replaced the cluster.
+    Recovered "recovered" Warning,
+    /// More is known about what that has cost.
+    RecoveryMeasured "recovery_measured" Info,
     /// The primary has handed over to another node, because an operator asked for it, or for a preferred zone.
     HandedOver "handed_over" Info,
     /// An operator has made the node the primary, although acknowledged writes may be missing.
@@ -147,6 +155,8 @@ kinds! {
     TimeAgrees "time_agrees" Info,
     /// An operator corrects the time of the cluster.
     TimeCorrected "time_corrected" Info,
+    /// A client has deleted a range of keys.
+    RangeDeleted "range_deleted" Info,
     /// The node gives up old versions of keys, as an operator requested.
     HistoryDropped "history_dropped" Info,
     /// Another cluster continues the same data.
@@ -189,6 +199,12 @@ kinds! {
     BackupCreated "backup_created" Info,
     /// A base backup failed.
     BackupFailed "backup_failed" Warning,
+    /// The newest backup was restored into a scratch directory.
+    TestRestoreSucceeded "test_restore_succeeded" Info,
+    /// A drill has restored the backups, and measured RPO and RTO.
+    DrillFinished "drill_finished" Info,
+    /// A drill could not restore them.
+    DrillFailed "drill_failed" Warning,
     /// The newest backup could not be restored into a scratch directory.
     TestRestoreFailed "test_restore_failed" Warning,
     /// Base backups were deleted, because the retention policy does not keep them.
@@ -377,8 +393,11 @@ impl Journal {
         let event =
             Event { time_us, node: self.node, event: kind.as_str().to_owned(), level: kind.level(), text, details };
         let mut events = self.events();
+        let is_range_delete = |e: &Event| e.event == Kind::RangeDeleted.as_str();
         if events.len() >= EVENTS_MAX {
-            events.pop_front();
+            let are_too_many = events.iter().filter(|e| is_range_delete(e)).count() > RANGE_DELETES_MAX;
+            let oldest = events.iter().position(|e| !are_too_many || is_range_delete(e));
+            events.remove(oldest.unwrap_or(0));
         }
         // Without a hook, nobody receives it.
         let _ = NEW.send(event.clone());
@@ -432,6 +451,9 @@ mod tests {
         file.write_all_at(b"\xff\xff", 0).unwrap();
         assert_eq!(read(&journal.env, &journal.path).len(), EVENTS_MAX - 1);
         assert!(read(&journal.env, &dir.path().join("missing")).is_empty());
+        (0..EVENTS_MAX).for_each(|_| journal.add(Kind::RangeDeleted, String::new(), Details::default()));
+        let others = journal.events().iter().filter(|e| e.event == "node_lost").count();
+        assert_eq!(others, EVENTS_MAX - RANGE_DELETES_MAX - 1);
     }
 
     #[test]

@@ -50,6 +50,15 @@ pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses the time of a failure, in the same forms. It cannot be in the future.
+///
+/// # Errors
+/// Returns the accepted forms.
+pub(crate) fn parse_failure(text: &str) -> Result<u64, String> {
+    let us = parse_since(text)?;
+    if us > now_us() { Err(format!("{} is in the future; check the time zone", utc_seconds(us))) } else { Ok(us) }
+}
+
 fn parse_moment_at(text: &str, now: Timestamp) -> Result<u64, String> {
     let text = &text.split_whitespace().collect::<Vec<_>>().join(" ");
     if let Some(us) = unix_time(text.strip_prefix('@').unwrap_or(text)) {

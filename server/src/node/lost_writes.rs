@@ -1,4 +1,4 @@
-//! Reports what a failover in mode `async` has lost: the bound at first, and the records once the old primary is back.
+//! Reports what failovers and recoveries have lost, and records what a disaster would have lost.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::format::size;
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = node.losses.follow(&driver) => {}
+        _ = async { tokio::join!(node.record_recoveries(), node.record_objectives()) } => {}
         () = report_tails(&node, &driver) => {}
         () = end.cancelled() => {}
     }

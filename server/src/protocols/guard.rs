@@ -102,7 +102,9 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         | "/mainstay.v1.Kv/GrantLease"
         | "/mainstay.v1.Kv/KeepLeaseAlive"
         | "/mainstay.v1.Kv/RevokeLease" => Action::Write,
-        "/mainstay.v1.Admin/CreateBackup" | "/mainstay.v1.Admin/WaitArchived" => Action::Backup,
+        "/mainstay.v1.Admin/CreateBackup" | "/mainstay.v1.Admin/WaitArchived" | "/mainstay.v1.Admin/RecordDrill" => {
+            Action::Backup
+        }
         _ => Action::Administer,
     })
 }

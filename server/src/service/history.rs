@@ -42,24 +42,42 @@ pub struct KeyChange {
     pub value: Option<Vec<u8>>,
     /// Length of the whole value.
     pub value_bytes: usize,
+    /// For a group of deletes: the number of keys after `key`, and the last of them.
+    pub more_keys: u64,
+    /// Empty if there are no more keys.
+    pub last_key: Vec<u8>,
+}
+
+/// Which changes to return.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection {
+    /// Only those from this time on.
+    pub since: CommitTs,
+    /// Their maximum number, or 0 for the default.
+    pub limit: u32,
+    /// Whether all deletes of one write count as one change.
+    pub groups_deletes: bool,
 }
 
 impl Service {
-    /// Returns the newest changes of the keys in `start..end` since a time. A `limit` of 0 means the default.
+    /// Returns the newest changes of the keys in `start..end`.
     ///
     /// # Errors
     /// This node is not the primary, or reading the data failed.
-    pub async fn history(&self, start: &[u8], end: &[u8], since: CommitTs, limit: u32) -> Result<History, Failure> {
+    pub async fn history(&self, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Failure> {
         let (view, _) = self.view(ReadAt::default()).await?;
         self.answers.until_few().await;
-        let limit = if limit == 0 { LIMIT } else { usize::try_from(limit).unwrap_or(LIMIT_MAX).min(LIMIT_MAX) };
-        tokio::task::block_in_place(|| read(&view, start, end, since, limit)).map_err(|e| self.read_failed(e))
+        tokio::task::block_in_place(|| read(&view, start, end, selection)).map_err(|e| self.read_failed(e))
     }
 }
 
-fn read(view: &View, start: &[u8], end: &[u8], since: CommitTs, limit: usize) -> Result<History, Error> {
-    let mut newest = BTreeMap::new();
-    let mut more = false;
+fn read(view: &View, start: &[u8], end: &[u8], selection: Selection) -> Result<History, Error> {
+    let Selection { since, limit, groups_deletes } = selection;
+    let limit = if limit == 0 { LIMIT } else { usize::try_from(limit).unwrap_or(LIMIT_MAX).min(LIMIT_MAX) };
+    // The key of a group is `None`.
+    let mut newest = BTreeMap::<(Lsn, Option<Vec<u8>>), KeyChange>::new();
+    // The newest change that was left out. A group must not return with a part of its keys.
+    let mut left_out = None;
     let mut key_bytes = 0;
     let dropped = dropped_before(view)?;
     // The key whose remaining changes were given up.
@@ -71,24 +89,33 @@ fn read(view: &View, start: &[u8], end: &[u8], since: CommitTs, limit: usize) ->
         }
         finished = (change.lsn <= dropped).then(|| change.key.clone());
         let value = change.envelope.as_deref().map(Value::decode).transpose()?.map(|v| v.data);
-        let shown = value.map(|v| v.get(..VALUE_BYTES_MAX).unwrap_or(v).to_vec());
+        let place = (change.lsn, (value.is_some() || !groups_deletes).then(|| change.key.clone()));
+        if left_out.as_ref().is_some_and(|left_out| place <= *left_out) {
+            continue;
+        }
         key_bytes += change.key.len();
-        newest.insert((change.lsn, change.key), (shown, value.map_or(0, <[u8]>::len)));
+        if let Some(group) = newest.get_mut(&place) {
+            key_bytes -= std::mem::replace(&mut group.last_key, change.key).len();
+            group.more_keys += 1;
+        } else {
+            let value_bytes = value.map_or(0, <[u8]>::len);
+            let value = value.map(|v| v.get(..VALUE_BYTES_MAX).unwrap_or(v).to_vec());
+            let (key, lsn) = (change.key, change.lsn);
+            newest.insert(place, KeyChange { key, lsn, ts: None, value, value_bytes, more_keys: 0, last_key: vec![] });
+        }
         while newest.len() > limit || key_bytes > KEY_BYTES_MAX {
-            let Some(((_, key), _)) = newest.pop_first() else { break };
-            (key_bytes, more) = (key_bytes - key.len(), true);
+            let Some((place, oldest)) = newest.pop_first() else { break };
+            key_bytes -= oldest.key.len() + oldest.last_key.len();
+            left_out = Some(place);
         }
     }
     let mut times: BTreeMap<Lsn, Option<CommitTs>> = newest.keys().map(|(lsn, _)| (*lsn, None)).collect();
     view.find_times(&mut times)?;
-    let changes = newest.into_iter().rev().map(|((lsn, key), (value, value_bytes))| {
-        let ts = times.get(&lsn).copied().flatten();
-        KeyChange { key, lsn, ts, value, value_bytes }
-    });
+    let changes = newest.into_values().rev().map(|c| KeyChange { ts: times.get(&c.lsn).copied().flatten(), ..c });
     let mut changes: Vec<KeyChange> = changes.collect();
     // A change without a time is older than all times that are known.
     let recent = changes.iter().take_while(|c| since == CommitTs(0) || c.ts.is_some_and(|ts| ts >= since)).count();
-    more &= recent == changes.len();
+    let more = left_out.is_some() && recent == changes.len();
     changes.truncate(recent);
     let (floor, ts) = view.history_floor();
     let complete_since = (floor > Lsn::ZERO).then_some(ts);

@@ -33,7 +33,7 @@ use crate::net::{Arrivals, ReplyBudget};
 
 pub(crate) use failure::blocking;
 pub use failure::{Class, Code, Current, Failure, without_advice};
-pub use history::{History, KeyChange};
+pub use history::{History, KeyChange, Selection};
 pub use lease::{
     LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
 };
@@ -41,6 +41,7 @@ pub use range::prefix_end;
 pub(crate) use read::not_arrived;
 pub use read::{Entry, Range, ReadAt};
 pub(crate) use role::RoleChecks;
+pub use system_keys::is_client_write;
 pub use watch::{Change, Changed};
 pub(crate) use write::Archiving;
 pub use write::{
@@ -74,6 +75,7 @@ pub struct Parts {
     archived: Watermark,
     limits: Arc<write::Limits>,
     sessions: Arc<write::Sessions>,
+    range_deletes: Mutex<write::RangeDeletes>,
     leases: Arc<lease::Timers>,
     scans: Arc<Semaphore>,
     arrivals: Arrivals,
@@ -98,6 +100,7 @@ impl Service {
             archived,
             limits: Arc::new(write::Limits::new(config)),
             sessions: Arc::default(),
+            range_deletes: Mutex::default(),
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             arrivals: Arrivals::new(memory_limit),

@@ -12,6 +12,8 @@ pub mod links;
 mod loss;
 mod objectives;
 mod overview;
+pub mod period;
+pub mod recovery;
 mod sentences;
 pub mod spares;
 mod zones;
@@ -23,6 +25,7 @@ pub use failovers::failover_loss_text;
 pub use finding::{Finding, Kind, Level, attention};
 pub use judge::{judge, judge_links, judge_node, offset_text};
 pub use loss::Loss;
+pub use objectives::figures;
 pub use overview::{Overview, Row, Verdict};
 
 /// Says why the hook for a new primary waits, and names the way out.

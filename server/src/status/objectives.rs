@@ -32,6 +32,14 @@ impl Objectives {
     }
 }
 
+/// Returns the present value and the objective of the RPO and of the RTO, in milliseconds. `u64::MAX` means that nothing can be restored.
+#[must_use]
+pub fn figures(primary: &Primary) -> [(Option<u64>, Option<u64>); 2] {
+    let Some(archive) = &primary.archive else { return Default::default() };
+    let loss = primary.site_loss();
+    [(rpo(loss).1, archive.rpo_ms), (rto(loss, archive).1, archive.rto_ms)]
+}
+
 /// A figure in words, and in milliseconds if it is known.
 type Figure = (String, Option<u64>);
 

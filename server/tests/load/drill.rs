@@ -34,7 +34,7 @@ fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
     let runs = report["runs"].as_array().unwrap();
     let linked = report["linked_runs"].as_array().map_or(0, Vec::len);
     let has_modes = runs.iter().any(|run| run["scenario"] == "modes");
-    assert_eq!(page.matches("<svg").count(), runs.len() + linked + usize::from(has_modes));
+    assert_eq!(page.matches("class=\"narrow\"><svg").count(), runs.len() + linked + usize::from(has_modes));
     let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains("acknowledged writes are lost");
     if runs.iter().any(has_lost) {
         assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");

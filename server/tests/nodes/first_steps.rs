@@ -72,10 +72,14 @@ fn paste(page: &str) -> String {
 }
 
 #[test]
-fn the_readme_restores_to_the_moment_before_a_delete() {
+fn the_readme_restores_a_delete_and_reports_a_disaster() {
     let readme = read("README.md");
     let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..]);
-    assert!(printed.ends_with("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
+    let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
+    assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
+    for part in ["restored from file://", "the objective of 5 min is met", "report/report.html"] {
+        assert!(report.contains(part), "{part}: {printed}");
+    }
 }
 
 #[test]

@@ -63,6 +63,7 @@ mod quotas;
 mod rates;
 mod readiness;
 #[cfg(target_os = "linux")]
+mod recoveries;
 mod relay;
 mod releases;
 mod repair;

@@ -127,3 +127,75 @@ async fn undo_and_export_continue_after_the_primary_dies() {
     assert!(done.status.success() && done.stdout.starts_with(format!("put {KEYS} keys").as_bytes()), "{done:?}");
     assert_eq!(succeed(&["scan", "--keys-only", "--endpoints", &endpoints]).lines().count(), KEYS);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_delete_is_one_line_and_one_event_and_can_be_reverted_alone() {
+    let scratch = Scratch::new();
+    let mut node = Node::new(&scratch, 1, &[]);
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    let key = |n: u32| format!("a/{n:04}");
+    client.write((0..1500).fold(Write::new().put("b", "old"), |write, n| write.put(key(n), "old"))).await.unwrap();
+    let before = client.put(key(7), "newer").await.unwrap().lsn;
+    let lsn =
+        client.write(Write::new().delete_range("a/", "a0").put("b", "wrong").put("c", "wrong")).await.unwrap().lsn;
+    let want = [format!("{before} put a/0007 newer"), format!("{lsn} delete a/0000 … a/1499 1500 keys")];
+    assert_eq!(history(&node, &["--prefix", "a/", "--limit", "2"]), want);
+    let as_json = node.run(&["history", "--prefix", "a/", "-o", "json"]).stdout;
+    assert_eq!(String::from_utf8(as_json).unwrap().matches("\"delete\"").count(), 1000);
+    let events = succeed(&["events", "--endpoints", &node.client]);
+    assert!(events.contains(&format!("a client at 127.0.0.1 deleted a range of keys; `mainstay undo --write {lsn}`")));
+
+    // More later changes than one response has must not hide that the first key was created and deleted again.
+    client.put(key(0), "created").await.unwrap();
+    client.delete(key(0)).await.unwrap();
+    for _ in 0..21 {
+        client
+            .write((0..500).fold(Write::new(), |write, n| write.put(format!("{}/{n}", key(400)), "new")))
+            .await
+            .unwrap();
+    }
+    client.put(key(1), "good").await.unwrap();
+    let out = node.run(&["undo", "--write", &lsn.to_string(), "--yes"]);
+    let said = String::from_utf8(out.stderr).unwrap();
+    let listed: Vec<_> = said.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!((out.status.code(), listed), (Some(3), vec!["a/0000", "a/0001"]), "{said}");
+    let found = crate::support::read_jsonl(&succeed(&["export", "--endpoints", &node.client]));
+    let values =
+        [&key(0), &key(1), &key(7), &key(1499), "a/0400/0", "b", "c"].map(|k| found.get(k).map(String::as_str));
+    assert_eq!(values, [None, Some("good"), Some("newer"), Some("old"), Some("new"), Some("old"), None]);
+    assert_eq!(found.len(), 1499 + 500 + 1);
+    for lsn in ["1", "999999"] {
+        check_refusal(&node.run(&["undo", "--write", lsn, "--yes"]), lsn, 5, &["there is no write at LSN"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_fails_with_the_restore_that_feeds_it() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut node = Node::new(&scratch, 1, &["--repository", &bucket]);
+    node.start();
+    node.archived("user/1").await;
+    node.archived("user/2").await;
+    succeed(&["delete", "--prefix", "user/", "--yes", "--endpoints", &node.client]);
+    succeed(&["put", "user/2", "good", "--ack", "archived", "--endpoints", &node.client]);
+    let pipe = |target: &str| {
+        let line = format!("'{BINARY}' restore {target} --prefix user/ | '{BINARY}' import - --if-absent");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &line]).env("MAINSTAY_REPOSITORY", &bucket).env("MAINSTAY_ENDPOINTS", &node.client);
+        shell.env("TMPDIR", scratch.path()).output().unwrap()
+    };
+    for target in ["--to-restore-point missing", "--to-time soon"] {
+        let out = pipe(target);
+        let said = String::from_utf8_lossy(&out.stderr);
+        assert!(
+            out.status.code() == Some(1) && said.contains("the restore that printed this input has failed"),
+            "{said}"
+        );
+    }
+    assert!(pipe("--before user/").status.success());
+    assert_eq!(succeed(&["scan", "user/", "--endpoints", &node.client]), "user/1\t1\nuser/2\tgood\n");
+    let mut names = std::fs::read_dir(scratch.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    assert!(!names.any(|name| name.to_string_lossy().starts_with("mainstay-restore")));
+}

@@ -24,7 +24,7 @@ use crate::config::parse_bytes;
 use crate::format::{size, time};
 use copy::CopyArgs;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
-use of_cluster::ClusterRepositoryArgs;
+pub(super) use of_cluster::ClusterRepositoryArgs;
 use retention::{PinArgs, PruneArgs, UnpinArgs};
 use verify::VerifyArgs;
 

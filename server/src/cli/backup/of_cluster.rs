@@ -18,7 +18,7 @@ use crate::status::repository_address;
 
 /// A repository, by default that of the running cluster.
 #[derive(Clone, Debug, Args)]
-pub(super) struct ClusterRepositoryArgs {
+pub(in crate::cli) struct ClusterRepositoryArgs {
     /// URL of the repository: file:///DIR, s3://BUCKET/PREFIX, gs://…, az://…; default: that of the running cluster
     #[arg(long, value_name = "URL", env = "MAINSTAY_REPOSITORY", hide_env_values = true)]
     pub(super) repository: Option<String>,
@@ -33,7 +33,7 @@ impl ClusterRepositoryArgs {
     }
 
     /// Opens the repository for a command that only reports on it.
-    pub(super) async fn open_to_look(&self, global: &Global) -> anyhow::Result<Repository> {
+    pub(in crate::cli) async fn open_to_look(&self, global: &Global) -> anyhow::Result<Repository> {
         self.find(global, true).await
     }
 

@@ -1,7 +1,8 @@
 //! `mainstay restore`: restore a data directory from a repository. The plan goes to stderr, except
 //! in a dry run: a closed stdout must not stop a restore halfway.
 
-use std::io::Write as _;
+mod keys;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,13 +12,10 @@ use clap::{ArgGroup, Args};
 use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
 use mainstay_backup::archive::time_offset;
 use mainstay_backup::plan::is_wrong_time;
+use mainstay_backup::recovery::Recovery;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan};
-use mainstay_client::Metadata;
-use mainstay_engine::batch::Keyspace;
-use mainstay_engine::store::Store;
-use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +24,6 @@ use super::wait::{Wait, Wanted, archive_end};
 use super::{RateArgs, RepositoryArgs};
 use crate::archive::StoredSettings;
 use crate::cli::Global;
-use crate::cli::data::export::write_put;
 use crate::cli::drill::signals::interruptible;
 use crate::cli::failure::Hint;
 use crate::cli::output::{self, Format};
@@ -34,7 +31,8 @@ use crate::cli::progress::Progress;
 use crate::codes::Exit;
 use crate::config::parse_timeline;
 use crate::format::{size, text, time};
-use crate::service::metadata::Portable;
+use keys::print_and_remove;
+pub(in crate::cli) use keys::{mark_output_as_incomplete, prints_keys};
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
@@ -58,7 +56,7 @@ Examples:
   mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point migration
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
   mainstay restore --repository s3://bucket/prod --data ./copy --before user/17 --new-cluster
-  mainstay restore --repository s3://bucket/prod --data ./tmp --to-time -1h --prefix user/ | mainstay import -
+  mainstay restore --repository s3://bucket/prod --before user/ --prefix user/ | mainstay import - --if-absent
 
 The command prints how to start the restored node. If the old cluster keeps running, use --new-cluster or --prefix.
 
@@ -71,9 +69,9 @@ pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
     repository: RepositoryArgs,
-    /// Directory to create, or an empty one, such as a mount point
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    /// Directory to create, or an empty one, such as a mount point [default with --prefix: a temporary one]
+    #[arg(long, value_name = "DIR", required_unless_present = "prefix")]
+    data: Option<PathBuf>,
     /// Restore to the end of the archive
     #[arg(long)]
     to_latest: bool,
@@ -99,6 +97,10 @@ pub struct RestoreArgs {
     /// Give the restored data a new cluster ID; needed if the old cluster keeps running
     #[arg(long)]
     new_cluster: bool,
+    /// When the old cluster failed; without it, the recorded RPO and RTO are upper bounds
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["new_cluster", "prefix"])]
+    failed_at: Option<u64>,
     /// Leave the tables in the repository: the node starts at once, and fetches them while it runs
     #[arg(long)]
     instant: bool,
@@ -240,8 +242,20 @@ fn clock() -> Instant {
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let prints_keys = args.prefix.is_some();
+    let done = match args.data.clone() {
+        Some(data) => until_interrupted(global, args, &data).await,
+        None => keys::in_temporary_directory(async |data| until_interrupted(global, args, data).await).await,
+    };
+    if done.is_err() && prints_keys {
+        keys::mark_output_in_time().await;
+    }
+    done
+}
+
+async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
     let stop = CancellationToken::new();
-    match interruptible(&stop, Box::pin(restore(global, args, &stop))).await {
+    match interruptible(&stop, Box::pin(restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
         Some((Err(_), true)) | None => Err(Hint {
             what: "the restore was interrupted".to_owned(),
@@ -273,8 +287,8 @@ async fn dry_run(format: Format, repository: &Repository, plan: RestorePlan) -> 
     Ok(plan)
 }
 
-async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -> anyhow::Result<Exit> {
-    let started = clock();
+async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &CancellationToken) -> anyhow::Result<Exit> {
+    let (started, began_us) = (clock(), time::now_us());
     let repository = args.rate.limit(args.repository.open()?).with_patience(stop.clone(), |error, left| {
         output::eprint(format!(
             "waiting for the repository, for up to {} more min: {error}",
@@ -308,8 +322,8 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         stop: stop.clone(),
         ..RestoreOptions::default()
     };
-    let existed = args.data.is_dir();
-    let (followed, restored) = mainstay_backup::restore(&repository, &plan, &args.data, &options).await?;
+    let existed = data.is_dir();
+    let (followed, restored) = mainstay_backup::restore(&repository, &plan, data, &options).await?;
     if followed != plan && global.output == Format::Table {
         output::eprint(format!("the plan has changed: {followed}"));
     }
@@ -318,12 +332,19 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         if global.output == Format::Json {
             plan.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
         }
-        let keys = print_and_remove(args.data, prefix, existed, stop.clone()).await?;
+        let keys = print_and_remove(data.to_owned(), prefix, existed, stop.clone()).await?;
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
     let settings = settings.lock().take();
-    let restored = summarize(&args, &repository, locate, &restored, settings.as_ref());
+    if !args.new_cluster {
+        leave_record(
+            data,
+            Recovery { failed_us: args.failed_at, began_us, ..record(&plan, &restored) },
+            settings.as_ref(),
+        );
+    }
+    let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref());
     let time_offset_us =
         if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
     let text = text(&restored, args.new_cluster);
@@ -333,6 +354,33 @@ async fn restore(global: &Global, args: RestoreArgs, stop: &CancellationToken) -
         || text,
     )?;
     Ok(exit)
+}
+
+/// Returns what a restore that ends now knows about the recovery.
+fn record(plan: &RestorePlan, restored: &Restored) -> Recovery {
+    Recovery {
+        cluster: plan.cluster,
+        parent: plan.landing_timeline,
+        source: plan.url.clone(),
+        // The record is public, but the key of `--before` is not.
+        target: if plan.target.starts_with("before ") {
+            "the moment before a change".to_owned()
+        } else {
+            plan.target.clone()
+        },
+        kept_epoch: restored.epoch,
+        kept_until_us: restored.ts.0,
+        last_sign_us: restored.ts.0,
+        ended_us: time::now_us(),
+        ..Recovery::default()
+    }
+}
+
+/// Leaves that for the node. A restore must not fail because of it.
+fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
+    if let Err(e) = StoredSettings::with_objectives(settings, recovery).leave_in(&*Env::real().fs, data) {
+        output::eprint(format!("warning: the node will not be able to say what this recovery has cost: {e}"));
+    }
 }
 
 /// Warns if the time of the cluster was wrong at the target. If that was not found, a wrong time may be the reason.
@@ -360,9 +408,14 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
 /// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
 ///
 /// The command lacks `--take-over`. That flag matters only if the old cluster wrote within the last minute, and so may be running.
-fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&StoredSettings>) -> String {
+fn start_command(
+    args: &RestoreArgs,
+    data: &Path,
+    repository: &Repository,
+    settings: Option<&StoredSettings>,
+) -> String {
     let word = |path: &Path| text::shell_word(&path.to_string_lossy());
-    let mut command = format!("mainstay server --data {}", word(&args.data));
+    let mut command = format!("mainstay server --data {}", word(data));
     if !args.new_cluster {
         command += &format!(" --repository {}", text::shell_word(repository.address()));
     }
@@ -370,46 +423,6 @@ fn start_command(args: &RestoreArgs, repository: &Repository, settings: Option<&
         command += &format!(" --key-file {}", word(file));
     }
     command + &settings.filter(|_| !args.new_cluster).map(|s| s.flags(repository.address())).unwrap_or_default()
-}
-
-/// Prints the keys with a prefix, and removes the restored data. Returns their number.
-async fn print_and_remove(
-    data: PathBuf,
-    prefix: String,
-    existed: bool,
-    stop: CancellationToken,
-) -> anyhow::Result<u64> {
-    let printing = tokio::task::spawn_blocking(move || {
-        let env = Env::real();
-        let printed = print_keys(&env, &data, &prefix, &stop);
-        if existed {
-            mainstay_backup::destination::clear(&*env.fs, &data)?;
-        } else {
-            env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
-        }
-        printed
-    });
-    printing.await?
-}
-
-/// Prints the keys with a prefix in the format of `mainstay export`. Returns their number.
-fn print_keys(env: &Env, data: &Path, prefix: &str, stop: &CancellationToken) -> anyhow::Result<u64> {
-    let store = Store::open_embedded(env.clone(), data, &Options::default())?;
-    let now = env.clock.wall();
-    let mut out = output::stdout();
-    let mut records = 0u64;
-    let mut scan = store.view().scan_prefix(Keyspace::USER, prefix.as_bytes(), false);
-    while let Some(entry) = scan.next_entry()? {
-        anyhow::ensure!(!stop.is_cancelled(), "interrupted");
-        let value = Value::decode(entry.envelope).map_err(mainstay_engine::Error::from)?;
-        if value.expiry.is_none_or(|at| at > now) {
-            let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;
-            write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
-            records += 1;
-        }
-    }
-    out.flush()?;
-    Ok(records)
 }
 
 fn new_cluster() -> ClusterId {
@@ -440,6 +453,7 @@ fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
 
 fn summarize(
     args: &RestoreArgs,
+    data: &Path,
     repository: &Repository,
     locate: Duration,
     r: &Restored,
@@ -447,12 +461,12 @@ fn summarize(
 ) -> Summary {
     let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
     Summary {
-        start_command: start_command(args, repository, settings),
+        start_command: start_command(args, data, repository, settings),
         start_note: settings.filter(|_| !args.new_cluster).and_then(|s| s.omissions(repository.address())),
         mode: settings.and_then(StoredSettings::mode).map(str::to_owned),
         rpo_objective_s: objective("recovery.rpo"),
         rto_objective_s: objective("recovery.rto"),
-        data: args.data.display().to_string(),
+        data: data.display().to_string(),
         lsn: r.lsn.0,
         commit_ts_us: r.ts.0,
         commit_time: time::utc(r.ts.0),

@@ -13,6 +13,7 @@ use crate::cli::observe::status::ask;
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::time;
+use crate::status::recovery::{self, Described};
 
 /// Maximum number of files in one export. They are read at the same time.
 const EXPORT_MAX: usize = 1000;
@@ -47,6 +48,8 @@ struct Report {
     lost: Vec<Lost>,
     /// Nodes that could not be read, and why.
     unknown: Vec<Unknown>,
+    /// They can have lost writes that no node has.
+    recoveries: Vec<Described>,
 }
 
 #[derive(Serialize)]
@@ -121,11 +124,16 @@ pub(in crate::cli) async fn run(global: &Global, args: LostWritesArgs) -> anyhow
 }
 
 async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
-    let mut report = Report { lost: Vec::new(), unknown: Vec::new() };
+    let mut report = Report { lost: Vec::new(), unknown: Vec::new(), recoveries: Vec::new() };
+    let mut diagnoses = Vec::new();
     for (addr, status) in ask(global).await? {
         let found = match &status {
             Ok(s) if s.role == "witness" => continue,
-            Ok(s) => client.lost_writes(&addr).await.map(|files| (s.node_id, files)).map_err(|e| e.to_string()),
+            Ok(s) => {
+                // The first release does not know this call, and has no recoveries.
+                diagnoses.extend(client.diagnose(&addr, u64::MAX).await.ok());
+                client.lost_writes(&addr).await.map(|files| (s.node_id, files)).map_err(|e| e.to_string())
+            }
             Err(e) => Err(e.clone()),
         };
         match found {
@@ -133,6 +141,7 @@ async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
             Err(why) => report.unknown.push(Unknown { addr, why }),
         }
     }
+    report.recoveries = recovery::collect(Vec::new(), &diagnoses);
     report.lost.sort_by(|a, b| (a.node, &a.time).cmp(&(b.node, &b.time)));
     Ok(report)
 }
@@ -140,9 +149,14 @@ async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
 fn text(r: &Report) -> String {
     let mut out = Vec::new();
     if r.lost.is_empty() {
-        out.push(
-            if r.unknown.is_empty() { "no lost writes" } else { "no lost writes on the nodes that answer" }.to_owned(),
-        );
+        let none = match (r.recoveries.is_empty(), r.unknown.is_empty()) {
+            (true, true) => "no lost writes",
+            (true, false) => "no lost writes on the nodes that answer",
+            (false, _) => {
+                "the nodes that answer have nothing to export, but a recovery can lose writes that none of them has"
+            }
+        };
+        out.push(none.to_owned());
     } else {
         let row = |l: &Lost| {
             let lsns = l.first_lsn.zip(l.last_lsn).map_or_else(|| "?".to_owned(), |(a, b)| format!("{a} to {b}"));
@@ -151,6 +165,7 @@ fn text(r: &Report) -> String {
         };
         out.push(output::table(&["node", "time", "lsn", "writes", "committed", "file"], r.lost.iter().map(row)));
     }
+    out.extend(r.recoveries.iter().map(|r| format!("{}: {}", time::utc_seconds(r.record.began_us), r.text)));
     out.extend(notes(r));
     out.join("\n\n")
 }

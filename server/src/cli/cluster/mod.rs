@@ -181,6 +181,10 @@ pub struct PromoteArgs {
     /// Nodes that are lost forever, with their disks; they are removed from the cluster
     #[arg(long, value_name = "ID,…", value_delimiter = ',')]
     destroyed: Vec<u64>,
+    /// When the old primary or cluster failed; without it, the recorded RPO and RTO are upper bounds
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(conflicts_with = "exercise")]
+    failed_at: Option<u64>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -400,7 +404,11 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
     }
     let mut first_error = None;
     for addr in nodes {
-        match client.promote(&addr, args.accept_loss, &args.destroyed).await {
+        let promoted = match args.failed_at {
+            Some(us) => client.promote_after(&addr, us, &args.destroyed).await,
+            None => client.promote(&addr, args.accept_loss, &args.destroyed).await,
+        };
+        match promoted {
             Ok(p) => {
                 let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy };
                 let loss = match p.lossy {

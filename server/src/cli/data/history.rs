@@ -6,7 +6,7 @@ use clap::Args;
 use mainstay_client::KeyChange;
 use serde::Serialize;
 
-use super::keys::KeysArgs;
+use super::keys::{Keys, KeysArgs};
 use crate::cli::notation::{Json, Notation};
 use crate::cli::output::{self, Format};
 use crate::cli::{Global, connect};
@@ -23,6 +23,7 @@ Examples:
   mainstay history --prefix config/ --since \"5 minutes ago\"
   mainstay get config/limits --at $lsn  # a whole old value, by the LSN of its change
 
+With --prefix, the deletes of one write are one line, with their number; -o json lists each key.
 The cluster keeps old values for a while, 10 minutes by default (storage.history_window_s).")]
 pub struct HistoryArgs {
     /// The keys.
@@ -57,7 +58,12 @@ pub(in crate::cli) async fn run(global: &Global, args: HistoryArgs) -> anyhow::R
     let keys = args.keys.keys()?;
     let (start, end) = keys.range(args.notation)?;
     let since = args.since.unwrap_or(0);
-    let found = connect::client(global)?.history(start, end, since, args.limit).await?;
+    let client = connect::client(global)?;
+    let groups_deletes = global.output == Format::Table && matches!(keys, Keys::Prefix(_));
+    let found = match groups_deletes {
+        true => client.grouped_history(start, end, since, args.limit).await?,
+        false => client.history(start, end, since, args.limit).await?,
+    };
     let mut out = output::stdout();
     // The newest change comes last, as in `mainstay watch`.
     for change in found.changes.iter().rev() {
@@ -92,6 +98,9 @@ fn line(out: &mut impl Write, format: Format, notation: Notation, c: &KeyChange)
         Format::Table => {
             let time = time.unwrap_or_else(|| "earlier".to_owned());
             write!(out, "{}\t{time}\t{change}\t{}", c.lsn, notation.column(&c.key))?;
+            if c.more_keys > 0 {
+                write!(out, " … {}\t{} keys", notation.column(&c.last_key), c.more_keys + 1)?;
+            }
             if let Some(value) = value {
                 let rest = if c.value_bytes > value.len() as u64 { "…" } else { "" };
                 write!(out, "\t{}{rest}", notation.column(value))?;

@@ -46,6 +46,11 @@ pub(super) enum Keys<'a> {
 }
 
 impl KeysArgs {
+    /// Whether any keys are selected.
+    pub(super) const fn is_given(&self) -> bool {
+        self.key.is_some() || self.prefix.is_some()
+    }
+
     pub(super) fn keys(&self) -> anyhow::Result<Keys<'_>> {
         match (self.key.as_deref(), &self.prefix) {
             (key, Some(flag)) => one_prefix(key, flag.as_deref()).map(Keys::Prefix),

@@ -8,8 +8,8 @@ pub(super) mod signals;
 mod spinner;
 mod table;
 
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -17,16 +17,17 @@ use clap::builder::PossibleValue;
 use clap::{Args, Subcommand, ValueEnum};
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
-use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 
 use super::failure::usage;
-use super::{Global, output};
+use super::page::write_report;
+use super::{Global, connect, output};
 use crate::codes::Exit;
-use crate::drill::report::{create_dir, write_file, write_json};
+use crate::drill::report::{DrillReport, create_dir};
 use crate::drill::scenario::modes;
-use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, comparison, linked, restore, run_scenarios};
+use crate::drill::store::ScratchStore;
+use crate::drill::{CAN_CUT, Choice, Options, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios};
 use crate::format::time;
 use chaos::ChaosArgs;
 use signals::signaled;
@@ -63,6 +64,7 @@ Examples:
   mainstay drill run modes --delay 2ms,60ms
   mainstay drill run restore --repository s3://bucket/prod --rpo-seconds 10 --rto-seconds 900
   mainstay drill run region-loss --archive-interval-ms 250 --rpo-seconds 1 -o json
+  mainstay drill run region-loss --scratch-repository s3://bucket/drills
   mainstay drill run strategies --repeat 5
   mainstay drill run chaos --endpoints db1:7400 --for 2h --faults 'ssh {node} sudo ./crash.sh'
 
@@ -113,6 +115,9 @@ pub struct DrillArgs {
     /// Parent of the scratch directory [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// region-loss and fat-finger: archive to this object storage, under a new random prefix that is removed at the end
+    #[arg(long, value_name = "URL")]
+    scratch_repository: Option<String>,
     /// Keep the scratch directory
     #[arg(long)]
     keep: bool,
@@ -149,6 +154,9 @@ struct BackupsArgs {
     /// Timeline, as shown by `backup list` [default: the newest one]
     #[arg(long, value_name = "ID", value_parser = crate::config::parse_timeline)]
     timeline: Option<mainstay_engine::TimelineId>,
+    /// If the cluster is gone: when it failed. The RPO is then the age of the newest write at that time
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    failed_at: Option<u64>,
 }
 
 impl ValueEnum for Choice {
@@ -219,8 +227,8 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 impl DrillArgs {
-    fn restore_options(&self) -> anyhow::Result<restore::Options> {
-        let BackupsArgs { repository, key_file, timeline } = self.backups.clone();
+    fn restore_options(&self, global: &Global) -> anyhow::Result<restore::Options> {
+        let BackupsArgs { repository, key_file, timeline, failed_at } = self.backups.clone();
         let repository = repository.or_else(|| std::env::var("MAINSTAY_REPOSITORY").ok());
         Ok(restore::Options {
             repository: repository.ok_or_else(|| usage("restore needs --repository URL"))?,
@@ -230,10 +238,12 @@ impl DrillArgs {
             keep: self.keep,
             rpo_seconds: self.rpo_seconds,
             rto_seconds: self.rto_seconds,
+            failed_at,
+            cluster: connect::client(global).ok(),
         })
     }
 
-    fn options(&self) -> Options {
+    fn options(&self, scratch_repository: Option<Arc<ScratchStore>>) -> Options {
         Options {
             mode: self.mode.clone(),
             delay: self.delay.unwrap_or(modes::DELAY),
@@ -252,6 +262,7 @@ impl DrillArgs {
             rto_seconds: self.rto_seconds.unwrap_or(RTO_SECONDS),
             archive_interval_ms: self.archive_interval_ms,
             sabotage: self.sabotage,
+            scratch_repository,
         }
     }
 
@@ -260,6 +271,9 @@ impl DrillArgs {
         let (is_chaos, is_restore) = (self.scenario == Choice::Chaos, self.scenario == Choice::Restore);
         let has_mode = self.mode != ["quorum"];
         let shapes_cluster = has_mode || self.nodes != 3 || self.sabotage.is_some();
+        let has_store = self.scratch_repository.is_some();
+        let takes_store =
+            self.scenario == Choice::All || ScratchStore::SCENARIOS.map(Choice::One).contains(&self.scenario);
         let rules = [
             (is_chaos && shapes_cluster, "chaos takes the cluster as it is; leave out --mode, --nodes and --sabotage"),
             (is_chaos && self.compare.is_some(), "--compare does not apply to chaos, whose faults are random"),
@@ -273,7 +287,12 @@ impl DrillArgs {
             ),
             (
                 !is_restore && self.backups != BackupsArgs::default(),
-                "--repository, --key-file and --timeline need the scenario restore; the others have a scratch bucket",
+                "--repository, --key-file, --timeline and --failed-at need the scenario restore; the others have a scratch bucket",
+            ),
+            (has_store && !takes_store, "--scratch-repository needs the scenario region-loss, fat-finger or all"),
+            (
+                has_store && self.sabotage == Some(Sabotage::DropArchiveObject),
+                "--sabotage drop-archive-object needs a bucket on this machine",
             ),
             (self.scenario == Choice::One(Scenario::Modes) && has_mode, "modes compares all modes; leave out --mode"),
             (
@@ -378,39 +397,46 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
     if args.scenario == Choice::Chaos {
         return chaos::run(global, &args).await;
     }
-    let spinner = Spinner::new();
-    let progress = |text| spinner.line(text);
-    let drill = async {
-        match args.scenario {
-            Choice::Restore => restore::run(&args.restore_options()?, &progress).await,
-            choice => run_scenarios(choice, &args.options(), &progress).await,
-        }
-    };
-    let mut report = tokio::select! {
-        report = drill => report?,
-        // Dropping the run kills its nodes. Otherwise they would outlive this process.
-        () = signaled(SignalKind::terminate()) => bail!("stopped by SIGTERM; the scratch nodes are killed"),
-    };
-    drop(spinner);
+    let Some(mut report) = measure(global, &args).await? else { return Ok(Exit::Interrupted) };
     if let Some(old) = old {
         report.comparison = Some(comparison::compare(&old, &serde_json::to_value(&report)?));
     }
     let written = write_report(args.report.as_deref(), &report, || html::drill(&report));
     output::print(format, &report, || table::text(&report) + written.as_deref().unwrap_or_default())?;
     written?;
-    Ok(report.verdict.exit())
+    let has_left_objects = report.store.is_some_and(|store| store.left_behind.is_some());
+    Ok(if has_left_objects && report.verdict == Verdict::Pass { Exit::Warnings } else { report.verdict.exit() })
 }
 
-/// Writes the files of a report, if there is a directory for them. Returns the lines that name them.
-fn write_report(
-    dir: Option<&Path>,
-    report: &impl Serialize,
-    page: impl FnOnce() -> anyhow::Result<String>,
-) -> anyhow::Result<String> {
-    let Some(dir) = dir else { return Ok(String::new()) };
-    let json = write_json(dir, report)?;
-    let html = std::path::absolute(write_file(dir, "report.html", page()?.as_bytes())?)?;
-    Ok(format!("\n\nreport: {}\nopen in a browser: {}", json.display(), html.display()))
+/// Runs the drill, and cleans up however it ends. Returns `None` after Ctrl-C.
+async fn measure(global: &Global, args: &DrillArgs) -> anyhow::Result<Option<DrillReport>> {
+    let store = args.scratch_repository.as_deref().map(ScratchStore::new).transpose()?.map(Arc::new);
+    let spinner = Spinner::new();
+    let progress = |text| spinner.line(text);
+    let drill = async {
+        match args.scenario {
+            Choice::Restore => restore::run(&args.restore_options(global)?, &progress).await,
+            choice => run_scenarios(choice, &args.options(store.clone()), &progress).await,
+        }
+    };
+    // Dropping the run kills its nodes. Otherwise they would outlive this process.
+    let mut report = tokio::select! {
+        biased;
+        () = signaled(SignalKind::interrupt()) => Ok(None),
+        () = signaled(SignalKind::terminate()) => Err(anyhow::anyhow!("stopped by SIGTERM; the scratch nodes are killed")),
+        report = drill => report.map(Some),
+    };
+    drop(spinner);
+    let Some(store) = store else { return report };
+    let left_behind = tokio::select! {
+        left = store.remove() => left,
+        () = signaled(SignalKind::interrupt()) => Some(store.interrupted()),
+    };
+    match report.as_mut().ok().and_then(|report| report.as_mut()?.store.as_mut()) {
+        Some(store) => store.left_behind = left_behind,
+        None => left_behind.into_iter().for_each(|left| output::eprint(format!("warning: {left}"))),
+    }
+    report
 }
 
 #[cfg(test)]
@@ -467,6 +493,8 @@ mod tests {
             &["partition", "--delay", "1ms,20ms"],
             &["region-loss", "--repository", "file:///r"],
             &["restore", "--repeat", "2"],
+            &["partition", "--scratch-repository", "file:///r"],
+            &["region-loss", "--failed-at", "5m"],
             &["nothing"],
         ] {
             assert!(parse(bad).is_err(), "{bad:?}");

@@ -1,35 +1,17 @@
 //! The tables and remarks of a drill. The terminal and `report.html` show the same ones.
 
-use crate::cli::output;
+use crate::cli::page::{Table, met};
+use crate::drill::Scenario;
 use crate::drill::comparison::Comparison;
 use crate::drill::linked::report::{LinkedReport, Tail};
 use crate::drill::measure::Latency;
 use crate::drill::report::{Copies, DrillReport, ModeCosts, RunReport};
-use crate::drill::restore::{Check, RestoreReport};
+use crate::drill::restore::{Basis, Check, RestoreReport};
 use crate::drill::strategies::Strategy;
 use crate::format::size;
 
 /// The table shows a second interruption if it lasts at least this many seconds.
 const NOTABLE_GAP_S: f64 = 1.0;
-
-/// A table, and the lines below it.
-#[derive(Default)]
-pub(super) struct Table {
-    pub(super) head: &'static [&'static str],
-    pub(super) rows: Vec<Vec<String>>,
-    pub(super) remarks: Vec<String>,
-}
-
-impl Table {
-    pub(super) fn text(&self) -> String {
-        let table = (!self.rows.is_empty()).then(|| output::table(self.head, self.rows.iter().cloned()));
-        table.into_iter().chain(self.remarks.iter().cloned()).collect::<Vec<_>>().join("\n")
-    }
-
-    pub(super) const fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.remarks.is_empty()
-    }
-}
 
 /// Formats a time, which may not have been measured.
 pub(super) fn seconds(s: Option<f64>) -> String {
@@ -64,6 +46,21 @@ pub(super) fn scenarios(report: &DrillReport) -> Table {
     let out = &mut table.remarks;
     out.extend(report.skipped.iter().map(|s| format!("{} is skipped: {}", s.scenario, s.why)));
     out.extend(faults.iter().flat_map(|r| remarks(r)));
+    if let Some(store) = &report.store {
+        let mut users: Vec<_> = faults.iter().filter(|r| r.uses_store).map(|r| r.scenario).collect();
+        users.dedup();
+        let endpoint = store.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
+        let (users, url, lookup, upload) = (users.join(" and "), &store.url, store.latency_ms, store.upload_latency_ms);
+        out.push(format!(
+            "{users} archived to {url}{endpoint}, where a lookup takes {lookup:.1} ms and a small upload {upload:.1} ms"
+        ));
+        out.extend(store.left_behind.iter().map(|left| format!("warning: {left}")));
+    } else if faults.iter().any(|r| r.scenario == Scenario::RegionLoss.as_str()) && report.strategies.is_empty() {
+        out.push(
+            "the bucket was a directory on this machine; --scratch-repository URL measures your object storage"
+                .to_owned(),
+        );
+    }
     for s in report.summary.iter().filter(|s| s.faults > 1 && faults.iter().any(|r| r.scenario == s.scenario)) {
         let (name, mode, faults) = (s.scenario, &s.mode, s.faults);
         if let (Some(median), Some(max)) = (s.first_write_median_s, s.first_write_max_s) {
@@ -87,7 +84,10 @@ fn remarks(r: &RunReport) -> Vec<String> {
     let gap =
         gap.map(|s| format!("no write was acknowledged for {s:.2} s after service was back, while nodes returned"));
     let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
-    let all = gap.into_iter().chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
+    let later = r.later_writes.map(|n| {
+        format!("the restored node lacks the {n} writes after the mistake; `mainstay undo --write` would keep them")
+    });
+    let all = gap.into_iter().chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
 }
 
@@ -98,7 +98,7 @@ fn runs(runs: &[&RunReport]) -> Table {
         "seed",
         "acked",
         "lost",
-        "rpo s",
+        "lost s",
         "first read",
         "first write",
         "sustained",
@@ -111,7 +111,7 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.mode.clone(),
             r.seed.to_string(),
             r.acked.to_string(),
-            r.rpo.writes.to_string(),
+            r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
             format!("{:.2}", r.rpo.seconds),
             seconds(r.rto.first_read_s),
             seconds(r.rto.first_write_s),
@@ -129,7 +129,7 @@ pub(super) fn modes(runs: &[RunReport]) -> Table {
     let Some((_, ModeCosts { near_ms, far_ms, slow_ms, held_back_ms, .. })) = runs.first() else {
         return Table::default();
     };
-    let head = &["mode", "median", "p99", "slow replica", "lost", "rpo s", "next write", "failover", "verdict"];
+    let head = &["mode", "median", "p99", "slow replica", "lost", "lost s", "next write", "failover", "verdict"];
     let ms = |latency: &Option<Latency>, of: fn(&Latency) -> f64| {
         latency.as_ref().map_or_else(|| "-".to_owned(), |l| format!("{:.1} ms", of(l)))
     };
@@ -156,16 +156,13 @@ pub(super) fn modes(runs: &[RunReport]) -> Table {
             "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
         ),
     ];
+    let busy: Vec<_> =
+        runs.iter().filter_map(|(r, costs)| Some(format!("{}: {}", r.mode, costs.too_busy.as_ref()?))).collect();
+    if !busy.is_empty() {
+        notes.insert(0, format!("This machine was too busy to compare the latencies ({}).", busy.join("; ")));
+    }
     notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
     Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
-}
-
-pub(super) const fn met(is_met: Option<bool>) -> &'static str {
-    match is_met {
-        Some(true) => "met",
-        Some(false) => "missed",
-        None => "unknown",
-    }
 }
 
 /// Returns the measurements of a restore of real backups.
@@ -178,13 +175,19 @@ pub(super) fn restore(r: &RestoreReport) -> Table {
     let remarks = vec![format!("repository: {}", r.repository)];
     let mut table = Table { head: &["measure", "measured", "objective", "result"], rows: Vec::new(), remarks };
     if let (Some(timeline), Some(lsn), Some(at)) = (&r.timeline, r.lsn, &r.commit_time) {
-        table.rows = vec![
-            checked("age of the newest write (RPO)", r.rpo),
+        let age = "age of the newest write";
+        table.rows = match r.rpo_basis {
+            Basis::Cluster => vec![checked("oldest missing write (RPO)", r.rpo), time(age, r.age_s)],
+            Basis::FailedAt => vec![checked("its age at the failure (RPO)", r.rpo), time(age, r.age_s)],
+            Basis::Age => vec![checked(age, r.rpo)],
+        };
+        table.rows.reverse();
+        table.rows.extend([
             time("files restored", r.restored_s),
             time("first read", r.first_read_s),
             checked("first write (RTO)", r.rto),
             time("all keys read", r.all_read_s),
-        ];
+        ]);
         let keys = r.keys.map(|n| format!("keys: {n}, ")).unwrap_or_default();
         let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
         table.remarks.push(format!("restored timeline {timeline} to LSN {lsn} ({at})"));
@@ -193,6 +196,15 @@ pub(super) fn restore(r: &RestoreReport) -> Table {
     let ahead =
         |s| format!("the cluster's time was {s:.1} s ahead of the repository's clock, so the age includes that");
     table.remarks.extend(r.time_ahead_s.map(ahead));
+    if r.rpo_basis == Basis::Age && r.lsn.is_some() {
+        table.remarks.push(
+            "no running cluster at --endpoints has said what is missing, so the age stands in for the RPO".to_owned(),
+        );
+    } else if r.rpo_basis == Basis::Cluster && !r.is_recorded {
+        table
+            .remarks
+            .push("the cluster has not recorded this drill, which takes release 0.5.0 and the role backup".to_owned());
+    }
     table.remarks.extend(r.kept.iter().map(|dir| format!("kept: {}", dir.display())));
     table.remarks.extend(r.reasons.iter().cloned());
     table
@@ -261,8 +273,18 @@ fn linked_runs(runs: &[LinkedReport]) -> Table {
 }
 
 fn strategies(strategies: &[Strategy]) -> Table {
-    let head =
-        &["strategy", "runs", "lost", "rpo s", "first write", "sustained", "copies", "elsewhere", "running", "verdict"];
+    let head = &[
+        "strategy",
+        "runs",
+        "lost",
+        "lost s",
+        "first write",
+        "sustained",
+        "copies",
+        "elsewhere",
+        "running",
+        "verdict",
+    ];
     let row = |s: &Strategy| {
         let copies = |count: fn(Copies) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
         vec![

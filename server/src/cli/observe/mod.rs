@@ -5,6 +5,7 @@ pub(super) mod debug;
 pub(super) mod doctor;
 pub(super) mod events;
 pub(super) mod incident;
+pub(super) mod report;
 pub(super) mod runbook;
 pub(super) mod status;
 pub(super) mod top;

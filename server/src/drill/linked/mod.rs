@@ -76,6 +76,7 @@ pub(super) async fn run_all(
 ) -> anyhow::Result<Vec<LinkedReport>> {
     let mut reports = Vec::new();
     let is_chosen = |fault: &&Fault| [Choice::Linked(None), Choice::Linked(Some(**fault))].contains(&choice);
+    let all = FAULTS.iter().filter(is_chosen).count() * options.mode.len() * options.repeat as usize;
     for fault in FAULTS.iter().filter(is_chosen) {
         ensure!(options.clients >= 2, "linked clusters need at least 2 clients, one in each region");
         ensure!(options.sabotage.is_none_or(|way| way == Sabotage::LoseAcked), "only --sabotage lose-acked works here");
@@ -87,7 +88,8 @@ pub(super) async fn run_all(
                 ..report
             };
             let what = format!("drill {} {mode} failed before the fault", report.scenario);
-            reports.push(Box::pin(run_once(options, *fault, report, progress)).await.context(what)?);
+            let progress = super::runner::numbered(progress, reports.len(), all);
+            reports.push(Box::pin(run_once(options, *fault, report, &progress)).await.context(what)?);
         }
     }
     Ok(reports)

@@ -61,7 +61,7 @@ pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> 
     run.faults_us.push(full_us);
     run.rto.basis = "from the last write that the node with the full disk acknowledged";
     let led_us = run.mark("another node has taken over");
-    run.rto.phases.insert("elect", run.since_fault(led_us));
+    run.elected(led_us);
     run.await_sustained(led_us).await;
     let samples = run.work.samples_since(filled_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, full_us).map(|at| run.since_fault(at));
@@ -153,7 +153,7 @@ async fn stall_until_failover(
     freezer.freeze().await?;
     new_primary(cluster, NODE, client, epoch).await?;
     let led_us = run.mark("another node has taken over");
-    run.rto.phases.insert("elect", run.since_fault(led_us));
+    run.elected(led_us);
     run.await_sustained(led_us).await;
     let first_write = first_write_of_epoch_after(&run.work.samples_since(fault_us), epoch);
     run.rto.first_write_s = first_write.map(|at| run.since_fault(at));

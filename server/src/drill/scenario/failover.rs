@@ -129,9 +129,7 @@ pub(super) async fn recover(
         let leads = async { new_primary(cluster, id, client, epoch).await.map(|()| clock.us()) };
         let (leads, _) = tokio::join!(leads, run.await_sustained(begun_us));
         match leads {
-            Ok(at) => {
-                run.rto.phases.insert("elect", run.since_fault(at));
-            }
+            Ok(at) => run.elected(at),
             Err(e) => run.broken.push(format!("{what}: {e:#}")),
         }
     } else {

@@ -1,6 +1,6 @@
 //! An operator deletes a tenth of the data by mistake, and the state before it is restored exactly.
-//! Times start with the restore, because the drill cannot measure how long people take to notice. A
-//! missing key and an extra key both fail the run.
+//! Times start when the operator notices it, because the drill cannot measure how long that takes. A
+//! missing key and an extra key both fail the run. The restored node lacks all later writes, and the report counts them.
 
 use anyhow::{Context, bail};
 
@@ -35,15 +35,17 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
         bail!("{start} was deleted, but can still be read");
     }
     run.find_primary(&client).await?;
+    let fault_us = run.fault("the operator notices the mistake").await?;
+    run.rto.basis = "from the moment when the operator notices the mistake";
     let archived = client.wait_archived().await?;
-    run.mark(format!("archived up to LSN {archived}"));
+    let archived_us = run.mark(format!("archived up to LSN {archived}; the restore to LSN {target} begins"));
+    run.rto.phases.insert("archive", run.since_fault(archived_us));
+    run.end_step("wait for the archive", archived_us);
     if run.options.sabotage == Some(Sabotage::DropArchiveObject) {
         let gone = drop_archive_object(&run.scratch.bucket(), base)?;
         run.note(format!("sabotage: removed {gone}"));
     }
 
-    let fault_us = run.fault(format!("restore to LSN {target} begins")).await?;
-    run.rto.basis = "from the start of the restore; without the time to notice the mistake";
     let text = target.to_string();
     // The old cluster keeps running, so the restored node needs a new cluster ID.
     let data = run.restore(&["--to-lsn", &text, "--new-cluster"], Some(target), true).await?;
@@ -61,6 +63,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.rto.first_read_s = Some((read_us - fault_us) as f64 / 1e6);
     run.rto.first_write_s = Some((write_us - fault_us) as f64 / 1e6);
     run.rto.phases.insert("start", (read_us - starting) as f64 / 1e6);
+    run.end_step("start the node", read_us);
 
     if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&restored, &key).await?;

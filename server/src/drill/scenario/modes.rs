@@ -15,6 +15,7 @@ use rustix::process::Signal;
 
 use super::bounded_loss::set_bound;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use crate::drill::busy::{self, Ticks};
 use crate::drill::fault::{Sabotage, lose_acked};
 use crate::drill::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
 use crate::drill::network::{Cut, Direction, Network};
@@ -58,6 +59,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     primary.signal(Signal::KILL)?;
     let destroyed_us = run.mark("SIGKILL to the primary; its directory is deleted");
     run.destroyed_us = Some(destroyed_us);
+    run.end_step("hold back the data", destroyed_us);
     primary.wait_for_exit().await?;
     std::fs::remove_dir_all(&primary.data).with_context(|| format!("cannot remove {}", primary.data.display()))?;
     cluster.nodes.retain(|node| node.id != PRIMARY);
@@ -94,9 +96,10 @@ async fn measure_latency(run: &mut ScenarioRun<'_>, cluster: &Cluster, network: 
     for node in cluster.nodes.iter().filter(|node| node.id != PRIMARY) {
         network.set_round_trip(node.id, if node.id == NEAR { near } else { far });
     }
-    let begun_us = run.clock.us();
+    let (begun_us, ticks) = (run.clock.us(), Ticks::now());
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
 
+    let too_busy = busy::why(ticks.zip(Ticks::now()), &run.work.samples_since(begun_us));
     let slow_us = run.mark(format!("the near replica is slow: {slow:?} away"));
     network.set_round_trip(NEAR, slow);
     tokio::time::sleep(run.options.duration / 4).await;
@@ -116,6 +119,7 @@ async fn measure_latency(run: &mut ScenarioRun<'_>, cluster: &Cluster, network: 
         latency: call_latency(&samples, begun_us + (slow_us - begun_us) / 4, slow_us),
         latency_with_slow_replica: call_latency(&samples, slow_us, healed_us),
         needs_operator: needs_operator(run),
+        too_busy,
     });
     Ok(load)
 }
@@ -132,6 +136,7 @@ async fn promote(run: &mut ScenarioRun<'_>, cluster: &Cluster, client: &Client) 
         None
     };
     let id = wait_for("a replica to accept its promotion", STEP_TIMEOUT, promoted).await?;
-    run.mark(format!("node {id} is promoted with --accept-loss"));
+    let promoted_us = run.mark(format!("node {id} is promoted with --accept-loss"));
+    run.end_step("promote a replica", promoted_us);
     Ok(())
 }

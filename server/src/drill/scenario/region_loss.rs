@@ -26,6 +26,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
     let fault_us = destroy(run, &mut cluster, &client).await?;
     let killed_us = run.clock.us();
+    run.end_step("destroy the nodes", killed_us);
     // Calls in flight fail by themselves. Do not wait for them now.
     let ending = tokio::spawn(load.stop());
     if run.options.sabotage == Some(Sabotage::DropArchiveObject) {
@@ -43,6 +44,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let (_, status) = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?;
     let led = run.mark(format!("node {} is primary of epoch {}", status.node_id, status.epoch));
     run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
+    run.end_step(if is_restored { "start the nodes" } else { "promote the standby" }, led);
 
     run.await_sustained(killed_us.max(starting)).await;
     let samples = run.work.samples();

@@ -39,7 +39,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let clock = run.clock;
     let leads = async { new_primary(&cluster, 1, &client, epoch).await.map(|()| clock.us()) };
     let (led_us, _) = tokio::join!(leads, run.await_sustained(silent_us));
-    run.rto.phases.insert("elect", run.since_fault(led_us?));
+    run.elected(led_us?);
     let samples = run.work.samples_since(fault_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, silent_us).map(|at| run.since_fault(at));
     run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));

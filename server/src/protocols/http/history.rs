@@ -5,7 +5,6 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
-use mainstay_engine::CommitTs;
 use serde_json::{Map, Value, json};
 
 use super::query::Query;
@@ -13,7 +12,7 @@ use super::scan::field;
 use crate::access::{Action, Caller, Keys};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Class, Code, Failure, KeyChange, prefix_end};
+use crate::service::{Class, Code, Failure, KeyChange, Selection, prefix_end};
 
 /// Default and maximum number of changes in a response.
 const CHANGES: u32 = 100;
@@ -36,7 +35,7 @@ pub(super) async fn history(
         return Err(Failure::new(Code::Limit, Class::NeverRetry, format!("limit must be between 1 and {CHANGES_MAX}")));
     }
     caller.authorize(Action::Read, [Keys::Range(start, &end)])?;
-    let found = node.service.history(start, &end, CommitTs(0), limit).await?;
+    let found = node.service.history(start, &end, Selection { limit, ..Selection::default() }).await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();
     let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];

@@ -49,6 +49,7 @@ pub(super) async fn execute(
     for (_, operation) in operations {
         write.add(*operation, now)?;
     }
+    write.set_caller(|| caller.describe());
     node.service.counted(Request::Write, node.service.write(write)).await.map_err(|failure| {
         // This caller knows nothing of sessions.
         if failure.is_number_taken {

@@ -36,13 +36,20 @@ impl Admin for AdminApi {
         Ok(Response::new(self.0.diagnosis(request.into_inner().events_since_us).await))
     }
 
+    async fn record_drill(
+        &self,
+        request: Request<v1::RecordDrillRequest>,
+    ) -> Result<Response<v1::RecordDrillResponse>, Status> {
+        self.0.record_drill(request.get_ref());
+        Ok(Response::new(v1::RecordDrillResponse {}))
+    }
+
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
         let describe = |r: &v1::PromoteRequest| {
             let exercise = if r.exercise { ", as an exercise" } else { "" };
             format!("accept loss: {}, destroyed nodes: {:?}{exercise}", r.accept_loss, r.destroyed)
         };
-        let v1::PromoteRequest { accept_loss, destroyed, exercise } = noted(request, describe)?;
-        let done = self.0.promote(accept_loss, &destroyed, exercise).await.map_err(status)?;
+        let done = self.0.promote(noted(request, describe)?).await.map_err(status)?;
         Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy }))
     }
 

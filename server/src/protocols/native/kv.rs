@@ -25,7 +25,7 @@ use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::service::watch::Seen;
 use crate::service::{
-    Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Service, Write, Written, deadline,
+    Ack, Change, Changed, Entry, Failure, Lease, Operation, Range, ReadAt, Selection, Service, Write, Written, deadline,
 };
 
 /// Implements `mainstay.v1.Kv`.
@@ -102,7 +102,7 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 }
 
 /// Converts a write request. The client stops waiting at `deadline`. Times to live start at `now`.
-pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Result<Write, Failure> {
+pub(super) fn write(r: v1::WriteRequest, caller: &Caller, deadline: Instant, now: CommitTs) -> Result<Write, Failure> {
     let ack = match v1::Ack::try_from(r.ack).map_err(|_| Failure::bad("unknown acknowledgement level"))? {
         v1::Ack::Committed => Ack::Committed,
         v1::Ack::Local => Ack::Local,
@@ -133,6 +133,7 @@ pub(super) fn write(r: v1::WriteRequest, deadline: Instant, now: CommitTs) -> Re
         };
         write.add(op, now)?;
     }
+    write.set_caller(|| caller.describe());
     Ok(write)
 }
 
@@ -199,7 +200,7 @@ impl Kv for KvApi {
         let caller = caller(&request)?;
         let request = request.into_inner();
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
-        let write = write(request, deadline, self.service.now()).map_err(status)?;
+        let write = write(request, &caller, deadline, self.service.now()).map_err(status)?;
         let done = self.service.counted(Call::Write, self.service.write(write)).await.map_err(status)?;
         Ok(Response::new(written(done)))
     }
@@ -282,13 +283,16 @@ impl Kv for KvApi {
         let caller = caller(&request)?;
         let r = request.into_inner();
         caller.authorize(Action::Read, [Keys::Range(&r.start, &r.end)]).map_err(status)?;
-        let found = self.service.history(&r.start, &r.end, CommitTs(r.since_us), r.limit).await.map_err(status)?;
+        let selection = Selection { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
+        let found = self.service.history(&r.start, &r.end, selection).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
             lsn: c.lsn.0,
             commit_ts_us: c.ts.map_or(0, |ts| ts.0),
             value: c.value.map(Into::into),
             value_bytes: c.value_bytes as u64,
+            more_keys: c.more_keys,
+            last_key: c.last_key.into(),
         });
         let complete_since_us = found.complete_since.map_or(0, |ts| ts.0);
         Ok(Response::new(v1::HistoryResponse { changes: changes.collect(), complete_since_us, more: found.more }))

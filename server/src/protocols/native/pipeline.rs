@@ -219,7 +219,7 @@ impl Pipeline {
             let deadline = deadline(timeout(&request)) - waited;
             let ticket = Ticket::new(&request, arrived);
             let started = match request.request {
-                Some(Kind::Write(w)) => kv::write(w, deadline, now).map(|write| {
+                Some(Kind::Write(w)) => kv::write(w, self.pass.caller(), deadline, now).map(|write| {
                     writes.push((ticket, write));
                     write_bytes += bytes;
                 }),

@@ -8,6 +8,7 @@ mod acknowledge;
 mod admit;
 mod backlog;
 mod execute;
+mod range_deletes;
 mod renew;
 mod request;
 mod session;
@@ -23,6 +24,7 @@ pub(crate) use admit::Archiving;
 pub(super) use admit::Limits;
 use admit::{Admitted, Permits};
 pub use admit::{Demand, Source};
+pub(super) use range_deletes::RangeDeletes;
 use request::Results;
 pub use request::{Ack, Operation, Write, deadline};
 use session::Attempt;
@@ -94,6 +96,9 @@ impl Service {
             let group = group.get_or_insert_with(|| store.group());
             let append = |attempt| self.append_attempt(store, group, epoch, write, attempt);
             let (position, results) = self.sessions.append(epoch, write.id, append)?;
+            if let Some(caller) = &write.range_deleter {
+                self.report_range_delete(caller, position.lsn);
+            }
             let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
             Ok(Appended { position, epoch, deadline, results, ack, may_be_lost, waits_for_replicas, permits })
         };

@@ -111,6 +111,8 @@ pub struct Write {
     pub(super) id: WriteId,
     /// See [`Write::set_unanswered`].
     pub(super) unanswered: u32,
+    /// Set if the write deletes a range: who has sent it.
+    pub(super) range_deleter: Option<String>,
 }
 
 impl Write {
@@ -130,6 +132,7 @@ impl Write {
             deadline,
             id,
             unanswered: 0,
+            range_deleter: None,
         };
         for condition in &conditions {
             let (kind, value) = match &condition.expect {
@@ -153,6 +156,11 @@ impl Write {
     /// Says how many earlier attempts of this write may still be on their way. If the data refuses this one, they are never executed.
     pub const fn set_unanswered(&mut self, attempts: u32) {
         self.unanswered = attempts;
+    }
+
+    /// Says who has sent the write, for the event of a range delete. Call this after the last operation was added.
+    pub fn set_caller(&mut self, describe: impl FnOnce() -> String) {
+        self.range_deleter = self.range_deleter.take().map(|_| describe());
     }
 
     /// Creates a write that changes users or tokens.
@@ -238,7 +246,10 @@ impl Write {
                 Ok(())
             }
             Operation::Delete(key) => self.batch.delete(key).map(drop),
-            Operation::DeleteRange(start, end) => self.batch.delete_range(start, end).map(drop),
+            Operation::DeleteRange(start, end) => {
+                self.range_deleter.get_or_insert_with(|| "a client".to_owned());
+                self.batch.delete_range(start, end).map(drop)
+            }
         };
         added.map_err(|e| Failure::new(Code::Limit, Class::NeverRetry, e.to_string()))
     }

@@ -36,6 +36,7 @@ use etcd::EtcdArgs;
 use lines::Lines;
 use quota::Queue;
 use read::{Batch, BatchSize, InputError, Reader};
+pub(in crate::cli) use record::INCOMPLETE;
 use record::Kind;
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.

@@ -62,6 +62,7 @@ fn settings() -> Options {
         rto_seconds: 60.0,
         archive_interval_ms: 1000,
         sabotage: None,
+        scratch_repository: None,
     }
 }
 

@@ -2,25 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use plotters::coord::Shift;
+use maud::Markup;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
+use crate::cli::page::chart::{Area, BLUE as WRITES, CREAM, FONT, GRID, ORANGE, PINK, RED as FAULT, in_two_widths};
 use crate::drill::measure::{SERIES_STEP_US, Step};
 use crate::drill::report::RunReport;
 
-const FONT: (&str, u32) = ("sans-serif", 15);
-const WIDTH: u32 = 860;
 /// Maximum number of steps in a timeline. A longer run is shown in longer steps.
 const STEPS_MAX: usize = 600;
-const GRID: RGBColor = RGBColor(228, 231, 235);
-pub(super) const WRITES: RGBColor = RGBColor(31, 95, 168);
-pub(super) const FAULT: RGBColor = RGBColor(178, 34, 34);
-/// The phases of a recovery. They differ in brightness, so that they can be told apart in a print without colors.
+/// The phases of a recovery.
 pub(super) const PHASES: [(&str, RGBColor); 3] = [
-    ("until the first write", RGBColor(240, 160, 155)),
-    ("until service is sustained", RGBColor(250, 205, 140)),
-    ("until all copies have caught up", RGBColor(253, 244, 205)),
+    ("until the first write", PINK),
+    ("until service is sustained", ORANGE),
+    ("until all copies have caught up", CREAM),
 ];
 
 /// A mode, with the median of each latency in its runs and its worst loss.
@@ -52,10 +48,7 @@ fn by_mode(runs: &[RunReport]) -> Vec<Mode<'_>> {
 }
 
 /// Writes each name above its point. A name that would cover another one moves up, and gets a line to its point.
-fn label<'a>(
-    area: &DrawingArea<SVGBackend<'_>, Shift>,
-    points: impl Iterator<Item = (&'a str, (i32, i32), RGBColor)>,
-) -> anyhow::Result<()> {
+fn label<'a>(area: &Area<'_>, points: impl Iterator<Item = (&'a str, (i32, i32), RGBColor)>) -> anyhow::Result<()> {
     let mut placed: Vec<(i32, i32, i32)> = Vec::new();
     for (name, (x, y), color) in points {
         let half_width = 4 * i32::try_from(name.len())? + 2;
@@ -72,7 +65,7 @@ fn label<'a>(
 }
 
 /// Draws the latency of each mode against its loss.
-pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
+pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<Markup> {
     let modes = by_mode(runs);
     let latencies = || modes.iter().flat_map(|m| [m.median_ms, m.slow_ms]);
     // The axis has its labels at the powers of ten, so it begins below one.
@@ -80,11 +73,8 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
     let least = power(latencies().fold(1e3, f64::min).max(0.01).log10().floor()) / 1.5;
     let most = latencies().fold(least * 15.0, f64::max) * 2.0;
     let top = modes.iter().map(|m| m.lost).fold(4.0, f64::max) * 1.3;
-    let mut svg = String::new();
-    {
-        let area = SVGBackend::with_string(&mut svg, (WIDTH, 340)).into_drawing_area();
-        area.fill(&WHITE)?;
-        let mut chart = ChartBuilder::on(&area);
+    in_two_widths(340, |area, _| {
+        let mut chart = ChartBuilder::on(area);
         chart.margin(12).x_label_area_size(44).y_label_area_size(56);
         let mut chart = chart.build_cartesian_2d((least..most).log_scale(), -top / 12.0..top)?;
         let mut mesh = chart.configure_mesh();
@@ -103,12 +93,11 @@ pub(super) fn modes(runs: &[RunReport]) -> anyhow::Result<String> {
         // A slow replica gets a label of its own only where it makes a difference.
         let slow = modes.iter().filter(|m| m.slow_ms > 1.5 * m.median_ms).map(|m| (m.name, (m.slow_ms, m.lost), FAULT));
         let points = modes.iter().map(|m| (m.name, (m.median_ms, m.lost), WRITES)).chain(slow);
-        label(&area, points.map(|(name, point, color)| (name, chart.backend_coord(&point), color)))?;
+        label(area, points.map(|(name, point, color)| (name, chart.backend_coord(&point), color)))?;
         let mut legend = chart.configure_series_labels();
         legend.position(SeriesLabelPosition::UpperRight).label_font(FONT).draw()?;
-        area.present()?;
-    }
-    Ok(svg)
+        Ok(())
+    })
 }
 
 /// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
@@ -118,7 +107,7 @@ pub(super) fn timeline(
     end: f64,
     writes_per_second: u32,
     faults: &[(f64, [Option<f64>; 3])],
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Markup> {
     let mut points = Vec::new();
     // Leave out the start of the cluster, before the load.
     let series: Vec<_> = series.iter().skip_while(|step| step.acked == 0).collect();
@@ -130,10 +119,8 @@ pub(super) fn timeline(
     let start = faults.iter().fold(series.first().map_or(0.0, |step| step.at_s), |start, (at, _)| at.min(start));
     // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
     let top = 2.0 * f64::from(writes_per_second);
-    let mut svg = String::new();
-    {
-        let area = SVGBackend::with_string(&mut svg, (WIDTH, 190)).into_drawing_area();
-        let mut chart = ChartBuilder::on(&area);
+    in_two_widths(190, |area, labels| {
+        let mut chart = ChartBuilder::on(area);
         chart.margin(10).x_label_area_size(40).y_label_area_size(60);
         let mut chart = chart.build_cartesian_2d(start..end, 0.0..top)?;
         for (fault, lengths) in faults {
@@ -143,14 +130,17 @@ pub(super) fn timeline(
             chart.draw_series(phases)?;
         }
         let mut mesh = chart.configure_mesh();
-        mesh.x_desc("seconds").y_desc("writes per second").y_labels(5).y_label_formatter(&|n| format!("{n:.0}"));
+        mesh.x_labels(labels)
+            .x_desc("seconds")
+            .y_desc("writes per second")
+            .y_labels(5)
+            .y_label_formatter(&|n| format!("{n:.0}"));
         mesh.disable_x_mesh().label_style(FONT).bold_line_style(GRID).light_line_style(TRANSPARENT).draw()?;
-        let line: Vec<_> = points.into_iter().map(|(at, rate)| (at.min(end), rate.min(top))).collect();
+        let line: Vec<_> = points.iter().map(|(at, rate)| (at.min(end), rate.min(top))).collect();
         chart.draw_series([PathElement::new(line, WRITES.stroke_width(2))])?;
         chart.draw_series(
             faults.iter().map(|(at, _)| PathElement::new([(*at, 0.0), (*at, top)], FAULT.stroke_width(2))),
         )?;
-        area.present()?;
-    }
-    Ok(svg)
+        Ok(())
+    })
 }

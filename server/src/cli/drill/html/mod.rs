@@ -1,24 +1,23 @@
-//! `report.html`: the result of a drill for people. It is a single file without scripts, so it needs no network and can be
-//! printed. It must not call an objective met that the drill has not checked.
+//! `report.html`: the result of a drill for people. It must not call an objective met that the drill has not checked.
 
 mod charts;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
-use plotters::style::RGBColor;
+use maud::{Markup, html};
 
-use super::table::{self, Table, met, seconds, to_the_second};
+use super::table::{self, seconds, to_the_second};
+use crate::cli::page::chart::{BLUE, RED, legend};
+use crate::cli::page::{Table, card, met, page};
 use crate::drill::linked::report::{LinkedReport, Tail};
 use crate::drill::live::chaos::ChaosReport;
-use crate::drill::report::{DrillReport, RunReport};
-use crate::drill::restore::{Check, RestoreReport};
-use crate::drill::{Allowed, Verdict};
+use crate::drill::report::{DrillReport, RecoveryStep, RunReport};
+use crate::drill::restore::{Basis, Check, RestoreReport};
+use crate::drill::{Allowed, Scenario, Verdict, linked};
 
+const TITLE: &str = "Mainstay recovery drill";
 const RPO: &str = "RPO: how much was lost?";
 const RTO: &str = "RTO: how long until service was back?";
 /// Maximum number of events that are listed for a run. `report.json` has all.
 const EVENTS_MAX: usize = 60;
-/// Cells that get the color of their meaning.
-const JUDGMENTS: [&str; 8] = ["pass", "partial", "fail", "met", "missed", "unknown", "better", "worse"];
 
 /// Returns the page of a drill on scratch clusters, or of a restore.
 pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
@@ -40,21 +39,24 @@ pub(super) fn drill(report: &DrillReport) -> anyhow::Result<String> {
         @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) }
         @if let Some(comparison) = &report.comparison {
             h2 { "Changes since the earlier drill" }
-            (show(&table::changes(comparison)))
+            (table::changes(comparison).html())
         }
         @if !modes.is_empty() {
             section {
                 h2 { "Replication modes: latency against loss" }
-                (PreEscaped(charts::modes(&report.runs)?))
-                (show(&modes))
+                (charts::modes(&report.runs)?)
+                (modes.html())
             }
         }
-        @if !scenarios.is_empty() { h2 { "Scenarios" } (show(&scenarios)) }
-        @if !report.runs.is_empty() || !report.linked_runs.is_empty() { (legend()) }
+        @if !scenarios.is_empty() { h2 { "Scenarios" } (scenarios.html()) }
+        @if !report.runs.is_empty() || !report.linked_runs.is_empty() {
+            h2 { "Timelines" }
+            (legend([("acknowledged writes, up to twice the load", BLUE), ("fault", RED)].into_iter().chain(charts::PHASES)))
+        }
         @for run in &report.runs { (timeline(run)?) }
         @for run in &report.linked_runs { (linked_timeline(run)?) }
     };
-    Ok(page(report.verdict, &about, &body))
+    Ok(page(TITLE, report.verdict.as_str(), &about, &body))
 }
 
 /// Returns the page of `chaos`.
@@ -67,7 +69,7 @@ pub(super) fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> S
             (card(RTO, &seconds(Some(gap)), &format!("{rto_seconds} s"), judge(gap <= rto_seconds), "The longest time without an acknowledged write."))
         }
         h2 { "Faults" }
-        (show(faults))
+        (faults.html())
     };
     let about = format!(
         "Begun at {} on the cluster {}, in mode {}.",
@@ -75,51 +77,7 @@ pub(super) fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> S
         report.cluster,
         report.mode
     );
-    page(report.verdict, &about, &body)
-}
-
-fn page(verdict: Verdict, about: &str, body: &Markup) -> String {
-    let page = html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { "Mainstay recovery drill: " (verdict.as_str()) }
-                style { (PreEscaped(include_str!("report.css"))) }
-            }
-            body {
-                h1 { "Mainstay recovery drill: " span class=(verdict.as_str()) { (verdict.as_str()) } }
-                p.note { (about) }
-                (body)
-            }
-        }
-    };
-    page.into_string()
-}
-
-fn card(title: &str, measured: &str, objective: &str, is_met: Option<bool>, note: &str) -> Markup {
-    html! {
-        section {
-            h2 { (title) }
-            p.figure { b { (measured) } ", objective " (objective) ": " span class=(met(is_met)) { (met(is_met)) } }
-            p.note { (note) }
-        }
-    }
-}
-
-fn show(table: &Table) -> Markup {
-    html! {
-        @if !table.rows.is_empty() {
-            .scroll { table {
-                thead { tr { @for title in table.head { th { (title) } } } }
-                tbody { @for row in &table.rows {
-                    tr { @for cell in row { td class=[JUDGMENTS.contains(&cell.as_str()).then_some(cell)] { (cell) } } }
-                } }
-            } }
-        }
-        @for remark in &table.remarks { p.note { (remark) } }
-    }
+    page(TITLE, report.verdict.as_str(), &about, &body)
 }
 
 fn restored(report: &RestoreReport) -> Markup {
@@ -132,14 +90,26 @@ fn restored(report: &RestoreReport) -> Markup {
         let measured = if has_failed { "the restore failed".to_owned() } else { seconds(check.measured_s) };
         card(title, &measured, &objective, if has_failed { Some(false) } else { check.is_met }, note)
     };
+    let (title, note) = match report.rpo_basis {
+        Basis::Cluster => {
+            ("RPO: how much would be lost?", "The age of the oldest write that the cluster has and the restore lacks.")
+        }
+        Basis::FailedAt => {
+            ("RPO: how much would be lost?", "The age of the newest restorable write when the cluster failed.")
+        }
+        Basis::Age => (
+            "How old is the newest write?",
+            "No running cluster has said what is missing, so this is compared with the RPO.",
+        ),
+    };
     html! {
         .objectives {
-            (card("RPO: how much would be lost?", report.rpo, "The age of the newest write that could be restored."))
+            (card(title, report.rpo, note))
             (card(RTO, report.rto, "From the start of the restore until its node had served a read and a write."))
         }
         h2 { "Restore from the repository" }
-        (show(&table::restore(report)))
-        (phases(report.phases.iter().map(|(name, s)| (name.as_str(), *s))))
+        (table::restore(report).html())
+        (steps(&report.steps))
     }
 }
 
@@ -162,6 +132,7 @@ fn meets_rto(run: &RunReport) -> Option<bool> {
 /// Returns the objectives beside the measurements: first the worst of all runs, then each run.
 fn objectives(runs: &[RunReport]) -> Markup {
     let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
+        Allowed::Nothing if r.later_writes.is_some() => "no loss before the mistake".to_owned(),
         Allowed::Nothing => "no loss".to_owned(),
         Allowed::Tail => {
             let bound = r.max_lag.as_ref().map(|bound| format!(", bound {bound}")).unwrap_or_default();
@@ -169,7 +140,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
         }
     };
     let loss = |r: &RunReport| match r.rpo.writes {
-        0 => "nothing".to_owned(),
+        0 => r.later_writes.map_or_else(|| "nothing".to_owned(), |n| format!("only the {n} writes after the mistake")),
         1 => "1 write".to_owned(),
         writes => format!("{:.2} s ({writes} writes)", r.rpo.seconds),
     };
@@ -197,7 +168,7 @@ fn objectives(runs: &[RunReport]) -> Markup {
         ]
     };
     let table = Table {
-        head: &["scenario", "mode", "RPO", "lost", "", "RTO", "back after", "", "verdict"],
+        head: &["scenario", "mode", "RPO objective", "lost", "result", "RTO objective", "back after", "result", "verdict"],
         rows: runs.iter().map(row).collect(),
         remarks: vec![
             "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
@@ -208,32 +179,31 @@ fn objectives(runs: &[RunReport]) -> Markup {
     };
     html! {
         .objectives {
-            @if let Some(r) = worst(meets_rpo, &|r| r.rpo.seconds) {
+            @if let Some(r) = worst(meets_rpo, &|r| r.rpo.seconds + r.later_writes.map_or(0.0, |_| f64::EPSILON)) {
                 (card(RPO, &loss(r), &rpo_objective(r), meets_rpo(r), &note(r)))
             }
             @if let Some(r) = worst(meets_rto, &|r| outage(r).unwrap_or(f64::INFINITY)) {
                 (card(RTO, &time(r), &rto_objective(r), meets_rto(r), &note(r)))
             }
         }
-        (show(&table))
+        (table.html())
     }
 }
 
-fn phases<'a>(phases: impl Iterator<Item = (&'a str, f64)>) -> Markup {
-    let texts: Vec<_> = phases.map(|(name, s)| format!("{} {s:.2} s", name.replace('_', " "))).collect();
-    html! { @if !texts.is_empty() { p.note { "Steps: " (texts.join(", ")) "." } } }
+/// Lists the steps of a recovery. They are rounded so that the printed times add up.
+fn steps(steps: &[RecoveryStep]) -> Markup {
+    let (mut total_s, mut shown) = (0.0, 0.0);
+    let text = |step: &RecoveryStep| {
+        total_s += step.seconds;
+        let hundredths = (total_s * 100.0).round();
+        format!("{} {:.2} s", step.name, (hundredths - std::mem::replace(&mut shown, hundredths)) / 100.0)
+    };
+    let texts: Vec<_> = steps.iter().map(text).collect();
+    html! { @if !texts.is_empty() { p.note { "Back after " (seconds(Some(shown / 100.0))) ": " (texts.join(", ")) "." } } }
 }
 
-fn legend() -> Markup {
-    let key =
-        |name: &str, RGBColor(r, g, b)| html! { span.key style=(format!("background: rgb({r},{g},{b})")) {} (name) };
-    html! {
-        h2 { "Timelines" }
-        p.note.legend {
-            (key("acknowledged writes, up to twice the load", charts::WRITES)) (key("fault", charts::FAULT))
-            @for (name, color) in charts::PHASES { (key(name, color)) }
-        }
-    }
+fn explained(fault: &str, must_hold: &str) -> Markup {
+    html! { p { "The fault: " (fault) "; what must hold: " (must_hold) "." } }
 }
 
 fn heading(scenario: &str, mode: &str, seed: u64, verdict: Verdict) -> Markup {
@@ -271,8 +241,9 @@ fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
     Ok(html! {
         section {
             (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            @for [_, fault, must_hold] in linked::LIST.iter().filter(|[name, ..]| *name == run.scenario) { (explained(fault, must_hold)) }
             p.note { "The writes of both regions together." }
-            (PreEscaped(charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?))
+            (charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?)
         }
     })
 }
@@ -284,14 +255,15 @@ fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
     Ok(html! {
         section {
             (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            @if let Some(about) = Scenario::named(run.scenario).map(Scenario::about) { (explained(about.fault, about.must_hold)) }
             p.note {
                 (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
                 (run.load.writes_per_second) " writes per second."
                 @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
             }
             @for reason in &run.reasons { p.fail { (reason) } }
-            (PreEscaped(charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?))
-            (phases(run.rto.phases.iter().map(|(name, s)| (*name, *s))))
+            (charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?)
+            (steps(&run.steps))
             ul.events {
                 @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
                 @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }

@@ -10,7 +10,7 @@ use super::events::{Collected, collect};
 use crate::cli::{Global, connect, output};
 use crate::codes::Exit;
 use crate::format::time;
-use crate::status::Overview;
+use crate::status::{Overview, recovery};
 use report::{Facts, Report};
 
 /// Write a report about an incident
@@ -65,7 +65,10 @@ pub(in crate::cli) async fn run(global: &Global, command: IncidentCommand) -> an
         }
     }
     lost.retain(|(_, l)| (args.since..=args.until).contains(&l.commit_ts_us));
+    let mut recoveries = recovery::collect(Vec::new(), nodes.iter().map(|(_, node)| node));
+    recoveries.retain(|r| r.overlaps(args.since, args.until));
     let facts = Facts {
+        recoveries,
         from_us: args.since,
         to_us: args.until,
         overview: Overview::new(&answers),

@@ -11,9 +11,10 @@ use serde::Serialize;
 use super::cause::{Failover, is_new_primary};
 use crate::events::{Level, Merged};
 use crate::format::escape::markdown;
-use crate::format::size::millis;
+use crate::format::size::millis_up;
 use crate::format::time::utc_seconds;
 use crate::status::Overview;
+use crate::status::recovery::Described;
 
 /// Events of one change are at most this far apart.
 const SAME_CHANGE_US: u64 = 10_000_000;
@@ -35,6 +36,8 @@ pub(super) struct Facts {
     pub events: Vec<Merged>,
     /// The changes of the primary in this time.
     pub failovers: Vec<Failover>,
+    /// The recoveries in this time.
+    pub recoveries: Vec<Described>,
     /// The lost writes of this time, each with the address of its node.
     pub lost: Vec<(String, LostWrites)>,
     /// Addresses of the nodes that did not answer.
@@ -81,7 +84,11 @@ pub(super) struct Report {
     interruptions: Vec<Interruption>,
     /// Times at which a node became the primary without knowing how long writes had waited.
     unmeasured: Vec<String>,
+    /// The times in which these outages lie.
+    #[serde(skip)]
+    doubtful_us: Vec<(u64, u64)>,
     failovers: Vec<Failover>,
+    recoveries: Vec<Described>,
     lost: Vec<Lost>,
     events: Vec<Merged>,
     missing: Vec<String>,
@@ -97,19 +104,24 @@ impl Report {
         let lost: Vec<_> = facts.lost.iter().map(|(node, l)| lost(node, l)).collect();
         let is_complete = facts.missing.is_empty();
         let is_loss_known = is_complete
+            && facts.recoveries.is_empty()
             && !facts.events.iter().any(|e| matches!(&*e.event, "promoted_with_loss" | "failed_over_with_loss"));
-        let unmeasured = unmeasured(&facts.events);
+        let unmeasured = unmeasured(&facts);
+        // Before its first primary, a cluster had no clients to interrupt.
+        let outages = unmeasured.iter().filter(|e| e.details.epoch != Some(1));
+        let doubtful_us: Vec<_> = outages.map(|e| (last_known_primary_us(&facts, e), e.time_us)).collect();
         Self {
-            // Before its first primary, a cluster had no clients to interrupt.
-            is_interruption_known: is_complete && unmeasured.iter().all(|e| e.details.epoch == Some(1)),
+            is_interruption_known: is_complete && doubtful_us.is_empty(),
+            doubtful_us,
             is_loss_known,
-            cluster: facts.overview.cluster,
+            cluster: facts.overview.cluster.clone(),
             from_us: facts.from_us,
             to_us: facts.to_us,
             interrupted_ms: total_us(&interruptions).div_ceil(1000),
             unmeasured: unmeasured.iter().map(|e| format!("{}: {}", utc_seconds(e.time_us), e.text)).collect(),
             interruptions,
             failovers: facts.failovers,
+            recoveries: facts.recoveries,
             lost,
             events: facts.events,
             missing: facts.missing,
@@ -144,7 +156,19 @@ fn interruptions(facts: &Facts) -> Vec<Interruption> {
             what: e.text.clone(),
         })
     });
-    let mut all: Vec<_> = ended.collect();
+    let recovered = facts.recoveries.iter().filter_map(|r| {
+        let (from_us, end_us) = (r.record.outage_from_us()?, r.record.first_write_us);
+        let what = r.what() + if end_us.is_none() { "; no client has written since" } else { "" };
+        Some(Interruption {
+            from_us,
+            to_us: end_us.unwrap_or(facts.to_us),
+            is_planned: false,
+            is_over: end_us.is_some(),
+            what,
+        })
+    });
+    let mut all: Vec<_> = ended.chain(recovered).collect();
+    all.sort_by_key(|i| i.to_us);
     if facts.overview.survives_node_failures.is_none() {
         let after = all.last().map_or(0, |i| i.to_us);
         let since = events.iter().find(|e| e.event == "primary_lost" && e.time_us > after);
@@ -168,14 +192,33 @@ fn total_us(all: &[Interruption]) -> u64 {
     total
 }
 
-/// Finds new primaries that did not report how long writes had waited.
-fn unmeasured(events: &[Merged]) -> Vec<&Merged> {
-    let became = events.iter().filter(|e| is_new_primary(e));
-    let is_measured = |e: &Merged| {
-        let mut all = events.iter().filter(|m| m.event == "took_over" && m.nodes == e.nodes);
-        all.any(|m| m.time_us.abs_diff(e.time_us) < SAME_CHANGE_US)
+/// Finds new primaries that did not report how long writes had waited. One measurement explains only one of them.
+fn unmeasured(facts: &Facts) -> Vec<&Merged> {
+    let became: Vec<_> = facts.events.iter().filter(|e| is_new_primary(e)).collect();
+    // Releases up to 0.4.0 do not name the epoch.
+    let epoch_of = |measured: &Merged| {
+        let distance = |e: &Merged| e.time_us.abs_diff(measured.time_us);
+        let near = became.iter().filter(|e| e.nodes == measured.nodes && distance(e) < SAME_CHANGE_US);
+        measured.details.epoch.or_else(|| near.min_by_key(|e| distance(e))?.details.epoch)
     };
-    became.filter(|e| !is_measured(e)).collect()
+    let recoveries = facts.recoveries.iter().filter(|r| r.record.outage_from_us().is_some()).map(|r| r.record.epoch.0);
+    let measured: Vec<_> =
+        facts.events.iter().filter(|e| e.event == "took_over").filter_map(epoch_of).chain(recoveries).collect();
+    became.iter().copied().filter(|e| e.details.epoch.is_none_or(|epoch| !measured.contains(&epoch))).collect()
+}
+
+/// Returns the last time before a new primary at which the one before is known to have worked.
+fn last_known_primary_us(facts: &Facts, new: &Merged) -> u64 {
+    let earlier = facts.events.iter().rev().filter(|e| e.time_us < new.time_us);
+    earlier.clone().find(|e| is_new_primary(e)).map_or(facts.from_us, |old| {
+        // A primary that had lost its quorum would have said so.
+        let mut own =
+            earlier.take_while(|e| e.time_us > old.time_us).filter(|e| e.nodes == old.nodes).collect::<Vec<_>>();
+        own.reverse();
+        let end =
+            own.iter().find(|e| matches!(&*e.event, "stopping" | "primary_lost" | "cut_off" | "disk_stuck" | "paused"));
+        end.filter(|e| e.event == "stopping").map_or(old.time_us, |e| e.time_us)
+    })
 }
 
 impl fmt::Display for Report {
@@ -187,7 +230,7 @@ impl fmt::Display for Report {
             utc_seconds(self.to_us),
             self.cluster
         )?;
-        let (n, total) = (self.interruptions.len(), millis(self.interrupted_ms));
+        let (n, total) = (self.interruptions.len(), millis_up(self.interrupted_ms));
         let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
         let clients = match (n, self.is_interruption_known) {
             (0, true) => "The nodes report no time in which clients could not write.".to_owned(),
@@ -201,6 +244,7 @@ impl fmt::Display for Report {
         if !self.missing.is_empty() {
             writeln!(f, "This report is incomplete, because {} did not answer.\n", markdown(&self.missing.join(", ")))?;
         }
+        self.write_recoveries(f)?;
         self.write_interruptions(f)?;
         writeln!(f, "## Causes\n")?;
         if self.failovers.is_empty() {
@@ -215,12 +259,26 @@ impl fmt::Display for Report {
 }
 
 impl Report {
-    fn loss(&self) -> &'static str {
-        match self.lost.iter().any(|l| l.may_be_acknowledged) {
+    fn loss(&self) -> String {
+        // Two recoveries can have lost the same writes.
+        if let Some(writes) = self.recoveries.iter().filter_map(|r| r.lost_writes_at_least).max() {
+            return format!("At least {writes} writes of clients are lost.");
+        }
+        let text = match self.lost.iter().any(|l| l.may_be_acknowledged) {
             true => "Acknowledged writes may be lost.",
             false if self.is_loss_known => "No acknowledged write is known to be lost.",
             false => "It is not known whether acknowledged writes were lost.",
+        };
+        text.to_owned()
+    }
+
+    fn write_recoveries(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for recovery in &self.recoveries {
+            writeln!(f, "## Recovery: {}\n\n| | |\n|---|---|", markdown(&recovery.what()))?;
+            recovery.lines().iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {} |", markdown(value)))?;
+            writeln!(f)?;
         }
+        Ok(())
     }
 
     fn write_interruptions(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -231,7 +289,13 @@ impl Report {
         for i in &self.interruptions {
             let to = if i.is_over { utc_seconds(i.to_us) } else { "not over".to_owned() };
             let planned = if i.is_planned { " (planned)" } else { "" };
-            writeln!(f, "| {} | {to} | {} | {}{planned} |", utc_seconds(i.from_us), millis(i.ms()), markdown(&i.what))?;
+            writeln!(
+                f,
+                "| {} | {to} | {} | {}{planned} |",
+                utc_seconds(i.from_us),
+                millis_up(i.ms()),
+                markdown(&i.what)
+            )?;
         }
         for text in &self.unmeasured {
             writeln!(f, "\n{}. The node does not know how long writes had waited before.", markdown(text))?;
@@ -284,7 +348,10 @@ impl Report {
             let _ = writeln!(out, "{name:<8}{}", line.trim_end());
         };
         let waits = |c: u64| self.interruptions.iter().any(|i| (column(i.from_us)..=column(i.to_us)).contains(&c));
-        row("writes", &|c| if waits(c) { '░' } else { '█' });
+        let is_doubtful = |c: u64| self.doubtful_us.iter().any(|(from, to)| (column(*from)..=column(*to)).contains(&c));
+        row("writes", &|c| {
+            [(waits(c), '░'), (is_doubtful(c), '?')].iter().find(|(is_so, _)| *is_so).map_or('█', |(_, mark)| *mark)
+        });
         let nodes: BTreeSet<u64> = self.events.iter().flat_map(|e| e.nodes.iter().copied()).collect();
         for node in nodes {
             let level = |c| {
@@ -301,7 +368,7 @@ impl Report {
         let to = utc_seconds(to);
         let width = usize::try_from(COLUMNS).unwrap_or(0).saturating_sub(from.len());
         let _ = writeln!(out, "{:<8}{from}{to:>width$}", "");
-        out.push_str("\n░ writes may have waited   · event   ! warning\n");
+        out.push_str("\n░ writes may have waited   ? not known   · event   ! warning\n");
         out
     }
 }
@@ -333,6 +400,7 @@ mod tests {
             overview: Overview::new(&[("a:1".to_owned(), Ok(lead))]),
             events,
             failovers: Vec::new(),
+            recoveries: Vec::new(),
             lost: Vec::new(),
             missing: Vec::new(),
         }
@@ -350,6 +418,21 @@ mod tests {
         assert_eq!(report.interruptions.iter().map(|i| i.is_planned).collect::<Vec<_>>(), [true, false, false]);
         let text = report.to_string();
         assert!(text.contains("Clients could not write for at most 2.9 s, in 3 interruptions."), "{text}");
+    }
+
+    #[test]
+    fn a_switchover_does_not_explain_the_outage_after_it() {
+        let became = |second, epoch| {
+            let details = Details { epoch: Some(epoch), primary: Some(2), ..Details::default() };
+            Merged { details, ..event(second, 2, "role_changed", "", None) }
+        };
+        for epoch in [Some(2), None] {
+            let mut measured = event(100, 2, "took_over", "", Some(242));
+            measured.details.epoch = epoch;
+            assert!(Report::new(facts(vec![became(100, 2), measured.clone()])).is_interruption_known);
+            let report = Report::new(facts(vec![became(100, 2), measured, became(109, 3)]));
+            assert!(!report.is_interruption_known && report.plot().contains("????"), "{report}");
+        }
     }
 
     #[test]

@@ -56,6 +56,8 @@ pub(super) struct Evaluated {
     pub(super) bytes: usize,
     /// Whether a number of deleted keys is too low. An evaluation without a limit for reads has the right one.
     pub(super) is_incomplete: bool,
+    /// Whether a request for a range has deleted keys.
+    pub(super) deletes_range: bool,
 }
 
 /// Evaluates a transaction. The batch must become the record that follows the view.
@@ -76,9 +78,11 @@ pub(super) fn evaluate(
         read_bytes: Cell::new(0),
         answer_bytes: Cell::new(0),
         is_incomplete: false,
+        deletes_range: false,
     };
     let response = evaluation.txn(txn)?;
-    Ok(Evaluated { response, bytes: evaluation.answer_bytes.get(), is_incomplete: evaluation.is_incomplete })
+    let Evaluation { is_incomplete, deletes_range, answer_bytes, .. } = evaluation;
+    Ok(Evaluated { response, bytes: answer_bytes.get(), is_incomplete, deletes_range })
 }
 
 struct Evaluation<'a> {
@@ -91,6 +95,7 @@ struct Evaluation<'a> {
     read_bytes: Cell<usize>,
     answer_bytes: Cell<usize>,
     is_incomplete: bool,
+    deletes_range: bool,
 }
 
 impl<'a> Evaluation<'a> {
@@ -269,6 +274,7 @@ impl<'a> Evaluation<'a> {
                 detach_from_lease(self.batch, &key, lease)?;
             }
         }
+        self.deletes_range |= matches!(span, Span::Between(..)) && response.deleted > 0;
         self.deleted.push(span);
         self.deleted_bytes = bytes;
         Ok(DeleteRangeResponse { header: self.header(), ..response })

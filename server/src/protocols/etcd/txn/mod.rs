@@ -85,7 +85,12 @@ impl Etcd {
                 let view = newest.view();
                 let done = evaluate(self, view, &txn, Budget { read: Some(WRITER_READS_MAX), answer }, batch)?;
                 // The response needs its memory while the write commits.
-                Ok((done.response, answers.count(done.bytes), done.is_incomplete.then(|| view.clone())))
+                Ok((
+                    done.response,
+                    answers.count(done.bytes),
+                    done.is_incomplete.then(|| view.clone()),
+                    done.deletes_range,
+                ))
             });
             match attempt.await {
                 Err(Error::ResponseTooLarge) if lacks_memory => answers.until_few().await,
@@ -94,8 +99,11 @@ impl Etcd {
                 other => break other?,
             }
         };
-        let (mut response, counted, incomplete) = decided.result;
+        let (mut response, counted, incomplete, deletes_range) = decided.result;
         drop(counted);
+        if deletes_range {
+            self.service().report_range_delete(&caller.describe(), decided.lsn);
+        }
         if let Some(view) = incomplete {
             // Count the deleted keys now that no write waits. The client must not take an error for "not executed" [I1].
             response.responses.clear();

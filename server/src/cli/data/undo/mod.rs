@@ -1,18 +1,19 @@
-//! `mainstay undo`: write the values of an earlier moment again.
+//! `mainstay undo`: revert one write, or write the values of an earlier moment again.
 //!
 //! Both passes read the same two moments, so the second one writes exactly what the first one has shown. Every write has a
 //! condition, so a key that was changed meanwhile is reported and not overwritten.
 
-use std::io::Write as _;
-use std::time::Duration;
+mod differences;
+mod written;
 
-use clap::Args;
-use mainstay_client::{Client, Condition, Consistency, Entry, Metadata, ReadOptions, Write};
+use std::io::Write as _;
+
+use clap::{ArgGroup, Args};
+use mainstay_client::{Client, Write};
 use serde::Serialize;
 
 use super::bulk::Bulk;
 use super::keys::{Keys, KeysArgs};
-use super::long_scan::LongScan;
 use super::put::AckLevel;
 use crate::cli::failure::Hint;
 use crate::cli::notation::{Json, Notation};
@@ -21,31 +22,34 @@ use crate::cli::{Global, connect};
 use crate::codes::Exit;
 use crate::format::json::json_line;
 use crate::format::time::{self, Moment};
+use differences::{Difference, Differences, Moments, WRITE_BYTES, WRITE_KEYS};
 
-/// Maximum size of a write, in keys and in bytes.
-const WRITE_KEYS: usize = 500;
-const WRITE_BYTES: usize = 1 << 20;
 /// Number of changes to show before asking for a confirmation.
 const SHOWN: u64 = 20;
 
-/// Revert keys to the values that they had at an earlier moment
+/// Revert one write, or revert keys to the values that they had at an earlier moment
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true).args(["write", "to"]))]
 #[command(after_help = "\
 Examples:
-  lsn=$(mainstay put user/1 Ada | cut -d' ' -f2)
-  mainstay delete user/1
-  mainstay undo user/1 --to $lsn --yes                         # Ada is back
-  mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what would change
+  mainstay put user/1 Ada
+  lsn=$(mainstay delete --prefix user/ --yes | cut -d' ' -f2)
+  mainstay undo --write $lsn --yes                             # Ada is back, and later writes stay
+  mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what reverting all later writes would change
 
+Exit code 3 if a key was left as it is, because another write has changed it.
 Old values are available for a while, 10 minutes by default (storage.history_window_s).
 `mainstay history` shows the changes and their LSNs.")]
 pub struct UndoArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
-    /// The moment to revert to: an LSN or a time
+    /// Revert only the write at this LSN, except for the keys that have changed since; KEY or --prefix narrows it
+    #[arg(long, value_name = "LSN", value_parser = clap::value_parser!(u64).range(1..))]
+    write: Option<u64>,
+    /// Revert all writes of these keys after this moment: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
-    to: Moment,
+    to: Option<Moment>,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -57,91 +61,23 @@ pub struct UndoArgs {
     notation: Notation,
 }
 
-type Stored = (Entry, Metadata);
-
-/// The two moments to compare.
-#[derive(Debug)]
-struct Moments {
-    start: Vec<u8>,
-    end: Vec<u8>,
-    then: u64,
-    now: u64,
-}
-
-/// A key whose value then differs from the value now.
-#[derive(Debug)]
-struct Difference {
-    key: Vec<u8>,
-    then: Option<Stored>,
-    /// The version now, if the key exists.
-    version: Option<u64>,
-}
-
-/// Finds the differences, in key order.
-struct Differences {
-    then: LongScan,
-    now: LongScan,
-    next: (Option<Stored>, Option<Stored>),
-}
-
-impl Moments {
-    async fn compare(&self, client: &Client) -> anyhow::Result<Differences> {
-        let scan = |at_lsn| {
-            let options = ReadOptions { consistency: Consistency::Primary, at_lsn };
-            LongScan::open(client, &self.start, &self.end, options)
+impl UndoArgs {
+    /// Returns the keys, and what to compare.
+    async fn moments(&self, client: &Client) -> anyhow::Result<(Keys<'_>, Moments)> {
+        let keys = if self.write.is_some() && !self.keys.is_given() { Keys::Prefix("") } else { self.keys.keys()? };
+        let range = keys.range(self.notation)?;
+        let moments = match (self.to, self.write.unwrap_or(0)) {
+            (Some(to), _) => {
+                let old = connect::lsn(client, to).await?;
+                Moments { ranges: vec![range], old, new: client.lsn_at(0).await?, checks_later_changes: false }
+            }
+            (None, lsn) => {
+                let prefix = range.0.clone();
+                let ranges = written::ranges(client, lsn, range, &prefix).await?;
+                Moments { ranges, old: lsn.saturating_sub(1), new: lsn, checks_later_changes: true }
+            }
         };
-        let mut then = scan(self.then).await?;
-        let mut now = scan(self.now).await?;
-        let next = (then.next().await?, now.next().await?);
-        Ok(Differences { then, now, next })
-    }
-}
-
-impl Differences {
-    async fn next(&mut self) -> anyhow::Result<Option<Difference>> {
-        loop {
-            let (then, now) = &self.next;
-            let key = match (then, now) {
-                (None, None) => return Ok(None),
-                (Some((e, _)), None) | (None, Some((e, _))) => e.key.clone(),
-                (Some((then, _)), Some((now, _))) => then.key.clone().min(now.key.clone()),
-            };
-            let mut then = None;
-            let mut now = None;
-            if self.next.0.as_ref().is_some_and(|(e, _)| e.key == key) {
-                then = std::mem::replace(&mut self.next.0, self.then.next().await?);
-            }
-            if self.next.1.as_ref().is_some_and(|(e, _)| e.key == key) {
-                now = std::mem::replace(&mut self.next.1, self.now.next().await?);
-            }
-            // The old value would have expired by now.
-            let has_expired = then.as_ref().is_some_and(|(e, _)| e.expiry_us != 0 && e.expiry_us <= time::now_us());
-            let is_same = then.as_ref().zip(now.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
-                a.version == b.version || a.value == b.value && of_a == of_b && (a.expiry_us == 0) == (b.expiry_us == 0)
-            });
-            if !has_expired && !is_same {
-                return Ok(Some(Difference { key, then, version: now.map(|(e, _)| e.version) }));
-            }
-        }
-    }
-}
-
-impl Difference {
-    fn add_to(&self, write: Write) -> Write {
-        let key = &self.key[..];
-        let write =
-            write.condition(self.version.map_or_else(|| Condition::absent(key), |v| Condition::version(key, v)));
-        match &self.then {
-            None => write.delete(key),
-            Some((e, metadata)) => {
-                let left = Duration::from_micros(e.expiry_us.saturating_sub(time::now_us()).max(1));
-                write.rewrite(key, &e.value[..], (e.expiry_us != 0).then_some(left), metadata)
-            }
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        self.key.len() + self.then.as_ref().map_or(0, |(e, _)| e.value.len())
+        Ok((keys, moments))
     }
 }
 
@@ -169,13 +105,25 @@ struct UndoReport {
 
 impl UndoReport {
     fn count(&mut self, difference: &Difference) {
-        *(if difference.then.is_some() { &mut self.put } else { &mut self.deleted }) += 1;
+        match difference.old {
+            _ if difference.has_changed_later => self.changed_meanwhile += 1,
+            Some(_) => self.put += 1,
+            None => self.deleted += 1,
+        }
+    }
+
+    fn leave(&mut self, difference: &Difference, notation: Notation) {
+        self.changed_meanwhile += 1;
+        output::eprint(format!("{} was changed meanwhile, and was left as it is", notation.column(&difference.key)));
     }
 }
 
 fn show(out: &mut impl std::io::Write, format: Format, notation: Notation, d: &Difference) -> anyhow::Result<()> {
-    let value = d.then.as_ref().map(|(e, _)| &e.value[..]);
-    let change = if value.is_some() { "put" } else { "delete" };
+    let (change, value) = match &d.old {
+        _ if d.has_changed_later => ("keep", None),
+        Some((e, _)) => ("put", Some(&e.value[..])),
+        None => ("delete", None),
+    };
     match (format, value) {
         (Format::Json, _) => {
             json_line(out, &Line { change, key: notation.json(&d.key), value: value.map(|v| notation.json(v)) })?;
@@ -194,55 +142,62 @@ fn too_old(e: anyhow::Error) -> anyhow::Error {
     if code != Some("HISTORY_GONE") {
         return e;
     }
-    let next = "take them from the repository with `mainstay restore --prefix PREFIX … | mainstay import -`";
+    let next = "take them from the repository with `mainstay restore --before PREFIX --prefix PREFIX | mainstay import - --if-absent`";
     Hint { what: format!("the cluster no longer has the old values: {e}"), next: next.into(), exit: Exit::Failed }
         .into()
 }
 
 pub(in crate::cli) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
-    let keys = args.keys.keys()?;
-    let (start, end) = keys.range(notation)?;
     let client = connect::client(global)?;
-    let then = connect::lsn(&client, args.to).await.map_err(too_old)?;
-    let moments = Moments { start, end, then, now: client.lsn_at(0).await? };
+    let (keys, moments) = args.moments(&client).await.map_err(too_old)?;
+    let then = moments.old;
 
     let mut planned = UndoReport { to_lsn: then, ..UndoReport::default() };
     let mut out = output::stdout();
-    let mut differences = moments.compare(&client).await.map_err(too_old)?;
-    while let Some(difference) = differences.next().await? {
+    let mut differences = Differences::new(&client, &moments);
+    while let Some(difference) = differences.next().await.map_err(|e| too_old(e.into()))? {
         planned.count(&difference);
         if args.dry_run {
             show(&mut out, global.output, notation, &difference)?;
-        } else if !args.yes && planned.put + planned.deleted <= SHOWN {
+        } else if !args.yes && planned.put + planned.deleted + planned.changed_meanwhile <= SHOWN {
             show(&mut std::io::stderr(), Format::Table, notation, &difference)?;
         }
     }
     out.flush()?;
-    let put = planned.put;
-    let deleted = planned.deleted;
-    if put + deleted == 0 {
-        explain_no_change(keys, then);
+    let UndoReport { put, deleted, changed_meanwhile: kept, .. } = planned;
+    if put + deleted + kept == 0 {
+        match args.write {
+            Some(lsn) => {
+                output::eprint(format!("nothing to undo: LSN {lsn} changed no value, or the old ones have expired"))
+            }
+            None => explain_no_change(keys, then),
+        }
         if global.output == Format::Json && !args.dry_run {
             output::print(global.output, &planned, String::new)?;
         }
         return Ok(Exit::Ok);
     }
+    let keeping = |kept| if kept > 0 { format!(", and keep {kept} that have changed since") } else { String::new() };
     if args.dry_run {
+        let all = put + deleted + kept;
+        let keeping = keeping(kept);
         output::eprint(format!(
-            "the values at LSN {then} differ in {} keys: {put} to put, {deleted} to delete",
-            put + deleted
+            "the values at LSN {then} differ in {all} keys: {put} to put, {deleted} to delete{keeping}"
         ));
         return Ok(Exit::Ok);
     }
-    let question = format!("Put {put} keys and delete {deleted}, as they were at LSN {then}?");
-    if !output::confirm(&question, args.yes)? {
+    let question = format!("Put {put} keys and delete {deleted}, as they were at LSN {then}{}?", keeping(kept));
+    if put + deleted > 0 && !output::confirm(&question, args.yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
     }
     let done = write_back(&client, &moments, notation).await?;
-    output::print(global.output, &done, || {
-        format!("put {} keys and deleted {}, as they were at LSN {then}; last LSN {}", done.put, done.deleted, done.lsn)
+    output::print(global.output, &done, || match done.lsn {
+        0 => "nothing was changed".to_owned(),
+        lsn => {
+            format!("put {} keys and deleted {}, as they were at LSN {then}; last LSN {lsn}", done.put, done.deleted)
+        }
     })?;
     if done.lease_ended > 0 {
         output::eprint(format!("{} keys were left as they are, because their leases have ended", done.lease_ended));
@@ -263,17 +218,21 @@ fn explain_no_change(keys: Keys<'_>, lsn: u64) {
 }
 
 async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<UndoReport> {
-    let mut done = UndoReport { to_lsn: moments.then, ..UndoReport::default() };
-    let mut differences = moments.compare(client).await.map_err(too_old)?;
+    let mut done = UndoReport { to_lsn: moments.old, ..UndoReport::default() };
+    let mut differences = Differences::new(client, moments);
     let bulk = Bulk::new(client.clone(), AckLevel::Committed);
     let mut batch = Vec::new();
     let mut bytes = 0;
     loop {
-        let next = differences.next().await?;
+        let next = differences.next().await.map_err(|e| too_old(e.into()))?;
         let is_last = next.is_none();
-        if let Some(difference) = next {
-            bytes += difference.bytes();
-            batch.push(difference);
+        match next {
+            Some(difference) if difference.has_changed_later => done.leave(&difference, notation),
+            Some(difference) => {
+                bytes += difference.bytes();
+                batch.push(difference);
+            }
+            None => {}
         }
         if is_last || batch.len() >= WRITE_KEYS || bytes >= WRITE_BYTES {
             write_batch(&bulk, std::mem::take(&mut batch), &mut done, notation).await?;
@@ -309,9 +268,7 @@ async fn write_batch(
             let before = done.put + done.deleted;
             return Err(anyhow::Error::new(error).context(format!("stopped after {before} keys")));
         };
-        let changed = batch.remove(changed);
-        done.changed_meanwhile += 1;
-        output::eprint(format!("{} was changed meanwhile, and was left as it is", notation.column(&changed.key)));
+        done.leave(&batch.remove(changed), notation);
     }
     Ok(())
 }

@@ -1,0 +1,89 @@
+//! Tests of what a repository keeps for reports.
+
+use std::time::Duration;
+
+use mainstay_engine::record::{Kind, Record};
+use mainstay_engine::{Lsn, TimelineId};
+
+use super::{archive_all, opaque_base, primary};
+use crate::WriterId;
+use crate::copy::{Copier, CopyProgress, Scope};
+use crate::objectives::{self, Span};
+use crate::prune::prune;
+use crate::recovery::Recovery;
+use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, damage, names, repository};
+
+const T2: TimelineId = TimelineId(0x72);
+const T3: TimelineId = TimelineId(0x73);
+const JUMP: u64 = 1 << 32;
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+fn recovery(timeline: TimelineId, parent: TimelineId, kept: u64) -> Recovery {
+    Recovery { cluster: CLUSTER, timeline, parent, kept_lsn: Lsn(kept), ..Recovery::default() }
+}
+
+#[tokio::test]
+async fn the_lost_writes_are_those_of_the_old_cluster_that_were_not_kept() {
+    let store = FaultStore::new(1);
+    let first = History::new().epoch(1, 40);
+    opaque_base(&store, first.position(5), WRITER).await;
+    archive_all(&store, &first, WRITER, 400).await;
+    store.advance(DAY);
+    let second = first.cut(30).timeline(2, T2, T1, 30 + JUMP).epoch(2, 7);
+    archive_all(&store, &second.from(30), WriterId { timeline: T2, ..primary(2) }, 400).await;
+    let is_write = |record: &Record<'_>| record.header.kind == Kind::Batch;
+    for (mut recovery, lost, old) in [
+        (recovery(T2, T1, 30), Some(10), &first),
+        // The writes 31 to 40 were given up before.
+        (recovery(T3, T1, 20), Some(10 + 7), &second),
+        (recovery(T3, T1, 35), Some(7), &second),
+        (recovery(T3, T2, 35 + JUMP), Some(2), &second),
+        (recovery(T3, T2, 37 + JUMP), None, &second),
+    ] {
+        recovery.read_old_archive(&repository(&store), is_write).await.unwrap();
+        assert_eq!(
+            (recovery.lost.map(|lost| lost.writes), recovery.last_sign_us),
+            (lost, old.end().ts.0),
+            "{recovery:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_history_has_one_object_an_hour_reaches_the_copy_and_is_pruned() {
+    let (store, copy) = (FaultStore::new(1), FaultStore::new(2));
+    let (first, second) = (repository(&store), repository(&copy));
+    let log = History::new().epoch(1, 10);
+    opaque_base(&store, log.position(5), WRITER).await;
+    archive_all(&store, &log, WRITER, 400).await;
+    let part = |from_us| objectives::History {
+        spans: vec![Span { from_us, to_us: from_us + 1, ..Span::default() }],
+        entries: vec![],
+    };
+    let now_us = first.env().clock.wall().0;
+    assert!(first.add_history(CLUSTER, now_us, &part(1)).await.unwrap());
+    assert!(!first.add_history(CLUSTER, now_us, &part(2)).await.unwrap());
+    let found = Recovery { first_write_us: Some(7), ..recovery(T2, T1, 10) };
+    for version in [&recovery(T2, T1, 10), &found, &found] {
+        first.add_recovery(version).await.unwrap();
+    }
+    Copier::start(&first, &second, None, Scope::All, CopyProgress::default())
+        .await
+        .unwrap()
+        .copy_bases()
+        .await
+        .unwrap();
+    assert_eq!(second.history(0).await.unwrap().0, part(1));
+    assert_eq!(second.recoveries().await.unwrap().0, std::slice::from_ref(&found));
+
+    damage(&copy, &names(&copy, "objectives").await[0], 30).await;
+    let (history, unusable) = second.history(0).await.unwrap();
+    assert_eq!((history.spans.len(), unusable.len()), (0, 1));
+
+    for (days, objects) in [(399, 1), (2, 0)] {
+        store.advance(DAY * days);
+        prune(&first, None, &"1d".parse().unwrap(), false).await.unwrap();
+        assert_eq!(names(&store, "objectives").await.len(), objects);
+    }
+    assert_eq!(first.recoveries().await.unwrap().0, [found]);
+}

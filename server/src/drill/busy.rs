@@ -1,0 +1,53 @@
+//! Notices that this machine is too busy to measure latencies. Then they show the wait for a processor, and not the cluster.
+
+#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer of its machine")]
+
+use super::measure::{Sample, SampleKind};
+
+/// The processors must be idle for at least this share of the time.
+const IDLE_MIN: f64 = 0.15;
+/// Nine of ten writes must be sent at most this late. That also notices a container that gets only a part of the machine.
+const LATE_US_MAX: u64 = 5_000;
+
+/// The time that all processors have spent since the machine started: in total, and idle.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticks(u64, u64);
+
+impl Ticks {
+    /// Returns `None` unless this is Linux.
+    pub(super) fn now() -> Option<Self> {
+        let text = String::from_utf8(std::fs::read("/proc/stat").ok()?).ok()?;
+        let ticks: Vec<u64> = text.lines().next()?.split_whitespace().filter_map(|n| n.parse().ok()).take(8).collect();
+        // A processor that waits for the disk is free, too.
+        Some(Self(ticks.iter().sum(), ticks.get(3..5)?.iter().sum()))
+    }
+}
+
+/// Says why the machine was too busy between two readings, during which these samples were taken.
+pub(super) fn why(ticks: Option<(Ticks, Ticks)>, samples: &[Sample]) -> Option<String> {
+    let idle = ticks.map(|(from, to)| to.1.saturating_sub(from.1) as f64 / to.0.saturating_sub(from.0).max(1) as f64);
+    if let Some(idle) = idle.filter(|idle| *idle < IDLE_MIN) {
+        return Some(format!("its processors were {:.0} % busy", 100.0 * (1.0 - idle)));
+    }
+    let writes = samples.iter().filter(|s| s.kind == SampleKind::Write);
+    let mut late_us: Vec<_> = writes.map(|s| s.sent_us.saturating_sub(s.intended_us)).collect();
+    late_us.sort_unstable();
+    let late_us = late_us.get(late_us.len() * 9 / 10).filter(|us| **us > LATE_US_MAX)?;
+    Some(format!("a tenth of the writes were sent at least {} ms late", late_us / 1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_processors_and_late_writes_are_too_busy() {
+        let late = |sent_us| {
+            [Sample { kind: SampleKind::Write, intended_us: 0, sent_us, done_us: 0, ledger_us: 0, epoch: None }]
+        };
+        let idle = |percent: u64| Some((Ticks(100, 50), Ticks(200, 50 + percent)));
+        assert_eq!(why(idle(40), &late(1_000)), None);
+        assert_eq!(why(idle(5), &late(1_000)).unwrap(), "its processors were 95 % busy");
+        assert!(why(None, &late(9_000)).unwrap().contains("9 ms late"));
+    }
+}

@@ -1,0 +1,62 @@
+//! Reports who has deleted a range of keys, because that is the most common accident.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mainstay_engine::Lsn;
+
+use crate::events::{Details, Kind, emit_with};
+use crate::service::Service;
+
+/// Some programs delete ranges all the time. In one window, only this many callers get events, and each only this many.
+const WINDOW: Duration = Duration::from_secs(60);
+const CALLERS_MAX: usize = 20;
+const EVENTS_MAX: usize = 10;
+
+/// The range deletes that were reported in the present window.
+#[derive(Debug, Default)]
+pub(in crate::service) struct RangeDeletes {
+    since: Duration,
+    by_caller: BTreeMap<String, Vec<Lsn>>,
+}
+
+impl RangeDeletes {
+    /// Returns how many more events the caller can get, or `None` if this delete gets none. A repeated request has the same LSN.
+    fn admit(&mut self, caller: &str, lsn: Lsn, now: Duration) -> Option<usize> {
+        if now.saturating_sub(self.since) >= WINDOW {
+            *self = Self { since: now, ..Self::default() };
+        }
+        if self.by_caller.len() >= CALLERS_MAX && !self.by_caller.contains_key(caller) {
+            return None;
+        }
+        let reported = self.by_caller.entry(caller.to_owned()).or_default();
+        let left = EVENTS_MAX.checked_sub(reported.len() + 1).filter(|_| !reported.contains(&lsn))?;
+        reported.push(lsn);
+        Some(left)
+    }
+}
+
+impl Service {
+    /// Emits the event for a write that deletes a range. `caller` is the subject of its sentence.
+    pub fn report_range_delete(&self, caller: &str, lsn: Lsn) {
+        let Some(left) = self.range_deletes.lock().admit(caller, lsn, self.driver.now()) else { return };
+        let rest = if left == 0 { "; further ones of this caller get no event for up to a minute" } else { "" };
+        let text = format!("{caller} deleted a range of keys; `mainstay undo --write {lsn}` reverts that{rest}");
+        emit_with(Kind::RangeDeleted, text, Details { lsn: Some(lsn.0), ..Details::default() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_caller_does_not_hide_the_delete_of_another_one() {
+        let mut deletes = RangeDeletes::default();
+        let mut admit = |caller, lsn, now| deletes.admit(caller, Lsn(lsn), now).is_some();
+        assert_eq!((1..100).filter(|lsn| admit("job", *lsn, WINDOW)).count(), EVENTS_MAX);
+        assert!(admit("operator", 100, WINDOW));
+        assert!(!admit("operator", 100, WINDOW), "the request was repeated");
+        assert!(admit("job", 101, WINDOW * 2));
+    }
+}

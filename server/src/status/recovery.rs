@@ -1,0 +1,128 @@
+//! Describes what a recovery has cost. Events, commands, the console and the report all use these words.
+
+use mainstay_backup::recovery::{Achieved, Method, Recovery};
+use mainstay_proto::v1::DiagnoseResponse;
+use serde::Serialize;
+
+use crate::format::size::{millis, millis_up};
+use crate::format::time::utc_seconds;
+
+/// The record of a recovery, with what follows from it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Described {
+    /// What is known.
+    #[serde(flatten)]
+    pub record: Recovery,
+    /// The achieved RPO.
+    pub rpo: Achieved,
+    /// The achieved RTO.
+    pub rto: Achieved,
+    /// A lower bound for the lost writes of clients. `None` if there is none, which does not mean that nothing was lost \[I16\].
+    pub lost_writes_at_least: Option<u64>,
+    /// All of it in a few sentences.
+    pub text: String,
+}
+
+/// Returns all recoveries that some nodes know, oldest first, together with those in `all`.
+#[must_use]
+pub fn collect<'a>(mut all: Vec<Recovery>, nodes: impl IntoIterator<Item = &'a DiagnoseResponse>) -> Vec<Described> {
+    let known = nodes.into_iter().flat_map(|node| &node.recoveries);
+    known.filter_map(|json| serde_json::from_str::<Recovery>(json).ok()).for_each(|r| r.merge_into(&mut all));
+    all.into_iter().map(Described::new).collect()
+}
+
+/// Returns an achieved RPO or RTO in words.
+#[must_use]
+pub fn figure(achieved: Achieved) -> String {
+    let Achieved { ms, is_upper_bound, at_least_ms, is_met, .. } = achieved;
+    match ms {
+        Some(ms) if is_upper_bound && is_met == Some(false) => format!("{} to {}", millis(at_least_ms), millis_up(ms)),
+        Some(ms) if is_upper_bound => format!("at most {}", millis_up(ms)),
+        Some(ms) => millis_up(ms),
+        None if at_least_ms > 0 => format!("at least {}", millis(at_least_ms)),
+        None => "unknown".to_owned(),
+    }
+}
+
+/// Returns the same with its objective.
+#[must_use]
+pub fn judged(achieved: Achieved) -> String {
+    let Some(objective) = achieved.objective_ms.map(millis) else {
+        return format!("{}, no objective", figure(achieved));
+    };
+    let outcome = match achieved.is_met {
+        Some(true) => "is met",
+        Some(false) => "is NOT met",
+        None => "cannot be checked",
+    };
+    format!("{}, the objective of {objective} {outcome}", figure(achieved))
+}
+
+impl Described {
+    /// Judges a record.
+    #[must_use]
+    pub fn new(record: Recovery) -> Self {
+        let lost_writes_at_least = record.lost.map(|lost| lost.writes);
+        let mut this = Self { rpo: record.rpo(), rto: record.rto(), lost_writes_at_least, text: String::new(), record };
+        let open = if this.record.first_write_us.is_none() { "; no client has written yet" } else { "" };
+        this.text = format!(
+            "{}, with the writes up to LSN {} ({}). Lost writes: {}. RPO: {}. RTO: {}{open}",
+            this.what(),
+            this.record.kept_lsn,
+            utc_seconds(this.record.kept_until_us),
+            this.lost_writes(),
+            judged(this.rpo),
+            judged(this.rto),
+        );
+        this
+    }
+
+    /// What was done.
+    #[must_use]
+    pub fn what(&self) -> String {
+        let Recovery { method, source, target, successor_us, .. } = &self.record;
+        let state = if successor_us.is_none() { " (not the successor so far)" } else { "" };
+        match method {
+            Method::Restore => format!("restored from {source} to {target}{state}"),
+            Method::Standby => format!("promoted a standby of {source}{state}"),
+            Method::Promotion => format!("promoted {source} with --accept-loss{state}"),
+        }
+    }
+
+    /// The number of lost writes in words.
+    #[must_use]
+    pub fn lost_writes(&self) -> String {
+        self.lost_writes_at_least.map_or_else(|| "unknown".to_owned(), |n| format!("at least {n}"))
+    }
+
+    /// Everything that is known, as names and values.
+    #[must_use]
+    pub fn lines(&self) -> Vec<(&'static str, String)> {
+        let r = &self.record;
+        let time = |us: Option<u64>, otherwise: &str| us.map_or_else(|| otherwise.to_owned(), utc_seconds);
+        vec![
+            ("RPO", judged(self.rpo)),
+            ("RTO", judged(self.rto)),
+            ("lost writes of clients", self.lost_writes()),
+            (
+                "last write that was kept",
+                format!("LSN {}, complete until {}", r.kept_lsn, utc_seconds(r.kept_until_us)),
+            ),
+            ("last sign of life", utc_seconds(r.last_sign_us)),
+            ("failure", time(r.failed_us, "not known, because --failed-at was not given")),
+            ("recovery began", utc_seconds(r.began_us)),
+            ("recovery ended", utc_seconds(r.ended_us)),
+            ("writes accepted since", utc_seconds(r.serving_us)),
+            ("first acknowledged write", time(r.first_write_us, "none yet")),
+            ("timeline", format!("{}, after {}", r.timeline, r.parent)),
+        ]
+    }
+
+    /// Whether the time from the failure until the first write overlaps a period.
+    #[must_use]
+    pub fn overlaps(&self, from_us: u64, to_us: u64) -> bool {
+        let r = &self.record;
+        let start_us = r.outage_from_us().map_or(r.began_us, |us| us.min(r.began_us));
+        start_us <= to_us && r.first_write_us.is_none_or(|end_us| from_us <= end_us)
+    }
+}
