@@ -130,7 +130,7 @@ pub fn is_unfinished(fs: &dyn Fs, dir: &Path) -> bool {
 pub fn clear(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = data_in(fs, dir)?;
     // The identity comes first, so that no node opens what an interruption leaves.
-    for name in ["IDENTITY", "EVIDENCE", "EVIDENCE.tmp"].into_iter().chain(UNFINISHED) {
+    for name in ["IDENTITY", "EVIDENCE", "EVIDENCE.tmp", crate::recovery::FILE].into_iter().chain(UNFINISHED) {
         if names.iter().any(|n| n == name) {
             remove(fs, &dir.join(name))?;
         }

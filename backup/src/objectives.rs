@@ -19,7 +19,7 @@ use crate::timers::scaled;
 const PERIOD: Duration = Duration::from_secs(3600);
 /// A prune deletes older objects.
 pub(crate) const AGE_MAX_US: u64 = 400 * 24 * 3_600_000_000;
-/// Spans that follow each other are joined up to this length.
+/// Spans that follow each other, and have fared alike, are joined up to this length.
 const SPAN: Duration = Duration::from_secs(300);
 /// Maximum number of spans, and of entries, that wait for a repository.
 const WAITING_MAX: usize = 100;
@@ -137,11 +137,12 @@ pub struct History {
 impl History {
     /// Adds newer parts to a history that waits for its upload. If that takes long, it becomes coarser, and loses its oldest events.
     pub fn append(&mut self, spans: impl IntoIterator<Item = Span>, entries: impl IntoIterator<Item = Entry>) {
-        let objectives = |span: &Span| (span.rpo.objective_ms, span.rto.objective_ms);
+        let state = |t: Track| (t.objective_ms, [t.measured_us, t.missed_us, t.unrestorable_us].map(|us| us > 0));
+        let states = |span: &Span| [span.rpo, span.rto].map(state);
         for span in spans {
             let continues = |last: &&mut Span| {
                 let is_short = u128::from(last.to_us.saturating_sub(last.from_us)) < scaled(SPAN).as_micros();
-                is_short && last.to_us == span.from_us && objectives(last) == objectives(&span)
+                is_short && last.to_us == span.from_us && states(last) == states(&span)
             };
             match self.spans.last_mut().filter(continues) {
                 Some(last) => last.join(&span),
@@ -242,6 +243,13 @@ mod tests {
         let mut total = Track::default();
         history.spans.iter().for_each(|span| total.add(&span.rpo));
         total
+    }
+
+    #[test]
+    fn a_bad_second_does_not_blur_the_minutes_around_it() {
+        let mut history = History::default();
+        history.append((0..).zip([None, Some(1), Some(2), Some(11), Some(3)]).map(|(at, ms)| span(at, at + 1, ms)), []);
+        assert_eq!(history.spans, [span(0, 1, None), span(1, 3, Some(2)), span(3, 4, Some(11)), span(4, 5, Some(3))]);
     }
 
     proptest! {

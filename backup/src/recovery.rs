@@ -21,7 +21,7 @@ use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, create_document, read_document};
 
 /// Name of the file in the data directory.
-const FILE: &str = "RECOVERY";
+pub(crate) const FILE: &str = "RECOVERY";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;

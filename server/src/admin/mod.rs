@@ -47,6 +47,8 @@ use report::{DiskQuery, bounded_loss};
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
 /// Maximum wait for the state of the links. A primary that has lost its quorum cannot read it.
 const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a promotion waits for the node to open its data.
+const OPEN_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A running node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -215,6 +217,8 @@ impl Node {
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
+                // A node that has just started answers before it has opened its data. No loss is accepted without a record.
+                let _ = tokio::time::timeout(OPEN_PATIENCE, self.driver.ready().wait_for(|is_ready| *is_ready)).await;
                 let store = self.driver.store();
                 let recorded = store.filter(|_| accept_loss);
                 if let Some(store) = recorded {
@@ -222,7 +226,7 @@ impl Node {
                 }
                 let used =
                     self.archive.prepare_promotion(store.map(|s| s.identity().timeline).unwrap_or_default()).await;
-                let forced = self.cluster.force(accept_loss, &destroyed, used).await;
+                let forced = self.cluster.force(recorded.is_some(), &destroyed, used).await;
                 let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
                 if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
                     let _ =

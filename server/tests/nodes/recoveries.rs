@@ -57,9 +57,12 @@ async fn a_restore_counts_what_the_archive_shows_and_its_record_outlives_the_clu
         ["rpo", "rto"].map(|name| (found[name]["is_upper_bound"].as_bool(), found[name]["is_met"].as_bool()));
     assert_eq!(verdicts, [(Some(true), Some(true)), (Some(false), Some(false))], "{found:#}");
     let incident = succeed(&["incident", "report", "--since", "1h", "--endpoints", &new.client]);
-    for part in
-        ["Clients could not write for at most 3", "At least 3 writes of clients are lost", "## Recovery: restored"]
-    {
+    for part in [
+        "Clients could not write for at most 3",
+        "At least 3 writes of clients are lost",
+        "## Recovery: restored",
+        "writes  ?",
+    ] {
         assert!(incident.contains(part), "{part}: {incident}");
     }
     let events = async || succeed(&["events", "--endpoints", &new.client]);

@@ -52,14 +52,15 @@ fn label<'a>(area: &Area<'_>, points: impl Iterator<Item = (&'a str, (i32, i32),
     let mut placed: Vec<(i32, i32, i32)> = Vec::new();
     for (name, (x, y), color) in points {
         let half_width = 4 * i32::try_from(name.len())? + 2;
-        let mut bottom = y - 9;
-        while placed.iter().any(|(at, other, half)| (at - x).abs() < half + half_width && (other - bottom).abs() < 15) {
+        // It must not cover the numbers on the left axis.
+        let (middle, mut bottom) = (x.max(60 + half_width), y - 9);
+        while placed.iter().any(|(at, other, half)| (at - middle).abs() < half + half_width && (other - bottom).abs() < 15) {
             bottom -= 16;
         }
-        placed.push((x, bottom, half_width));
+        placed.push((middle, bottom, half_width));
         area.draw(&PathElement::new([(x, y - 7), (x, bottom + 2)], color.mix(0.35)))?;
         let style = FONT.into_font().color(&color).pos(Pos::new(HPos::Center, VPos::Bottom));
-        area.draw(&Text::new(name, (x, bottom), style))?;
+        area.draw(&Text::new(name, (middle, bottom), style))?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
+use mainstay_backup::recovery::Method;
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 
@@ -87,6 +88,9 @@ pub(super) struct Report {
     /// The times in which these outages lie.
     #[serde(skip)]
     doubtful_us: Vec<(u64, u64)>,
+    /// The failure of the last cluster that was replaced. Its events may have died with it, so the time before is not known.
+    #[serde(skip)]
+    forgotten_until_us: Option<u64>,
     failovers: Vec<Failover>,
     recoveries: Vec<Described>,
     lost: Vec<Lost>,
@@ -110,8 +114,12 @@ impl Report {
         // Before its first primary, a cluster had no clients to interrupt.
         let outages = unmeasured.iter().filter(|e| e.details.epoch != Some(1));
         let doubtful_us: Vec<_> = outages.map(|e| (last_known_primary_us(&facts, e), e.time_us)).collect();
+        let replaced = facts.recoveries.iter().filter(|r| r.record.method != Method::Promotion);
+        let forgotten_until_us =
+            replaced.filter_map(|r| r.record.outage_from_us()).max().filter(|us| *us > facts.from_us);
         Self {
-            is_interruption_known: is_complete && doubtful_us.is_empty(),
+            is_interruption_known: is_complete && doubtful_us.is_empty() && forgotten_until_us.is_none(),
+            forgotten_until_us,
             doubtful_us,
             is_loss_known,
             cluster: facts.overview.cluster.clone(),
@@ -232,9 +240,12 @@ impl fmt::Display for Report {
         )?;
         let (n, total) = (self.interruptions.len(), millis_up(self.interrupted_ms));
         let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
-        let clients = match (n, self.is_interruption_known) {
+        let clients = match (n, self.is_complete() && self.doubtful_us.is_empty()) {
             (0, true) => "The nodes report no time in which clients could not write.".to_owned(),
             (0, false) => "It is not known how long clients could not write.".to_owned(),
+            (_, true) if self.forgotten_until_us.is_some() => format!(
+                "Clients could not write for at most {total}, in {count}; earlier ones of the old cluster are not known."
+            ),
             (_, true) => format!("Clients could not write for at most {total}, in {count}."),
             (_, false) => format!(
                 "It is not known how long clients could not write. Only {count} of at most {total} could be measured."
@@ -308,6 +319,9 @@ impl Report {
 
     fn write_lost(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "## Lost writes\n")?;
+        if !self.recoveries.is_empty() {
+            writeln!(f, "A recovery can lose writes that no node has any more.\n")?;
+        }
         if self.lost.is_empty() {
             return writeln!(f, "No node that answered has writes that the cluster lacks.\n");
         }
@@ -348,7 +362,10 @@ impl Report {
             let _ = writeln!(out, "{name:<8}{}", line.trim_end());
         };
         let waits = |c: u64| self.interruptions.iter().any(|i| (column(i.from_us)..=column(i.to_us)).contains(&c));
-        let is_doubtful = |c: u64| self.doubtful_us.iter().any(|(from, to)| (column(*from)..=column(*to)).contains(&c));
+        let is_doubtful = |c: u64| {
+            let mut all = self.doubtful_us.iter().copied().chain(self.forgotten_until_us.map(|to| (0, to)));
+            all.any(|(from, to)| (column(from)..=column(to)).contains(&c))
+        };
         row("writes", &|c| {
             [(waits(c), '░'), (is_doubtful(c), '?')].iter().find(|(is_so, _)| *is_so).map_or('█', |(_, mark)| *mark)
         });

@@ -76,15 +76,10 @@ fn outcome_card(title: &str, o: &Outcome, monitored: &str) -> Markup {
         source => format!("The worst value is that of a {source}. "),
     });
     let [met, missed, unknown] = [o.met_share, o.missed_share, o.unknown_share].map(percent);
-    let why = if o.reasons.is_empty() {
-        String::new()
-    } else {
-        format!(" Not shown as met, because {}.", o.reasons.join(", and "))
-    };
-    let note = format!(
-        "{}Met in {met} of the period, missed in {missed}, unknown in {unknown}.{why}",
-        source.unwrap_or_default()
-    );
+    let why = if o.reasons.is_empty() { String::new() } else { format!(" Why: {}.", o.reasons.join("; ")) };
+    let source = source.unwrap_or_default();
+    let note = format!("{source}Met in {met} of the period, missed in {missed}, unknown in {unknown}.{why}");
+    let note = note.replace(" %", "\u{a0}%");
     card(title, &worst(o), &objective(o), o.is_met, &note)
 }
 
@@ -183,7 +178,7 @@ pub(super) fn text(report: &Report) -> String {
     let recoveries = p.recoveries.iter().map(|r| format!("{}: {}", utc_seconds(r.record.began_us), r.text));
     let problems = report.problems.iter().map(|problem| format!("warning: {problem}"));
     let remarks = reasons.chain(recoveries).chain(problems).chain([format!("sources: {}", sources(report))]).collect();
-    let head = &["", "objective", "worst", "met", "missed", "unknown", "verdict"];
+    let head = &["for", "objective", "worst", "met", "missed", "unknown", "verdict"];
     Table { head, rows: outcomes.map(row).into(), remarks }.text()
 }
 
