@@ -25,6 +25,8 @@ pub(crate) const FILE: &str = "RECOVERY";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;
+/// An idle cluster archives a record at least this often. So a shorter silence does not prove that anything is missing.
+const IDLE_US_MAX: u64 = 40_000_000;
 
 /// How a cluster was recovered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +123,8 @@ pub struct Recovery {
 pub struct Achieved {
     /// `None` if not even an upper bound is known.
     pub ms: Option<u64>,
-    /// Whether the true value may be lower, because it is not known when the old cluster failed.
+    /// Whether the true value may be lower: the time of the failure is not known, or the clients may have been idle for long enough
+    /// to decide the verdict.
     pub is_upper_bound: bool,
     /// What is proved as a lower bound.
     pub at_least_ms: u64,
@@ -139,6 +142,7 @@ impl Achieved {
             Some(ms) if ms <= objective => Some(true),
             _ => (at_least_ms > objective).then_some(false),
         });
+        let is_upper_bound = is_upper_bound || ms.is_some() && objective_ms.is_some() && is_met.is_none();
         Self { ms, is_upper_bound, at_least_ms, objective_ms, is_met }
     }
 }
@@ -168,7 +172,10 @@ impl Recovery {
         });
         let us = end.zip(self.corrected(self.kept_until_us)).map(|(end, kept)| end.saturating_sub(kept));
         let lost_us = self.lost.map_or(0, |lost| self.last_active_us().saturating_sub(lost.first_us));
-        Achieved::new(us.filter(|_| failed.is_some()).unwrap_or(lost_us), us, failed.is_none(), self.rpo_objective_ms)
+        // From the first lost write on, the clients were not idle.
+        let idle_us = self.lost.map_or(IDLE_US_MAX, |lost| lost.first_us.saturating_sub(self.kept_until_us));
+        let proved_us = us.filter(|_| failed.is_some()).map_or(lost_us, |us| us.saturating_sub(idle_us));
+        Achieved::new(proved_us, us, failed.is_none(), self.rpo_objective_ms)
     }
 
     /// When the outage began, or the earliest time at which it can have begun.
@@ -326,12 +333,14 @@ mod tests {
                 "<? missed",
             ),
             ("with the time", Recovery { failed_us: Some(104 * S), ..r() }, "4 met", "56 met"),
-            ("a lagging archive", Recovery { failed_us: Some(120 * S), ..r() }, "20 missed", "40 met"),
+            ("it may have been idle", Recovery { failed_us: Some(120 * S), ..r() }, "<20 unknown", "40 met"),
+            ("it was not", Recovery { failed_us: Some(120 * S), lost: lost(101, 102), ..r() }, "20 missed", "40 met"),
+            ("a lagging archive", Recovery { failed_us: Some(155 * S), ..r() }, "55 missed", "5 met"),
             (
                 "a late client",
                 Recovery { failed_us: Some(104 * S), first_write_us: Some(900 * S), ..r() },
                 "4 met",
-                "796 unknown",
+                "<796 unknown",
             ),
             ("a rollback", Recovery { last_sign_us: 140 * S, lost: lost(101, 130), ..r() }, "<45 missed", "<20 met"),
             ("a returned node", Recovery { lost: lost(101, 120), ..r() }, "<45 missed", "<60 unknown"),

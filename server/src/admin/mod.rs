@@ -47,8 +47,6 @@ use report::{DiskQuery, bounded_loss};
 const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
 /// Maximum wait for the state of the links. A primary that has lost its quorum cannot read it.
 const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a promotion waits for the node to open its data.
-const OPEN_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A running node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -217,9 +215,9 @@ impl Node {
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
-                // A node that has just started answers before it has opened its data. No loss is accepted without a record.
-                let _ = tokio::time::timeout(OPEN_PATIENCE, self.driver.ready().wait_for(|is_ready| *is_ready)).await;
+                self.until_recovery_can_begin().await;
                 let store = self.driver.store();
+                // No loss is accepted without a record.
                 let recorded = store.filter(|_| accept_loss);
                 if let Some(store) = recorded {
                     leave_record(store, self.begin_recovery(store, failed_us)).await;

@@ -26,8 +26,8 @@ use crate::status::facts::Primary;
 use crate::status::{figures, period};
 
 const KEY: &[u8] = &[SystemKey::Objectives as u8];
-/// Time between two records in the cluster.
-const INTERVAL: Duration = Duration::from_secs(60);
+/// Time between two records in the cluster. At just under a minute, each replaces a record that an idle cluster would have archived.
+const INTERVAL: Duration = Duration::from_secs(58);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A sample stands for the time since the one before, unless that is longer than this.
 const SAMPLE_US_MAX: u64 = 3_000_000;

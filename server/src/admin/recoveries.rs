@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
+use crate::archive::unstored_record;
 use crate::events::{Kind, emit};
 use crate::format::time::now_us;
 use crate::service::system_keys::{SystemKey, read_json, write_json};
@@ -35,6 +36,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first event waits for the number of lost writes.
 const COUNT_PATIENCE: Duration = Duration::from_secs(2);
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a promotion waits until its record can be left.
+const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
 /// A write is taken to be acknowledged at most this long after its commit timestamp.
 const COMMIT_TIME: Duration = Duration::from_secs(1);
 
@@ -102,16 +105,10 @@ impl Recoveries {
                 }
             }
             stored = all;
-            let own = Arc::clone(store);
-            // A promotion may just have left a new file.
-            let is_recorded = move |left: &Recovery| left.parent != own.identity().timeline;
-            let own = Arc::clone(store);
-            let _ = tokio::task::spawn_blocking(move || {
-                if Recovery::left_in(&*own.env().fs, own.dir()).is_some_and(|left| is_recorded(&left)) {
-                    Recovery::remove_from(&*own.env().fs, own.dir());
-                }
-            })
-            .await;
+            if unstored_record(store).await.is_some() {
+                let own = Arc::clone(store);
+                let _ = tokio::task::spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
+            }
         }
     }
 }
@@ -140,6 +137,20 @@ impl Node {
         );
     }
 
+    /// Waits until this node has opened its data, and has stored the record of an earlier recovery. It answers before that, so a
+    /// script that repeats a promotion would begin yet another timeline, and replace the record.
+    pub(super) async fn until_recovery_can_begin(&self) {
+        let waiting = async {
+            let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
+            while let Some(store) = self.driver.store()
+                && unstored_record(store).await.is_some()
+            {
+                sleep(SHORT_INTERVAL).await;
+            }
+        };
+        let _ = timeout(BEGIN_PATIENCE, waiting).await;
+    }
+
     /// What every node does.
     async fn follow_recoveries(&self) {
         let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
@@ -163,12 +174,11 @@ impl Node {
                 Err(_) => sleep(INTERVAL).await,
             }
         };
-        let own = Arc::clone(&store);
-        let left = tokio::task::spawn_blocking(move || Recovery::left_in(&*own.env().fs, own.dir())).await;
+        let left = unstored_record(&store).await;
         let identity = store.identity();
         let start = store.tree().timeline().filter(|start| start.timeline == identity.timeline);
-        if let Some((left, start)) = left.ok().flatten().zip(start)
-            && (left.cluster, left.parent) == (identity.cluster, start.parent)
+        if let Some((left, start)) = left.zip(start)
+            && left.parent == start.parent
         {
             let own = self.archive.objectives();
             self.recoveries.learn(Recovery {

@@ -52,7 +52,7 @@ pub(crate) use known_repository::IDLE_MAX;
 pub use settings::Stored as StoredSettings;
 use settings::{Active, Own};
 pub use standby::Standby;
-pub(crate) use succession::leave_record;
+pub(crate) use succession::{leave_record, unstored_record};
 use term::Term;
 pub(crate) use timelines::ANSWER_TIMEOUT;
 use timelines::Standing;

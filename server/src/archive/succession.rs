@@ -55,17 +55,28 @@ pub(super) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>
     was_backed_up.map_or(Origin::Unknown, |was| if was { Origin::Restored } else { Origin::Own })
 }
 
+/// Returns the record that a recovery has left for this node, if its timeline has begun.
+pub(crate) async fn unstored_record(store: &Arc<Store>) -> Option<Recovery> {
+    let (identity, store) = (store.identity(), Arc::clone(store));
+    let left = tokio::task::spawn_blocking(move || Recovery::left_in(&*store.env().fs, store.dir())).await.ok()??;
+    (left.cluster == identity.cluster && left.parent != identity.timeline).then_some(left)
+}
+
 /// Leaves the beginning of a recovery's record for this node, which is about to be promoted. A promotion must not fail because of it.
 pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
     let (identity, last) = (store.identity(), store.log().last());
-    let kept_until_us = recovery.kept_until_us.max(last.ts.0);
+    // If the recovery before has not led to a working cluster, the outage began before that.
+    let (kept_until_us, last_sign_us) = match unstored_record(store).await {
+        Some(earlier) => (earlier.kept_until_us, earlier.last_sign_us),
+        None => (recovery.kept_until_us.max(last.ts.0), recovery.last_sign_us.max(last.ts.0)),
+    };
     let recovery = Recovery {
         cluster: identity.cluster,
         parent: identity.timeline,
         target: "its newest write".to_owned(),
         kept_epoch: last.epoch,
         kept_until_us,
-        last_sign_us: recovery.last_sign_us.max(last.ts.0),
+        last_sign_us,
         ..Stored::with_objectives(timeout(PROMOTION_TIMEOUT, Stored::of(store)).await.ok().flatten().as_ref(), recovery)
     };
     let store = Arc::clone(store);

@@ -318,7 +318,7 @@ fn judge(result: &mut RestoreReport) -> Verdict {
         }
         (_, None) => reasons.push("there is no RPO to check; give --rpo-seconds, or set recovery.rpo".into()),
         (Some(age), Some(objective)) if age <= objective => rpo.is_met = Some(true),
-        (Some(age), Some(objective)) if *rpo_basis == Basis::Age && age <= objective + IDLE_MAX.as_secs_f64() => {
+        (Some(age), Some(objective)) if *rpo_basis != Basis::Cluster && age <= objective + IDLE_MAX.as_secs_f64() => {
             let idle = format!(
                 "an idle cluster writes only every {} s, so it is possible that nothing is missing",
                 IDLE_MAX.as_secs()

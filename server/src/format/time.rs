@@ -55,6 +55,9 @@ pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
 /// # Errors
 /// Returns the accepted forms.
 pub(crate) fn parse_failure(text: &str) -> Result<u64, String> {
+    if text.trim_start().starts_with('+') {
+        return Err(format!("{text} is in the future; for the past, write -15m or '15 minutes ago'"));
+    }
     let us = parse_since(text)?;
     if us > now_us() { Err(format!("{} is in the future; check the time zone", utc_seconds(us))) } else { Ok(us) }
 }

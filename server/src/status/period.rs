@@ -171,7 +171,7 @@ impl Figures {
             reasons: if objective_ms.is_some() {
                 [misses, doubts].concat()
             } else {
-                vec!["no objective is set".to_owned()]
+                vec!["no objective is recorded for this period".to_owned()]
             },
         }
     }
@@ -216,9 +216,9 @@ mod tests {
             kept_until_us: 500 * S,
             last_sign_us: 500 * S,
             failed_us: failed.map(|s| s * S),
-            began_us: 540 * S,
-            ended_us: 541 * S,
-            successor_us: is_successor.then_some(542 * S),
+            began_us: 570 * S,
+            ended_us: 571 * S,
+            successor_us: is_successor.then_some(572 * S),
             rpo_objective_ms: Some(10_000),
             ..Recovery::default()
         })]
@@ -244,10 +244,10 @@ mod tests {
             ),
             ("a drill", good(), vec![entry(Kind::DrillFinished, Some(11_000))], vec![], Some(false), Some(11_000)),
             ("a failed test", good(), vec![entry(Kind::TestRestoreFailed, None)], vec![], None, Some(900)),
-            ("a bound", good(), vec![], recovery(None, true), None, Some(40_000)),
+            ("a bound", good(), vec![], recovery(None, true), None, Some(70_000)),
             ("a good recovery", good(), vec![], recovery(Some(503), true), Some(true), Some(3000)),
-            ("a bad one", good(), vec![], recovery(Some(530), true), Some(false), Some(30_000)),
-            ("a trial", good(), vec![], recovery(Some(530), false), Some(true), Some(900)),
+            ("a bad one", good(), vec![], recovery(Some(560), true), Some(false), Some(60_000)),
+            ("a trial", good(), vec![], recovery(Some(560), false), Some(true), Some(900)),
         ] {
             let period = Period::new(0, 1000 * S, History { spans, entries }, recoveries);
             assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");

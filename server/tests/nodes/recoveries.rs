@@ -94,6 +94,9 @@ async fn the_loss_of_a_standby_is_unknown_until_the_old_node_returns() {
     bucket.answer(|_| None);
     let at = standby.client.clone();
     succeed(&["cluster", "promote", "--accept-loss", "--yes", "--failed-at", "now", "--node", &at, "--endpoints", &at]);
+    // A script may repeat the command while the node restarts.
+    let again = async || mainstay(&["cluster", "promote", "--accept-loss", "--yes", "--node", &at, "--endpoints", &at]);
+    until("a refusal", again, |out| String::from_utf8_lossy(&out.stderr).contains("there is a primary")).await;
     standby.archived("new").await;
     let found = recovery(&at, is_complete).await;
     assert!(found["text"].as_str().unwrap().contains("Lost writes: unknown"), "{found:#}");

@@ -378,6 +378,14 @@ fn record(plan: &RestorePlan, restored: &Restored) -> Recovery {
 
 /// Leaves that for the node. A restore must not fail because of it.
 fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
+    // That is possible if only the clients were cut off.
+    if let Some(us) = recovery.failed_us.filter(|us| us.saturating_add(1_000_000) < recovery.kept_until_us) {
+        output::eprint(format!(
+            "warning: the restored data has writes from after --failed-at {}, and the RTO will count from then; if that time is \
+             wrong, restore again before you start the node",
+            time::utc_seconds(us)
+        ));
+    }
     if let Err(e) = StoredSettings::with_objectives(settings, recovery).leave_in(&*Env::real().fs, data) {
         output::eprint(format!("warning: the node will not be able to say what this recovery has cost: {e}"));
     }

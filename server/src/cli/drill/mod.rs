@@ -397,7 +397,10 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
     if args.scenario == Choice::Chaos {
         return chaos::run(global, &args).await;
     }
-    let Some(mut report) = measure(global, &args).await? else { return Ok(Exit::Interrupted) };
+    let Some(mut report) = measure(global, &args).await? else {
+        output::eprint("interrupted; the scratch nodes are killed");
+        return Ok(Exit::Interrupted);
+    };
     if let Some(old) = old {
         report.comparison = Some(comparison::compare(&old, &serde_json::to_value(&report)?));
     }

@@ -54,7 +54,10 @@ fn label<'a>(area: &Area<'_>, points: impl Iterator<Item = (&'a str, (i32, i32),
         let half_width = 4 * i32::try_from(name.len())? + 2;
         // It must not cover the numbers on the left axis.
         let (middle, mut bottom) = (x.max(60 + half_width), y - 9);
-        while placed.iter().any(|(at, other, half)| (at - middle).abs() < half + half_width && (other - bottom).abs() < 15) {
+        while placed
+            .iter()
+            .any(|(at, other, half)| (at - middle).abs() < half + half_width && (other - bottom).abs() < 15)
+        {
             bottom -= 16;
         }
         placed.push((middle, bottom, half_width));

@@ -184,6 +184,7 @@ fn interruptions(facts: &Facts) -> Vec<Interruption> {
         let what = "there is no primary among the nodes that answer".to_owned();
         all.push(Interruption { from_us, to_us: facts.to_us, is_planned: false, is_over: false, what });
     }
+    all.sort_by_key(|i| i.from_us);
     all
 }
 
@@ -363,7 +364,9 @@ impl Report {
         };
         let waits = |c: u64| self.interruptions.iter().any(|i| (column(i.from_us)..=column(i.to_us)).contains(&c));
         let is_doubtful = |c: u64| {
-            let mut all = self.doubtful_us.iter().copied().chain(self.forgotten_until_us.map(|to| (0, to)));
+            let created = self.events.iter().find(|e| is_new_primary(e) && e.details.epoch == Some(1));
+            let known_from_us = self.forgotten_until_us.or(created.map(|e| e.time_us));
+            let mut all = self.doubtful_us.iter().copied().chain(known_from_us.map(|to| (0, to)));
             all.any(|(from, to)| (column(from)..=column(to)).contains(&c))
         };
         row("writes", &|c| {
