@@ -7,7 +7,7 @@ limit=${1:?give a value for storage.memory_limit, such as 64MiB}
 http=127.0.0.1:7402
 unset MAINSTAY_ENDPOINTS
 dir=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; wait; rm -rf "$dir"' EXIT
+trap 'jobs -p | xargs -r kill 2> /dev/null; wait; rm -rf "$dir"' EXIT
 cd "$dir" || exit 1
 
 measure() {    # starts the node, runs a load, and prints the node's peak resident memory

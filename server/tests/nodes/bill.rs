@@ -1,5 +1,6 @@
 //! Measures what the requests of a cluster and its standby cost at the prices of S3.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mainstay_bucket::{Bucket, Request};
@@ -23,13 +24,14 @@ async fn monthly(is_busy: bool, failovers: usize) -> [f64; 2] {
         cluster.node(primary).start();
     }
     cluster.whole().await;
+    until("a base backup", async || bucket.names("base/"), |names| !names.is_empty()).await;
     let port = bucket.another_port();
     let mut standby = Node::new(&scratch, 4, &["--repository", &port.url(), "--standby"]);
     standby.start();
     until("the standby", async || get(&standby, "/readyz").0, |code| *code == 200).await;
     let client = cluster.client();
     let spent = || [&bucket, &port].map(|port| port.requests().iter().map(Request::price).sum::<f64>());
-    let (before, started) = (spent(), Instant::now());
+    let (before, earlier, started) = (spent(), bucket.requests().len(), Instant::now());
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
     while started.elapsed() < COUNTED {
         ticks.tick().await;
@@ -38,6 +40,13 @@ async fn monthly(is_busy: bool, failovers: usize) -> [f64; 2] {
         }
     }
     let after = spent();
+    let mut kinds = BTreeMap::<_, u32>::new();
+    for request in bucket.requests().iter().skip(earlier) {
+        let place = request.parameter("prefix").unwrap_or_else(|| request.object());
+        let verb = if request.is_listing() { "LIST" } else { &request.method };
+        *kinds.entry(format!("{verb} {}", place.split('/').next().unwrap_or_default())).or_default() += 1;
+    }
+    println!("requests of the cluster (busy: {is_busy}, failovers: {failovers}): {kinds:?}");
     [0, 1].map(|i| (after[i] - before[i]) * MONTH.div_duration_f64(started.elapsed()))
 }
 
