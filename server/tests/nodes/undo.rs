@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::support::{BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, succeed};
+use crate::support::{BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until};
 use mainstay_client::{Client, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -143,8 +143,8 @@ async fn a_range_delete_is_one_line_and_one_event_and_can_be_reverted_alone() {
     assert_eq!(history(&node, &["--prefix", "a/", "--limit", "2"]), want);
     let as_json = node.run(&["history", "--prefix", "a/", "-o", "json"]).stdout;
     assert_eq!(String::from_utf8(as_json).unwrap().matches("\"delete\"").count(), 1000);
-    let events = succeed(&["events", "--endpoints", &node.client]);
-    assert!(events.contains(&format!("a client at 127.0.0.1 deleted a range of keys; `mainstay undo --write {lsn}`")));
+    let event = format!("a client at 127.0.0.1 deleted a range of keys; `mainstay undo --write {lsn}`");
+    until("the event", async || succeed(&["events", "--endpoints", &node.client]), |all| all.contains(&event)).await;
 
     // More later changes than one response has must not hide that the first key was created and deleted again.
     client.put(key(0), "created").await.unwrap();

@@ -97,7 +97,7 @@ impl Service {
             let append = |attempt| self.append_attempt(store, group, epoch, write, attempt);
             let (position, results) = self.sessions.append(epoch, write.id, append)?;
             if let Some(caller) = &write.range_deleter {
-                self.report_range_delete(caller, position.lsn);
+                self.report_range_delete_once_committed(caller, epoch, position.lsn);
             }
             let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
             Ok(Appended { position, epoch, deadline, results, ack, may_be_lost, waits_for_replicas, permits })

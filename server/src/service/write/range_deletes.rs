@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_engine::Lsn;
+use mainstay_engine::{Epoch, Lsn};
 
 use crate::events::{Details, Kind, emit_with};
-use crate::service::Service;
+use crate::service::{RoleChecks, Service};
 
 /// Some programs delete ranges all the time. In one window, only this many callers get events, and each only this many.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -37,7 +37,20 @@ impl RangeDeletes {
 }
 
 impl Service {
-    /// Emits the event for a write that deletes a range. `caller` is the subject of its sentence.
+    /// Reports a delete even if its client stops waiting. If the epoch ends first, another write may get its LSN, so nothing is said.
+    pub(super) fn report_range_delete_once_committed(&self, caller: &str, epoch: Epoch, lsn: Lsn) {
+        let (service, caller) = (self.clone(), caller.to_owned());
+        tokio::spawn(async move {
+            let Some(store) = service.driver.store() else { return };
+            tokio::select! {
+                biased;
+                () = service.driver.until_role_ends(epoch) => {}
+                Ok(_) = store.applied().reached(lsn) => service.report_range_delete(&caller, lsn),
+            }
+        });
+    }
+
+    /// Emits the event for a committed write that deletes a range. `caller` is the subject of its sentence.
     pub fn report_range_delete(&self, caller: &str, lsn: Lsn) {
         let Some(left) = self.range_deletes.lock().admit(caller, lsn, self.driver.now()) else { return };
         let rest = if left == 0 { "; further ones of this caller get no event for up to a minute" } else { "" };
