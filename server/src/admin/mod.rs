@@ -217,7 +217,7 @@ impl Node {
             None => {
                 self.until_recovery_can_begin().await;
                 let store = self.driver.store();
-                // No loss is accepted without a record.
+                // If the data opens only later, the promotion would leave no record. So it must not accept a loss then.
                 let recorded = store.filter(|_| accept_loss);
                 if let Some(store) = recorded {
                     leave_record(store, self.begin_recovery(store, failed_us)).await;

@@ -35,7 +35,7 @@ async fn a_restore_counts_what_the_archive_shows_and_its_record_outlives_the_clu
     old.start();
     old.archived("first").await;
     let kept = json(&["put", "kept", "1", "--ttl", "1s", "--endpoints", &old.client], &[0])["lsn"].to_string();
-    // The node deletes the key by itself, which is no write of a client.
+    // The key expires. That delete must not count as a lost write of a client.
     let client = Client::connect([&old.client]).unwrap();
     client.watch(kept.parse::<u64>().unwrap() + 1, "kept", 0).await.unwrap().next().await.unwrap();
     for key in ["a", "b", "c"] {

@@ -378,7 +378,7 @@ fn record(plan: &RestorePlan, restored: &Restored) -> Recovery {
 
 /// Leaves that for the node. A restore must not fail because of it.
 fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
-    // That is possible if only the clients were cut off.
+    // A cluster still archives while its clients are cut off, so such a time may be right.
     if let Some(us) = recovery.failed_us.filter(|us| us.saturating_add(1_000_000) < recovery.kept_until_us) {
         output::eprint(format!(
             "warning: the restored data has writes from after --failed-at {}, and the RTO will count from then; if that time is \
