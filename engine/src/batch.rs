@@ -280,6 +280,13 @@ impl Batch {
         &self.ops
     }
 
+    /// Returns the operations that were added since [`Batch::raw`] had this length.
+    pub(crate) fn after(&self, bytes: usize) -> Self {
+        let ops = self.ops.get(bytes..).unwrap_or_default();
+        let ranges = raw_ops(ops).any(|op| matches!(op, Op::DeleteRange { .. }));
+        Self { ops: ops.to_vec(), count: raw_ops(ops).count(), ranges }
+    }
+
     /// Whether an operation deletes a range.
     pub(crate) const fn deletes_ranges(&self) -> bool {
         self.ranges
@@ -305,6 +312,19 @@ impl Batch {
         let (ops, count) = check(body, |op| ranges |= matches!(op, Op::DeleteRange { .. }))?;
         Ok(Self { ops: ops.to_vec(), count, ranges })
     }
+}
+
+/// Returns the first key after all keys with this prefix; empty if that is the end of the keyspace.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            break;
+        }
+    }
+    end
 }
 
 /// Iterates over encoded operations that are known to be valid: from a [`Batch`], or after [`check`].
@@ -374,6 +394,14 @@ fn decode_op<'a>(c: &mut Cursor<'a>) -> Result<Op<'a>, Malformed> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn prefix_end_is_the_first_key_without_the_prefix() {
+        assert_eq!(prefix_end(b"ab"), b"ac");
+        assert_eq!(prefix_end(b"a\xff"), b"b");
+        assert_eq!(prefix_end(b"\xff\xff"), b"");
+        assert_eq!(prefix_end(b""), b"");
+    }
 
     #[test]
     fn limits_are_named_and_leave_the_batch_unchanged() {

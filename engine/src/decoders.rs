@@ -37,7 +37,7 @@ pub fn replay_corpus(list: &[Decoder], corpus: &Path, variations: usize) -> Resu
         if names.is_empty() || names.len() > FILES_MAX {
             let n = names.len();
             return Err(match n {
-                0 => format!("the decoder {name} has no corpus in {}; see docs/internals/testing.md", dir.display()),
+                0 => format!("the decoder {name} has no corpus in {}; see tests/README.md", dir.display()),
                 _ => format!("{} has {n} files, at most {FILES_MAX} are kept", dir.display()),
             });
         }

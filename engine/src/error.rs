@@ -74,7 +74,7 @@ pub enum Error {
         what: String,
     },
     /// The store has stopped after an error that may have lost data \[I3\].
-    #[error("the store has stopped: {0}; restart the process to recover")]
+    #[error("the store has stopped: {0}; open it again, or restart the process")]
     Stopped(String),
     /// The record of a write was logged, but the store stopped before the write was complete. It is unknown whether
     /// the write survives.
@@ -140,8 +140,11 @@ pub enum Error {
         committed: Lsn,
     },
     /// Another process uses the data directory.
-    #[error("data directory {} is in use by another process; stop it or choose another directory", .0.display())]
+    #[error("data directory {} is in use by another process, or open in this one already; close it there, or choose another directory", .0.display())]
     InUse(PathBuf),
+    /// The closure of a transaction has used the database instead of the transaction. Nothing was written.
+    #[error("a write inside a transaction must use that transaction, and not the database")]
+    InTransaction,
     /// A file has an unknown format.
     #[error("{} has format {found}, but this version supports only formats up to {known}; it was written by a newer version, so use that one", path.display())]
     Format {
@@ -220,9 +223,11 @@ impl Error {
             | Error::ReplicaFull { .. }
             | Error::TooManyFiles { .. }
             | Error::Overloaded { .. } => ErrorClass::NotExecuted,
-            Error::ConditionFailed(_) | Error::Limit(_) | Error::Malformed(_) | Error::Directory { .. } => {
-                ErrorClass::NeverRetry
-            }
+            Error::ConditionFailed(_)
+            | Error::Limit(_)
+            | Error::Malformed(_)
+            | Error::Directory { .. }
+            | Error::InTransaction => ErrorClass::NeverRetry,
             _ => ErrorClass::Indeterminate,
         }
     }

@@ -8,6 +8,9 @@
 //! Records from a primary are rejected only when there is no space for a log segment or a flush. So a replica whose disk
 //! is as full as the primary's accepts all that the primary has accepted. Refused work has not started and is tried again
 //! later, so everything resumes by itself when there is space.
+//!
+//! Deletes may also use 1.5 MiB more, however full the disk is. Known limit: a replica that no commit needs can use up its
+//! reserve, and deletes then cannot reach it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -46,6 +46,7 @@ pub use workers::Workers;
 pub use write::Written;
 
 use crate::batch::Keyspace;
+use crate::directory::CREATING;
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::exec::Wake;
@@ -119,14 +120,8 @@ pub struct Store {
 }
 
 pub(crate) fn lock_directory(env: &Env, dir: &Path) -> Result<Box<dyn LockGuard>> {
-    let path = dir.join("LOCK");
-    env.fs.lock(&path).map_err(|e| {
-        if e.kind() == io::ErrorKind::WouldBlock { Error::InUse(dir.to_owned()) } else { Error::io("lock", &path, e) }
-    })
+    crate::directory::lock(env, dir, "LOCK")
 }
-
-/// Marker file that exists while a store is being created.
-const CREATING: &str = "CREATING";
 
 /// Starts creating a store, and removes what an interrupted attempt left behind. Files of a store without an identity
 /// and without the marker belong to a checkpoint or to a damaged store: they are never touched.
@@ -156,10 +151,7 @@ pub(crate) fn begin_creation(env: &Env, dir: &Path) -> Result<()> {
         env.fs.sync_dir(dir).map_err(|source| Error::Io { action: "sync", path: dir.to_owned(), source })?;
     }
     for part in ["log", "tables", "manifest"] {
-        let path = dir.join(part);
-        if env.fs.exists(&path).map_err(|e| Error::io("look for", &path, e))? {
-            env.fs.remove_dir_all(&path).map_err(|e| Error::io("remove", &path, e))?;
-        }
+        crate::directory::clear(env, &dir.join(part))?;
     }
     remove_evidence(env, dir)
 }

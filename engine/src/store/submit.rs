@@ -263,7 +263,9 @@ impl Store {
         let cuts = self.log.cuts();
         let position = match durability {
             Durability::Synced => self.append(self.log.last().epoch, batch, conditions)?,
-            Durability::Written | Durability::Buffered => self.append_visible(batch, conditions)?,
+            Durability::Written | Durability::Buffered => {
+                self.append_visible(self.order_if(None, conditions)?, batch)?
+            }
         };
         let slot = Arc::new(Slot::default());
         let completion = Completion { position, slot: Arc::clone(&slot) };

@@ -4,11 +4,14 @@ use std::borrow::Borrow;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
+use super::pending::Wait;
+use super::transact::Decided;
 use super::{Durability, Store, WriteId};
 use crate::batch::{Batch, Condition};
 use crate::error::{Error, Result};
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::record::{Kind, Record, TimelineStart};
+use crate::tree::View;
 
 /// When this many bytes of [`Durability::Buffered`] records are in memory, the next writer hands them to the
 /// operating system.
@@ -150,25 +153,64 @@ impl Store {
     pub fn write(&self, batch: &Batch, conditions: &[Condition], durability: Durability) -> Result<Written> {
         // Check for space before the record has an LSN: afterwards, "nothing was written" would be wrong.
         self.make_room()?;
-        let position = match durability {
-            Durability::Synced => {
-                let cuts = self.log.cuts();
-                let position = self.append(self.log.last().epoch, batch, conditions)?;
-                self.sync_and_apply(&position, cuts)?;
-                position
+        let cuts = self.log.cuts();
+        self.write_next(self.order_if(None, conditions)?, cuts, batch, durability)
+    }
+
+    /// Calls `decide` once with the newest state while all other writes wait, and then writes its batch, unless that is
+    /// empty. Either way, what it has read has reached `durability` on return.
+    pub(crate) fn write_exclusively<T>(
+        &self,
+        durability: Durability,
+        decide: impl FnOnce(View) -> Result<(Batch, T)>,
+    ) -> Result<T> {
+        self.make_room()?;
+        let cuts = self.log.cuts();
+        let order = self.order_if(None, &[])?;
+        let view = loop {
+            match self.newest(order.now, Wait::Allowed) {
+                Ok(Some(view)) => break view,
+                // Nobody appends now, so the writers before can be caught up with.
+                Ok(None) | Err(Error::Overloaded { .. }) => self.sync_and_apply(&order.last, cuts)?,
+                Err(e) => return Err(e),
             }
-            Durability::Written => {
-                let position = self.append_visible(batch, conditions)?;
+        };
+        let (batch, result) = decide(view)?;
+        if batch.is_empty() {
+            let last = order.last;
+            drop(order);
+            if durability == Durability::Synced || self.applied.get() < last.lsn {
+                self.sync_and_apply(&last, cuts)?;
+            }
+        } else {
+            self.write_next(order, cuts, &batch, durability)?;
+        }
+        Ok(result)
+    }
+
+    /// Makes all records of an embedded store durable and visible. Returns the LSN of the last one.
+    ///
+    /// # Errors
+    /// Those of the log and the tree.
+    pub fn sync(&self) -> Result<Lsn> {
+        let (cuts, last) = (self.log.cuts(), self.log.last());
+        self.sync_and_apply(&last, cuts).map(|()| last.lsn)
+    }
+
+    /// Appends the next record, lets other writers go on, and waits for `durability`.
+    fn write_next(&self, order: Decided<'_, ()>, cuts: u64, batch: &Batch, durability: Durability) -> Result<Written> {
+        let position = if durability == Durability::Synced {
+            let mut group = self.group();
+            let position = group.append_next(WriteId::default(), &order.last, order.now, batch)?;
+            drop((order, group));
+            self.sync_and_apply(&position, cuts)?;
+            position
+        } else {
+            let position = self.append_visible(order, batch)?;
+            if durability == Durability::Written || self.should_write_buffered() {
                 self.log.write_to(position.lsn)?;
-                position
             }
-            Durability::Buffered => {
-                let position = self.append_visible(batch, conditions)?;
-                if self.should_write_buffered() {
-                    self.log.write_to(position.lsn)?;
-                }
-                position
-            }
+            position
         };
         let wait = self.pace(batch.encoded_len());
         if !wait.is_zero() {
@@ -228,10 +270,9 @@ impl Store {
 
     /// Appends, commits and applies a batch without waiting for the disk. All earlier records become visible first,
     /// because records become visible in LSN order.
-    pub(super) fn append_visible(&self, batch: &Batch, conditions: &[Condition]) -> Result<Position> {
+    pub(super) fn append_visible(&self, order: Decided<'_, ()>, batch: &Batch) -> Result<Position> {
         // A stopped log would still let readers see records that can never become durable.
         self.log.check_stopped()?;
-        let order = self.order_if(None, conditions)?;
         let last = order.last;
         if self.applied.get() < last.lsn {
             self.committed.raise(last.lsn);

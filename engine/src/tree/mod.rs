@@ -39,6 +39,7 @@ mod manifest;
 mod manifest_file;
 mod memtable;
 mod merge;
+mod overlay;
 mod pending;
 mod pressure;
 mod published;
@@ -61,6 +62,7 @@ pub use damage::DamagedTable;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use manifest::{ManifestSummary, manifest_tables};
+pub(crate) use overlay::Overlay;
 pub(crate) use pending::Pending;
 pub use pressure::Cause;
 pub use read_only::ReadOnly;

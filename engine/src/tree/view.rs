@@ -71,6 +71,11 @@ impl View {
         Self::new(Arc::clone(&self.version), self.lsn, CommitTs(0))
     }
 
+    /// Returns the same view, but without the values that have expired by `now`.
+    pub(crate) fn not_before(self, now: CommitTs) -> Self {
+        Self { ts: self.ts.max(now), ..self }
+    }
+
     /// Returns the value of a key, or `None` if it does not exist, was deleted or has expired.
     ///
     /// # Errors
@@ -251,6 +256,11 @@ impl Scan {
     #[must_use]
     pub const fn passed_over(&self) -> u64 {
         self.passed.all
+    }
+
+    /// Returns the key that [`Scan::next_entry`] has just returned.
+    pub(crate) fn last_key(&self) -> &[u8] {
+        self.key.get(1..).unwrap_or_default()
     }
 
     /// Returns the next key with its value, if possible without a copy. Returns `None` at the end.

@@ -16,23 +16,23 @@ const DAY: u64 = 86_400 * SECOND;
 /// The true time when a test starts.
 const NOW: u64 = 20_000 * DAY;
 
-struct Node {
+struct Machine {
     store: Store,
     clock: Arc<SimClock>,
 }
 
 /// Creates a node with this wall clock.
-fn node(wall: u64) -> Node {
+fn node(wall: u64) -> Machine {
     let fs = SimFs::new(1);
     fs.prepare_dir(Path::new(DIR)).unwrap();
     let clock = SimClock::new(CommitTs(wall));
     let (env, _) = Env::sim(fs, Arc::<SimClock>::clone(&clock), 1);
     let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
     let store = Store::create(env, Path::new(DIR), &Options::tiny(), identity).unwrap();
-    Node { store, clock }
+    Machine { store, clock }
 }
 
-impl Node {
+impl Machine {
     fn put(&self, key: &[u8], expiry: Option<u64>) -> u64 {
         let mut batch = Batch::new();
         match expiry {
@@ -42,7 +42,7 @@ impl Node {
         self.store.append(self.store.log().last().epoch, &batch, &[]).unwrap().ts.0
     }
 
-    fn receive(&self, from: &Node) {
+    fn receive(&self, from: &Machine) {
         let mut reader = from.store.log().reader(self.store.log().last().lsn.next()).unwrap();
         while let Some(chunk) = reader.next(Lsn::MAX, 1 << 20).unwrap() {
             self.store.append_replicated(&chunk.bytes).unwrap();
@@ -126,7 +126,7 @@ fn a_store_that_starts_alone_reads_its_wall_clock_but_never_goes_back() {
     let node = node(NOW);
     let mut batch = Batch::new();
     batch.put(b"a", b"value").unwrap();
-    let write = |node: &Node| node.store.write(&batch, &[], Durability::Synced).unwrap().position.ts.0;
+    let write = |node: &Machine| node.store.write(&batch, &[], Durability::Synced).unwrap().position.ts.0;
     let first = write(&node);
     assert!(first.abs_diff(NOW) < 10, "{first}");
     node.clock.set_wall(CommitTs(NOW + DAY));

@@ -11,6 +11,7 @@
 mod clock;
 mod create;
 mod damage;
+mod db;
 mod embedded;
 mod ended;
 mod exhaustive;

@@ -3,6 +3,10 @@
 //! Merges are caused by writes, and need space for all their inputs. A *sweep* needs neither. It samples each table to
 //! estimate how much of it is hidden from all reads within the history window, and rewrites the worthwhile tables one by
 //! one, each in its level. The estimate uses the rule of the rewrite, so no table is rewritten twice for the same reason.
+//!
+//! An idle store samples four times per history window, and less often if that would take more than 1 % of its time. It rewrites
+//! a table of which a quarter is useless. While space is short, 1/16 is enough, and the store need not be idle. A rewrite needs
+//! space only for what remains of one table.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,0 +1,190 @@
+//! Opens and closes the store of a [`Db`](super::Db), with its lock and its threads.
+
+use std::any::Any;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use super::REPOSITORY_KEY;
+use super::transaction::Running;
+use crate::batch::Keyspace;
+use crate::directory::{CREATING, NODE_LOCK, NOT_DATA, PROMISE, REMOTE, RESTORING, SCRATCH_DIR, STANDBY};
+use crate::exec::{Progress, Wake, Worker, WorkerThread};
+use crate::expiry::{self, Expiry};
+use crate::fs::{LockGuard, create_dir_synced};
+use crate::log::Slot;
+use crate::record::TimelineStart;
+use crate::store::{Identity, Store, Workers};
+use crate::{Env, Error, Lsn, Options, Result, TimelineId};
+
+/// Time between two looks for expired keys. Reads do not depend on it.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why the store has stopped.
+type Failure = Arc<OnceLock<String>>;
+
+#[derive(Debug)]
+pub(super) struct Open {
+    pub(super) store: Arc<Store>,
+    pub(super) transaction: Running,
+    /// Whether a key may have a time to live. Without one, a scan need not read the clock.
+    pub(super) has_ttl: AtomicBool,
+    failure: Failure,
+    archiver: Mutex<Archiver>,
+    /// `None` after closing.
+    threads: Option<(WorkerThread, Workers)>,
+    // Last field: the lock must be released after everything else is dropped.
+    _lock: Box<dyn LockGuard>,
+}
+
+#[derive(Debug)]
+enum Archiver {
+    /// Data that has a repository retains its log meanwhile, so that the archive gets no gap.
+    Absent {
+        _slot: Option<Slot>,
+    },
+    Running {
+        _guard: Box<dyn Any + Send>,
+    },
+}
+
+impl Open {
+    pub(super) fn new(env: Env, dir: &Path, options: &Options) -> Result<Self> {
+        let failure = Failure::default();
+        let noted = Arc::clone(&failure);
+        let env = Env { fatal: Arc::new(move |why| drop(noted.set(why.to_owned()))), ..env };
+        // A refused directory must not get a lock file.
+        has_store(&env, dir)?;
+        create_dir_synced(&*env.fs, dir)?;
+        // A node writes to the directory before it takes the lock of the store.
+        let lock = crate::directory::lock(&env, dir, NODE_LOCK)?;
+        let store = Arc::new(match has_store(&env, dir)? {
+            true => Store::open_embedded(env, dir, options)?,
+            false => Store::create(env.clone(), dir, options, Identity::random(&env))?,
+        });
+        crate::directory::clear(store.env(), &dir.join(SCRATCH_DIR))?;
+        begin(&store)?;
+        // An unreadable key counts, too.
+        let has_keys = |kind| store.view().scan_prefix(Keyspace::SYSTEM, &[kind], false).next().is_some();
+        let slot = has_keys(REPOSITORY_KEY).then(|| store.log().slot("archiver", Lsn::ZERO));
+        let has_ttl = AtomicBool::new(has_keys(expiry::INDEX));
+        let workers = store.start_background()?;
+        let expirer = Expirer { store: Arc::clone(&store), failure: Arc::clone(&failure), expiry: Expiry::default() };
+        let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
+        let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
+        let archiver = Mutex::new(Archiver::Absent { _slot: slot });
+        Ok(Self { store, transaction: Running::default(), has_ttl, failure, archiver, threads, _lock: lock })
+    }
+
+    /// Fails after a failed sync of any file \[I3\]. The log and the tree each know only of their own.
+    pub(super) fn check_running(&self) -> Result<()> {
+        self.failure.get().map_or(Ok(()), |why| Err(Error::Stopped(why.clone())))
+    }
+
+    pub(super) fn check_writable(&self) -> Result<()> {
+        self.transaction.check_outside()?;
+        self.check_running()
+    }
+
+    pub(super) fn start_archiver<T: Send + 'static>(&self, start: impl FnOnce(&Arc<Store>) -> Result<T>) -> Result<()> {
+        self.check_writable()?;
+        let mut archiver = self.archiver.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(*archiver, Archiver::Running { .. }) {
+            return Err(refuse(self.store.dir(), "its backups are running already"));
+        }
+        self.store.append_epoch_start(self.store.log().last().epoch.next())?;
+        self.store.sync()?;
+        *archiver = Archiver::Running { _guard: Box::new(start(&self.store)?) };
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self) -> Result<()> {
+        let Some(threads) = self.threads.take() else { return Ok(()) };
+        // Once the archiver has gone, they would release the log that it could not upload.
+        drop(threads);
+        *self.archiver.get_mut().unwrap_or_else(PoisonError::into_inner) = Archiver::Absent { _slot: None };
+        self.store.close().and_then(|()| self.check_running())
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        // `Db::close` is the way to see an error. The next start recovers as after a crash.
+        let _ = self.close();
+    }
+}
+
+fn refuse(dir: &Path, what: impl Into<String>) -> Error {
+    Error::Directory { path: dir.to_owned(), what: what.into() }
+}
+
+/// Whether a directory contains a store. Fails if a database must neither open it nor create one there.
+fn has_store(env: &Env, dir: &Path) -> Result<bool> {
+    let names = match env.fs.list(dir) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(false),
+        listed => listed.map_err(|e| Error::io("open", dir, e))?,
+    };
+    let has = |name: &str| names.iter().any(|n| n == name);
+    if has(PROMISE) || has(STANDBY) {
+        let what = "it belongs to a node of a cluster, and a write here would bypass replication; connect with \
+                    mainstay-client, or restore a backup into another directory";
+        return Err(refuse(dir, what));
+    }
+    if Identity::read(env, dir)?.is_some() {
+        let remote = dir.join("tables").join(REMOTE);
+        if env.fs.exists(&remote).map_err(|e| Error::io("look for", &remote, e))? {
+            return Err(refuse(
+                dir,
+                "only a node can fetch the tables of an instant restore; restore without --instant",
+            ));
+        }
+        return Ok(true);
+    }
+    if has(RESTORING) {
+        return Err(refuse(dir, "it contains an unfinished restore; wait for it, or run the same command again"));
+    }
+    match names.iter().find(|name| !has(CREATING) && !NOT_DATA.contains(&name.as_str())) {
+        Some(name) => {
+            Err(refuse(dir, format!("it contains {name:?} but no database; choose an empty or new directory")))
+        }
+        None => Ok(false),
+    }
+}
+
+/// Writes what the first primary of new or restored data would write, so that nodes and repositories can continue this log.
+fn begin(store: &Store) -> Result<()> {
+    let last = store.log().last();
+    if store.tree().epoch_history().last().is_some_and(|(epoch, _)| *epoch == last.epoch) {
+        return Ok(());
+    }
+    let epoch = last.epoch.next();
+    if last.lsn == Lsn::ZERO {
+        let Identity { cluster, timeline } = store.identity();
+        let start = TimelineStart { cluster, timeline, parent: TimelineId(0), fork: Lsn::ZERO };
+        store.append_timeline_start(epoch, start, Lsn(1))?;
+    }
+    store.append_epoch_start(epoch)?;
+    store.sync().map(drop)
+}
+
+/// Deletes expired keys.
+struct Expirer {
+    store: Arc<Store>,
+    failure: Failure,
+    expiry: Expiry,
+}
+
+impl Worker for Expirer {
+    fn step(&mut self) -> Progress {
+        if self.failure.get().is_some() {
+            return Progress::Done;
+        }
+        match self.expiry.delete_due(&self.store, self.store.log().last().epoch, &|_, _, _| Ok(())) {
+            Ok(Some(_)) if self.store.sync().is_ok() => Progress::Worked,
+            // Writers get the same errors from their own calls.
+            _ => Progress::Sleep(EXPIRY_INTERVAL),
+        }
+    }
+}
