@@ -1,6 +1,7 @@
 //! Sells ten seats to twelve buyers who all come at once, then lists the sales in order.
 
-use mainstay_client::{Client, Condition, Error, Operation, Write};
+use futures::TryStreamExt;
+use mainstay_client::{Client, Condition, Error, ErrorKind, Operation, Watch, Write};
 
 /// Returns the seat, or `None` if all are taken.
 async fn buy(client: Client, buyer: String) -> Result<Option<String>, Error> {
@@ -9,7 +10,7 @@ async fn buy(client: Client, buyer: String) -> Result<Option<String>, Error> {
         let sale = Write::new().condition(Condition::absent(seat.as_str())).put(seat.as_str(), buyer.as_str());
         match client.write(sale).await {
             Ok(_) => return Ok(Some(seat)),
-            Err(e) if e.code() == "CONDITION_FAILED" => {} // Another buyer has this seat.
+            Err(e) if e.kind() == ErrorKind::ConditionFailed => {} // Another buyer has this seat.
             Err(e) => return Err(e),
         }
     }
@@ -26,8 +27,8 @@ async fn main() -> Result<(), Error> {
     println!("{} of {} buyers got a seat", seats.iter().flatten().count(), seats.len());
 
     let last = client.put("sale/state", "closed").await?.lsn;
-    let mut sales = client.watch(first, "seat/", last).await?;
-    while let Some(sale) = sales.next().await? {
+    let mut sales = client.watch_with(Watch::prefix("seat/").after(first).until(last)).await?;
+    while let Some(sale) = sales.try_next().await? {
         for operation in sale.operations {
             if let Operation::Put { key, value, .. } = operation {
                 println!("{} sold to {}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));

@@ -2,6 +2,7 @@
 //!
 //! A write that may have been executed must never be reported as not executed.
 
+use mainstay_proto::typed::ErrorKind;
 use mainstay_proto::v1::{CurrentKey, ErrorDetail};
 use prost::Message;
 use tonic::{Code, Status};
@@ -65,6 +66,12 @@ impl Error {
     #[must_use]
     pub const fn class(&self) -> ErrorClass {
         self.class
+    }
+
+    /// Returns why the call has failed.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.code().into()
     }
 
     /// Returns the stable error code, such as `NOT_PRIMARY`, `CONDITION_FAILED` or `UNREACHABLE`.

@@ -1,4 +1,7 @@
 //! A connection that carries the pipeline without HTTP/2; see [`mainstay_proto::frames`].
+//!
+//! A client opens it after 32 replies. It stays with gRPC with nodes before 0.5.0, and while a node has half of its connections
+//! in use.
 
 use std::io;
 use std::pin::pin;

@@ -1,5 +1,7 @@
 //! Reads of the past: which changes a key had, and which LSN belongs to a time.
 
+use std::time::SystemTime;
+
 use mainstay_proto::v1::{GetRequest, HistoryRequest, HistoryResponse};
 use tokio::time::Instant;
 
@@ -7,9 +9,80 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
 use crate::nodes::Kind;
+use crate::read::prefix_range;
+
+/// Which changes [`Client::history_with`] returns.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    request: HistoryRequest,
+    limit: Option<u32>,
+}
+
+impl History {
+    /// Those of one key.
+    #[must_use]
+    pub fn key(key: impl Into<Vec<u8>>) -> Self {
+        let key = key.into();
+        Self::range(key.clone(), [key, vec![0]].concat())
+    }
+
+    /// Those of the keys with this prefix.
+    #[must_use]
+    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
+        let (start, end) = prefix_range(prefix.into());
+        Self::range(start, end)
+    }
+
+    /// Those of the keys from `start` up to, but not including, `end`. An empty `end` means the last key.
+    #[must_use]
+    pub fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
+        let request = HistoryRequest { start: start.into().into(), end: end.into().into(), ..Default::default() };
+        Self { request, limit: None }
+    }
+
+    /// Leaves out older changes.
+    #[must_use]
+    pub fn since(mut self, time: SystemTime) -> Self {
+        self.request.since_us = micros(time);
+        self
+    }
+
+    /// Returns only this many of the newest changes, instead of 1000. The maximum is 10,000.
+    #[must_use]
+    pub const fn limit(mut self, changes: u32) -> Self {
+        self.limit = Some(changes);
+        self
+    }
+
+    /// Returns all deletes of one write as one change, with `more_keys` and `last_key`. So a large range delete does not hide
+    /// the changes before it. Nodes up to release 0.4.0 still return each key.
+    #[must_use]
+    pub const fn group_deletes(mut self) -> Self {
+        self.request.group_deletes = true;
+        self
+    }
+}
+
+/// Returns microseconds since the Unix epoch. At least 1, because 0 stands for no time.
+fn micros(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_micros()).unwrap_or(u64::MAX).max(1)
+}
 
 impl Client {
-    /// Returns the changes of the keys from `start` up to, but not including, `end`, from new to old. An empty `end` means
+    /// Returns the recent changes of keys, from new to old.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
+    pub async fn history_with(&self, History { request, limit }: History) -> Result<HistoryResponse> {
+        let mut history = self.changes(&HistoryRequest { limit: limit.map_or(0, |n| n.max(1)), ..request }).await?;
+        if limit == Some(0) {
+            history.more |= history.changes.pop().is_some();
+        }
+        Ok(history)
+    }
+
+    /// [`Client::history_with`] with numbers, for the keys from `start` up to, but not including, `end`. An empty `end` means
     /// the last key. Only returns changes since `since_us`, in microseconds since the Unix epoch, and at most `limit` of
     /// them. 0 means the default of 1000, and 10,000 is the maximum.
     ///
@@ -26,8 +99,7 @@ impl Client {
         self.changes(&HistoryRequest { start, end, since_us, limit, group_deletes: false }).await
     }
 
-    /// Does the same as [`Client::history`], but all deletes of one write are one change, with `more_keys` and `last_key`. So a
-    /// large range delete does not hide the changes before it. Nodes up to release 0.4.0 still return each key.
+    /// [`Client::history`] with [`History::group_deletes`].
     ///
     /// # Errors
     /// The same as [`Client::get`].
@@ -54,11 +126,18 @@ impl Client {
         .await
     }
 
-    /// Returns the LSN of the last write at or before a time, in microseconds since the Unix epoch, or 0 if there
-    /// was none. Time 0 means now. With the LSN, several reads see the same data.
+    /// Returns the LSN of the last write at or before a time, if there was one. With the LSN, several reads see the same data.
     ///
     /// # Errors
     /// `HISTORY_GONE` if the data of that time can no longer be read. Otherwise the same as [`Client::get`].
+    pub async fn lsn_at_time(&self, time: SystemTime) -> Result<Option<u64>> {
+        Ok(Some(self.lsn_at(micros(time)).await?).filter(|lsn| *lsn != 0))
+    }
+
+    /// [`Client::lsn_at_time`] with microseconds since the Unix epoch. Time 0 means now, and LSN 0 that there was no write.
+    ///
+    /// # Errors
+    /// The same.
     pub async fn lsn_at(&self, time_us: u64) -> Result<u64> {
         let end = self.end();
         let Some(fallback) = self.fallback() else { return self.lsn_here_at(time_us, end).await };

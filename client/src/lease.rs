@@ -30,22 +30,14 @@ use crate::write::Write;
 /// # async fn example(client: mainstay_client::Client) -> Result<(), mainstay_client::Error> {
 /// use std::time::Duration;
 ///
-/// use mainstay_client::{Condition, Write};
+/// use mainstay_client::Write;
 ///
-/// // Only one client at a time can be the leader.
+/// // Others find this address for as long as this program runs.
 /// let lease = client.lease(Duration::from_secs(10)).await?;
-/// let claim = Write::new().put_leased("leader", "me", &lease).condition(Condition::absent("leader"));
-/// match client.write(claim).await {
-///     Ok(_) => tokio::select! {
-///         () = lead() => {}
-///         () = lease.lost() => println!("another client may be the leader now"),
-///     },
-///     Err(e) if e.code() == "CONDITION_FAILED" => println!("the leader is {:?}", e.current()),
-///     Err(e) => return Err(e),
-/// }
+/// client.write(Write::new().put_leased("workers/7", "10.0.0.7:80", &lease)).await?;
+/// lease.lost().await;
 /// # Ok(())
 /// # }
-/// # async fn lead() {}
 /// ```
 #[derive(Debug)]
 pub struct Lease {

@@ -18,7 +18,7 @@
 //!
 //! Pass the addresses of all nodes, so that the client finds the primary even if some of them are down. If the primary
 //! fails, the client waits for a new one and sends the call there. Your code only sees a slow call, unless the timeout
-//! expires ([`Builder::timeout`], 30 seconds by default). A [watch](Client::watch) continues at the new primary after
+//! expires ([`Builder::timeout`], 30 seconds by default). A [watch](Client::watch_with) continues at the new primary after
 //! the last change that you received.
 //!
 //! If the cluster is linked to one in another region, the client can continue there: see [`Builder::fallback`].
@@ -48,7 +48,12 @@
 //! the keys, then decide |
 //! | [`NeverRetry`](ErrorClass::NeverRetry) | no, and the same call would fail again | change the call |
 //!
-//! [`Error::code`] gives the reason, such as `CONDITION_FAILED`.
+//! [`Error::kind`] gives the reason, such as [`ErrorKind::ConditionFailed`].
+//!
+//! # Later releases
+//!
+//! The structs that are generated from the protocol, such as [`StatusResponse`], can gain fields. So build them with
+//! `..Default::default()`, and match them with `..`.
 
 /// Compiles the examples of the documentation.
 #[cfg(doctest)]
@@ -75,6 +80,7 @@ mod latency;
 mod lease;
 mod leases;
 mod links;
+mod lock;
 mod nearest;
 mod nodes;
 mod outcomes;
@@ -102,7 +108,10 @@ pub use client::{Builder, Client};
 pub use doubt::InDoubt;
 pub use error::{Current, Error, ErrorClass, Result};
 pub use fallback::Side;
+pub use history::History;
 pub use lease::Lease;
+pub use lock::Lock;
+pub use mainstay_proto::typed::{ErrorKind, Level, Mode, Part, Role, UserRole};
 pub use mainstay_proto::v1::{
     Conflict, Invitation, JoinLinkResponse, LinkStatus, ListConflictsResponse, ListLinksResponse, TakeConflictResponse,
 };
@@ -118,5 +127,5 @@ pub use rewrite::Metadata;
 pub use stats::{InProgress, NodeStats, Stats};
 pub use switch::Switching;
 pub use tls::{Tls, tls_failure};
-pub use watch::{Change, Changes, LostChanges, Operation};
+pub use watch::{Change, Changes, LostChanges, Operation, Watch};
 pub use write::{Ack, Condition, Write, Written};

@@ -69,7 +69,7 @@ impl Client {
         self.at_primary(Kind::Change, call).await.map(drop)
     }
 
-    /// Starts to compare all keys with a linked cluster, and to copy what differs. [`Client::links`] shows the progress.
+    /// Starts to compare all keys with a linked cluster, and to pull what differs. [`Client::links`] shows the progress.
     ///
     /// # Errors
     /// There is no such link.

@@ -2,6 +2,8 @@
 //!
 //! The client measures in the background, and only while it makes such reads. A busy node answers some calls late, and a
 //! distant node answers all of them late. So only the shortest round trip counts.
+//!
+//! Known limit: a node that knows no primary, such as a standby, seems 500 ms farther away than it is.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

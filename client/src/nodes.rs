@@ -91,7 +91,7 @@ impl Limits {
 pub(crate) struct Nodes {
     limits: Limits,
     breaker: Breaker,
-    nodes: Mutex<BTreeMap<String, Arc<Node>>>,
+    nodes: Mutex<BTreeMap<String, Arc<NodeLimits>>>,
     /// One queue for each kind of call.
     queues: [Semaphore; 4],
     /// Number of attempts that were not sent because of a limit or an open circuit.
@@ -99,7 +99,7 @@ pub(crate) struct Nodes {
 }
 
 #[derive(Debug)]
-struct Node {
+struct NodeLimits {
     places: [Arc<Semaphore>; 4],
     circuits: Mutex<[Circuit; 2]>,
 }
@@ -117,7 +117,7 @@ pub(crate) struct Pass {
 
 /// The part of a [`Pass`] that tells the circuit about the result.
 #[derive(Debug)]
-pub(crate) struct Trial(Option<(Arc<Node>, usize, Admission, Breaker)>);
+pub(crate) struct Trial(Option<(Arc<NodeLimits>, usize, Admission, Breaker)>);
 
 impl Trial {
     /// Reports the result. Only the first report counts.
@@ -154,7 +154,7 @@ impl Drop for Trial {
     }
 }
 
-impl Node {
+impl NodeLimits {
     fn circuits(&self) -> MutexGuard<'_, [Circuit; 2]> {
         self.circuits.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -194,13 +194,13 @@ impl Nodes {
         Self { limits, breaker, nodes: Mutex::default(), queues, rejected: Counter::default() }
     }
 
-    fn node(&self, addr: &str) -> Arc<Node> {
+    fn node(&self, addr: &str) -> Arc<NodeLimits> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(node) = nodes.get(addr) {
             return Arc::clone(node);
         }
         let places = self.limits.each().map(|(n, _)| Arc::new(Semaphore::new(n.clamp(1, Semaphore::MAX_PERMITS))));
-        let node = Arc::new(Node { places, circuits: Mutex::default() });
+        let node = Arc::new(NodeLimits { places, circuits: Mutex::default() });
         nodes.insert(addr.to_owned(), Arc::clone(&node));
         node
     }
@@ -269,7 +269,7 @@ impl Nodes {
         Error::new(ErrorClass::NotExecuted, code, text)
     }
 
-    fn admit(&self, node: &Arc<Node>, kind: Kind, term: Term, now: Instant) -> Option<Trial> {
+    fn admit(&self, node: &Arc<NodeLimits>, kind: Kind, term: Term, now: Instant) -> Option<Trial> {
         let Some(i) = kind.circuit() else { return Some(Trial(None)) };
         let admission = node.circuits()[i].admit(term, now)?;
         Some(Trial(Some((Arc::clone(node), i, admission, self.breaker))))

@@ -1,9 +1,13 @@
 //! Reads and scans. All results of one call are from the same position in the log.
 
-use std::pin::pin;
-use std::time::Duration;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, SystemTime};
 
 use futures::future::{Either, select};
+use futures::{Stream, StreamExt};
+use mainstay_proto::typed::time;
 use mainstay_proto::v1;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -38,6 +42,14 @@ pub struct ReadOptions {
     pub consistency: Consistency,
     /// Read the data as of this LSN. 0 means the newest data.
     pub at_lsn: u64,
+}
+
+impl ReadOptions {
+    /// Reads the newest data with this consistency.
+    #[must_use]
+    pub const fn new(consistency: Consistency) -> Self {
+        Self { consistency, at_lsn: 0 }
+    }
 }
 
 impl Consistency {
@@ -79,6 +91,14 @@ pub struct Entry {
     pub expiry_us: u64,
 }
 
+impl Entry {
+    /// When the key expires, by the clock of the cluster.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        time(self.expiry_us)
+    }
+}
+
 impl From<v1::KeyValue> for Entry {
     fn from(e: v1::KeyValue) -> Self {
         Self { key: e.key.into(), value: e.value.into(), version: e.version, expiry_us: e.expiry_us }
@@ -88,6 +108,19 @@ impl From<v1::KeyValue> for Entry {
 /// Returns a read whose LSN covers all acknowledged writes. In mode `async`, an ordinary read waits only for those of its keys.
 pub(crate) fn newest_lsn() -> v1::GetRequest {
     v1::GetRequest { settled: true, ..v1::GetRequest::default() }
+}
+
+/// Returns the start and the end of the keys with a prefix.
+pub(crate) fn prefix_range(start: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+    let mut end = start.clone();
+    // The range ends at the first key without the prefix: increment the last byte that is below 0xff.
+    while let Some(last) = end.pop() {
+        if last < 0xff {
+            end.push(last + 1);
+            break;
+        }
+    }
+    (start, end)
 }
 
 /// The range and the options of a scan.
@@ -115,15 +148,7 @@ impl Scan {
     /// Scans the keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let start = prefix.into();
-        let mut end = start.clone();
-        // The range ends at the first key without the prefix: increment the last byte that is below 0xff.
-        while let Some(last) = end.pop() {
-            if last < 0xff {
-                end.push(last + 1);
-                break;
-            }
-        }
+        let (start, end) = prefix_range(prefix.into());
         Self::range(start, end)
     }
 
@@ -156,7 +181,7 @@ impl Scan {
     }
 }
 
-/// The entries of a scan, as they arrive.
+/// The entries of a scan, as they arrive. It is a [`Stream`], but its own [`next`](Entries::next) works like `try_next`.
 #[derive(Debug)]
 pub struct Entries {
     pages: Streaming<v1::ScanPage>,
@@ -181,28 +206,57 @@ impl Entries {
     /// # Errors
     /// The same as [`Entries::next`].
     pub async fn next_with_metadata(&mut self) -> Result<Option<(Entry, crate::Metadata)>> {
+        let with_metadata = |e: v1::KeyValue| {
+            let metadata = crate::Metadata { lease: e.lease, fields: e.metadata.to_vec() };
+            (e.into(), metadata)
+        };
+        Ok(poll_fn(|cx| self.poll_entry(cx)).await.transpose()?.map(with_metadata))
+    }
+
+    fn poll_entry(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<v1::KeyValue>>> {
         loop {
-            if let Some(mut e) = self.page.next() {
-                e.version = self.side.convert(e.version);
-                let metadata = crate::Metadata { lease: e.lease, fields: e.metadata.to_vec() };
-                return Ok(Some((e.into(), metadata)));
+            if let Some(e) = self.page.next() {
+                return Poll::Ready(Some(Ok(v1::KeyValue { version: self.side.convert(e.version), ..e })));
             }
-            match self.pages.message().await {
-                Ok(Some(page)) => {
-                    self.lsn = self.side.convert(page.lsn);
-                    self.page = page.entries.into_iter();
-                }
-                Ok(None) => return Ok(None),
-                Err(status) => return Err(Error::from_status(&self.endpoint, &status, false)),
+            if !ready!(self.poll_page(cx))? {
+                return Poll::Ready(None);
             }
         }
     }
 
-    /// Returns the LSN of the scanned data, or 0 before the first call of [`Entries::next`]. To see every later change, watch
-    /// from the next LSN.
+    /// Returns false at the end.
+    fn poll_page(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool>> {
+        let page = ready!(self.pages.poll_next_unpin(cx)).transpose();
+        let page = page.map_err(|status| Error::from_status(&self.endpoint, &status, false))?;
+        let Some(page) = page else { return Poll::Ready(Ok(false)) };
+        (self.lsn, self.page) = (self.side.convert(page.lsn), page.entries.into_iter());
+        Poll::Ready(Ok(true))
+    }
+
+    /// Returns the LSN of the scanned data, also before the first entry is read. To see every later change, watch
+    /// [after](crate::Watch::after) it.
+    ///
+    /// # Errors
+    /// The same as [`Entries::next`].
+    pub async fn position(&mut self) -> Result<u64> {
+        if self.lsn == 0 && self.page.len() == 0 {
+            poll_fn(|cx| self.poll_page(cx)).await?;
+        }
+        Ok(self.lsn)
+    }
+
+    /// [`Entries::position`] without waiting. It is 0 before the first call of that, or of [`Entries::next`].
     #[must_use]
     pub const fn lsn(&self) -> u64 {
         self.lsn
+    }
+}
+
+impl Stream for Entries {
+    type Item = Result<Entry>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_entry(cx).map_ok(Entry::from)
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct Primary {
 }
 
 #[derive(Debug)]
-struct Node {
+struct KnownNode {
     pipeline: Arc<Pipeline>,
     /// Version of the certificates with which `pipeline` connects.
     certificates: u64,
@@ -68,7 +68,7 @@ struct Node {
     rejected: Option<Error>,
 }
 
-impl Node {
+impl KnownNode {
     /// Whether the node had other data than that of this client when it was last asked.
     fn is_foreign(&self) -> bool {
         self.rejected.as_ref().is_some_and(|e| e.code() == WRONG_CLUSTER)
@@ -79,7 +79,7 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Route {
     primary: watch::Sender<Primary>,
-    nodes: Mutex<BTreeMap<String, Node>>,
+    nodes: Mutex<BTreeMap<String, KnownNode>>,
     tls: Option<Tls>,
     caller: Caller,
     /// Every call that waits for a primary holds a clone. The client asks the nodes as long as there are clones.
@@ -117,7 +117,7 @@ impl Route {
         Ok(Arc::new(route))
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Node>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, KnownNode>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -147,7 +147,7 @@ impl Route {
             let pipeline = Arc::clone(&pipeline);
             nodes.insert(
                 addr,
-                Node { pipeline, certificates, answers: false, failures: 0, asking: None, rejected: None },
+                KnownNode { pipeline, certificates, answers: false, failures: 0, asking: None, rejected: None },
             );
         }
         Ok(pipeline)
@@ -213,7 +213,7 @@ impl Route {
     fn learn(&self, endpoint: &str, term: Term, itself: bool) {
         let addr = plain(endpoint);
         // A witness has no data, so it names the primary of its cluster to any client.
-        let is_foreign = self.nodes().get(&addr).is_some_and(Node::is_foreign);
+        let is_foreign = self.nodes().get(&addr).is_some_and(KnownNode::is_foreign);
         if is_foreign || self.pipeline(&addr).is_err() {
             return;
         }
@@ -343,7 +343,7 @@ impl Route {
         if up > 0 {
             // This client cannot tell a primary that has died from one that only it cannot reach.
             let what = match named.and_then(|addr| nodes.get_key_value(&addr)).filter(|(_, node)| !node.answers) {
-                Some((addr, Node { rejected: Some(why), .. })) => {
+                Some((addr, KnownNode { rejected: Some(why), .. })) => {
                     format!("cannot use the last known primary at {addr} ({why})")
                 }
                 Some((addr, _)) => format!("cannot reach the last known primary at {addr}"),

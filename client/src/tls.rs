@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status};
 
-use crate::tls_files::Files;
+use crate::tls_files::{Files, ascii};
 
 /// Settings for connections over TLS. All certificates and keys are in PEM format.
 ///
@@ -84,7 +84,7 @@ impl Tls {
     /// Accepts nodes whose certificate is signed by this CA.
     #[must_use]
     pub fn new(ca: impl AsRef<[u8]>) -> Self {
-        Self { fixed: Pems { ca: ca.as_ref().to_vec(), identity: None }, files: None }
+        Self { fixed: Pems { ca: ascii(ca.as_ref()), identity: None }, files: None }
     }
 
     /// Reads the CA, the certificate of this client and its key from files. When they are renewed, the client connects again
@@ -112,7 +112,7 @@ impl Tls {
     /// Identifies this client by a certificate and its private key.
     #[must_use]
     pub fn identity(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.fixed.identity = Some((certificate.as_ref().to_vec(), key.as_ref().to_vec()));
+        self.fixed.identity = Some((ascii(certificate.as_ref()), ascii(key.as_ref())));
         self
     }
 

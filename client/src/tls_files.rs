@@ -49,8 +49,14 @@ fn read_all(paths: &[PathBuf]) -> io::Result<Vec<Vec<u8>>> {
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > BYTES_MAX || !String::from_utf8_lossy(&bytes).contains("-----END ") {
+    let pem = ascii(&bytes);
+    if bytes.len() as u64 > BYTES_MAX || !String::from_utf8_lossy(&pem).contains("-----END ") {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a certificate or key in PEM format"));
     }
-    Ok(bytes)
+    Ok(pem)
+}
+
+/// Converts UTF-16 and removes byte order marks, also where several files were joined. All that counts in PEM is ASCII.
+pub(crate) fn ascii(pem: &[u8]) -> Vec<u8> {
+    pem.iter().copied().filter(|byte| (1..0x80).contains(byte)).collect()
 }

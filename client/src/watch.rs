@@ -3,6 +3,15 @@
 //! If a stream breaks, the client opens a new one after the last LSN that the server reported. So no change is missing
 //! or repeated. It also returns the last `history`, because the same LSNs name other writes after all disks were set back.
 
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, SystemTime};
+
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use mainstay_proto::typed::time;
 use mainstay_proto::v1;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -40,6 +49,17 @@ pub enum Operation {
     },
 }
 
+impl Operation {
+    /// For a put of a key that expires: the time from the commit until then.
+    #[must_use]
+    pub const fn ttl(&self) -> Option<Duration> {
+        match *self {
+            Self::Put { ttl_ms: ms @ 1.., .. } => Some(Duration::from_millis(ms)),
+            _ => None,
+        }
+    }
+}
+
 /// The changes of one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
@@ -53,9 +73,63 @@ pub struct Change {
     pub operations: Vec<Operation>,
 }
 
-/// A stream of committed changes. If the connection or the primary fails, the stream continues at the next primary.
-#[derive(Debug)]
+impl Change {
+    /// When the write was committed, by the clock of the cluster.
+    #[must_use]
+    pub fn commit_time(&self) -> SystemTime {
+        time(self.commit_ts_us).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+}
+
+/// Which changes a watch returns. By default, it starts with the next one, and does not end.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Watch {
+    prefix: Vec<u8>,
+    after: Option<u64>,
+    until: Option<u64>,
+}
+
+impl Watch {
+    /// Watches all keys.
+    #[must_use]
+    pub fn all() -> Self {
+        Self::default()
+    }
+
+    /// Watches the keys with this prefix.
+    #[must_use]
+    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
+        Self { prefix: prefix.into(), ..Self::default() }
+    }
+
+    /// Starts after this LSN, such as that of a scan or of the last change that was processed.
+    #[must_use]
+    pub const fn after(mut self, lsn: u64) -> Self {
+        self.after = Some(lsn);
+        self
+    }
+
+    /// Ends with this LSN.
+    #[must_use]
+    pub const fn until(mut self, lsn: u64) -> Self {
+        self.until = Some(lsn);
+        self
+    }
+}
+
+/// The committed changes of a watch. If the connection or the primary fails, they continue at the next primary.
+///
+/// It is a [`Stream`](futures::Stream) that ends after an error which a retry cannot mend. Its own [`next`](Changes::next)
+/// works like `try_next`.
 pub struct Changes {
+    /// With the reports of progress. The mutex is never locked, and only makes this `Sync`.
+    events: Mutex<BoxStream<'static, Result<Change>>>,
+    has_failed: bool,
+}
+
+/// Follows the primary.
+#[derive(Debug)]
+struct Watcher {
     client: Client,
     /// The request for the remaining changes.
     request: v1::WatchRequest,
@@ -83,21 +157,57 @@ impl Changes {
     /// [fallback](crate::Builder::fallback), or back. The watch cannot continue then. After other errors, such as a
     /// timeout, call this again to continue.
     pub async fn next(&mut self) -> Result<Option<Change>> {
-        loop {
-            match self.next_or_progress().await? {
-                Some(progress) if progress.operations.is_empty() => {}
-                next => return Ok(next),
-            }
-        }
-    }
-
-    /// Lets the changes end when their stream breaks.
-    pub(crate) fn without_resuming(self) -> Self {
-        Self { resumes: false, ..self }
+        std::future::poll_fn(|cx| self.poll_change(cx)).await.transpose()
     }
 
     /// The same as [`Changes::next`]. A change without operations says that there are no others up to its LSN.
     pub(crate) async fn next_or_progress(&mut self) -> Result<Option<Change>> {
+        self.events().next().await.transpose()
+    }
+
+    fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Change>>> {
+        loop {
+            match ready!(self.events().poll_next_unpin(cx)) {
+                Some(Ok(progress)) if progress.operations.is_empty() => {}
+                next => return Poll::Ready(next),
+            }
+        }
+    }
+
+    fn events(&mut self) -> &mut BoxStream<'static, Result<Change>> {
+        self.events.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn new(watcher: Option<Watcher>) -> Self {
+        let events = stream::unfold(watcher, async |watcher| {
+            let mut watcher = watcher?;
+            Some((watcher.next().await.transpose()?, Some(watcher)))
+        });
+        Self { events: Mutex::new(events.fuse().boxed()), has_failed: false }
+    }
+}
+
+impl futures::Stream for Changes {
+    type Item = Result<Change>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
+        let next = ready!(self.poll_change(cx));
+        self.has_failed = matches!(&next, Some(Err(e)) if e.class() == ErrorClass::NeverRetry);
+        Poll::Ready(next)
+    }
+}
+
+impl fmt::Debug for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}
+
+impl Watcher {
+    async fn next(&mut self) -> Result<Option<Change>> {
         let Some((owner, period)) = self.owner.clone() else { return self.next_here().await };
         tokio::select! {
             biased;
@@ -185,27 +295,48 @@ fn change(e: v1::WatchEvent) -> Change {
 }
 
 impl Client {
-    /// Watches the keys with a prefix. If `from_lsn` is 0, the watch starts with the next change. If `to_lsn` is 0, it
+    /// Returns the committed changes of keys, in the order of their LSNs.
+    ///
+    /// # Errors
+    /// `LOG_GONE` if the log no longer contains the first change, or no primary was found in time.
+    pub async fn watch_with(&self, Watch { prefix, after, until }: Watch) -> Result<Changes> {
+        let from_lsn = after.map_or(0, |lsn| lsn.saturating_add(1));
+        if until.is_some_and(|until| until < from_lsn.max(1)) {
+            return Ok(Changes::new(None));
+        }
+        self.watch(from_lsn, prefix, until.unwrap_or(0)).await
+    }
+
+    /// [`Client::watch_with`] with numbers. If `from_lsn` is 0, the watch starts with the next change. If `to_lsn` is 0, it
     /// does not end.
     ///
     /// # Errors
-    /// `LOG_GONE` if the log no longer contains `from_lsn`, or no primary was found in time.
+    /// The same.
     pub async fn watch(&self, from_lsn: u64, prefix: impl Into<Vec<u8>>, to_lsn: u64) -> Result<Changes> {
-        let request = v1::WatchRequest { from_lsn, prefix: prefix.into().into(), to_lsn, ..Default::default() };
+        Ok(Changes::new(Some(self.watcher(from_lsn, prefix.into(), to_lsn).await?)))
+    }
+
+    /// Returns the changes from now on, until their stream breaks.
+    pub(crate) async fn watch_without_resuming(&self, prefix: Vec<u8>) -> Result<Changes> {
+        Ok(Changes::new(Some(Watcher { resumes: false, ..self.watcher(0, prefix, 0).await? })))
+    }
+
+    async fn watcher(&self, from_lsn: u64, prefix: Vec<u8>, to_lsn: u64) -> Result<Watcher> {
+        let request = v1::WatchRequest { from_lsn, prefix: prefix.into(), to_lsn, ..Default::default() };
         let end = self.end();
         let Some(fallback) = self.fallback() else { return self.watch_here(request, end).await };
         let request = &request;
         Box::pin(fallback.repeat(end, |client, period| async move {
             let (from_lsn, to_lsn) = (period.side.position(from_lsn)?, period.side.position(to_lsn)?);
-            let changes = client.watch_here(v1::WatchRequest { from_lsn, to_lsn, ..request.clone() }, end).await?;
-            Ok(Changes { owner: Some((self.clone(), period)), ..changes })
+            let watcher = client.watch_here(v1::WatchRequest { from_lsn, to_lsn, ..request.clone() }, end).await?;
+            Ok(Watcher { owner: Some((self.clone(), period)), ..watcher })
         }))
         .await
     }
 
-    async fn watch_here(&self, mut request: v1::WatchRequest, end: Instant) -> Result<Changes> {
+    async fn watch_here(&self, mut request: v1::WatchRequest, end: Instant) -> Result<Watcher> {
         let stream = Some(self.open_watch(&mut request, end).await?);
-        Ok(Changes { client: self.clone(), request, stream, owner: None, resumes: true })
+        Ok(Watcher { client: self.clone(), request, stream, owner: None, resumes: true })
     }
 
     async fn open_watch(&self, request: &mut v1::WatchRequest, end: Instant) -> Result<Stream> {

@@ -1,7 +1,8 @@
 //! Writes: atomic batches with conditions.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use mainstay_proto::typed::{Level, time};
 use mainstay_proto::v1;
 use mainstay_proto::v1::condition::Expect;
 use mainstay_proto::v1::operation::Op;
@@ -13,6 +14,7 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::Side;
 use crate::nodes::Kind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
+use crate::read::prefix_range;
 use crate::switch::Period;
 
 /// The condition for acknowledging a write. In any case, the write becomes visible when it is committed.
@@ -112,6 +114,13 @@ impl Write {
         self.op(Op::DeleteRange(v1::DeleteRange { start: start.into().into(), end: end.into().into() }))
     }
 
+    /// Deletes all keys that start with `prefix`.
+    #[must_use]
+    pub fn delete_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
+        let (start, end) = prefix_range(prefix.into());
+        self.delete_range(start, end)
+    }
+
     /// Adds a condition. The write is executed only if all conditions are met.
     #[must_use]
     pub fn condition(mut self, condition: Condition) -> Self {
@@ -158,6 +167,20 @@ pub struct Written {
     pub commit_ts_us: u64,
     /// The results of the [increments](Write::increment), in their order.
     pub incremented: Vec<i64>,
+}
+
+impl Written {
+    /// What the write had reached when it was acknowledged.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.level.as_str().into()
+    }
+
+    /// When the write was committed, by the clock of the cluster.
+    #[must_use]
+    pub fn commit_time(&self) -> SystemTime {
+        time(self.commit_ts_us).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
 }
 
 impl Client {
@@ -225,5 +248,13 @@ impl Client {
     /// The same as [`Client::write`].
     pub async fn delete(&self, key: impl Into<Vec<u8>>) -> Result<Written> {
         self.write(Write::new().delete(key)).await
+    }
+
+    /// Deletes all keys that start with `prefix`, in one write. An empty prefix deletes everything.
+    ///
+    /// # Errors
+    /// The same as [`Client::write`].
+    pub async fn delete_prefix(&self, prefix: impl Into<Vec<u8>>) -> Result<Written> {
+        self.write(Write::new().delete_prefix(prefix)).await
     }
 }

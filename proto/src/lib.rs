@@ -5,6 +5,7 @@
 mod checked;
 #[doc(hidden)]
 pub mod frames;
+pub mod typed;
 
 pub use checked::CheckedCodec;
 

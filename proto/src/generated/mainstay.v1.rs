@@ -1594,7 +1594,7 @@ pub struct LinkStatus {
     /// How far the other cluster's time is ahead. The delay of the link makes it lower.
     #[prost(sint64, optional, tag = "10")]
     pub clock_difference_ms: ::core::option::Option<i64>,
-    /// Changes that were copied, and conflicts that were listed, whichever cluster has found them.
+    /// Changes that were pulled, and conflicts that were listed, whichever cluster has found them.
     #[prost(uint64, tag = "11")]
     pub copied: u64,
     #[prost(uint64, tag = "12")]
@@ -1779,7 +1779,7 @@ pub struct FollowStart {
     /// The latest write of each origin that the reader has seen, for any key.
     #[prost(message, repeated, tag = "10")]
     pub seen: ::prost::alloc::vec::Vec<LinkTime>,
-    /// The reader's own timeline. It tells a restored copy from the cluster that answers at the addresses of the link.
+    /// The reader's own timeline. It tells a restored clone from the cluster that answers at the addresses of the link.
     #[prost(fixed64, tag = "11")]
     pub own_timeline: u64,
 }
@@ -1862,7 +1862,7 @@ pub struct LinkPage {
     #[prost(uint32, repeated, tag = "2")]
     pub differing: ::prost::alloc::vec::Vec<u32>,
 }
-/// The state of a key. With a stamp, but no value and no parts, it is the marker of a delete. With nothing, the key is absent.
+/// The state of a key. With a stamp, but no value and no parts, it is the tombstone of a delete. With nothing, the key is absent.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkItem {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1932,7 +1932,7 @@ pub struct LinkState {
     /// The origins that the cluster has had, without the current one.
     #[prost(fixed32, repeated, tag = "10")]
     pub earlier_origins: ::prost::alloc::vec::Vec<u32>,
-    /// The highest stamps of the markers that were removed, here or in another cluster.
+    /// The highest stamps of the tombstones that were removed, here or in another cluster.
     #[prost(message, repeated, tag = "11")]
     pub removed: ::prost::alloc::vec::Vec<LinkSeen>,
     /// Whether `removed` is kept. Release 0.3.0 drops both fields when it writes the state.
@@ -1967,7 +1967,7 @@ pub struct StoredLink {
     #[prost(string, tag = "3")]
     pub token: ::prost::alloc::string::String,
 }
-/// How far a link has read. It is stored with each record of copies.
+/// How far a link has read. It is stored with each record of pulled changes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LinkPosition {
     /// The last record of the other cluster that was taken into account, and that cluster's state there.
@@ -1980,7 +1980,7 @@ pub struct LinkPosition {
     /// The first key that still has to be compared. Absent if there is none.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub compare_from: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The record with this value contains only changes that were copied as they are, so they need not go back.
+    /// The record with this value contains only changes that were pulled as they are, so they need not go back.
     #[prost(bool, tag = "5")]
     pub unchanged: bool,
     /// The last `FollowReport` of the other cluster, and the timeline of this cluster that it is about.
@@ -2042,7 +2042,7 @@ pub mod links_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
+    /// Links clusters that all accept writes and pull each other's changes. Only the primary answers.
     #[derive(Debug, Clone)]
     pub struct LinksClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2204,7 +2204,7 @@ pub mod links_client {
                 .insert(GrpcMethod::new("mainstay.v1.Links", "RemoveLink"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
+        /// Starts to compare all keys with another cluster, and to pull what differs. ListLinks shows the progress and the result.
         pub async fn compare_link(
             &mut self,
             request: impl tonic::IntoRequest<super::CompareLinkRequest>,
@@ -2365,7 +2365,7 @@ pub mod links_server {
             tonic::Response<super::RemoveLinkResponse>,
             tonic::Status,
         >;
-        /// Starts to compare all keys with another cluster, and to copy what differs. ListLinks shows the progress and the result.
+        /// Starts to compare all keys with another cluster, and to pull what differs. ListLinks shows the progress and the result.
         async fn compare_link(
             &self,
             request: tonic::Request<super::CompareLinkRequest>,
@@ -2406,7 +2406,7 @@ pub mod links_server {
             request: tonic::Request<tonic::Streaming<super::FollowRequest>>,
         ) -> std::result::Result<tonic::Response<Self::FollowStream>, tonic::Status>;
     }
-    /// Links clusters that all accept writes and copy each other's changes. Only the primary answers.
+    /// Links clusters that all accept writes and pull each other's changes. Only the primary answers.
     #[derive(Debug)]
     pub struct LinksServer<T> {
         inner: Arc<T>,
@@ -3249,7 +3249,7 @@ pub struct PeerStatus {
     /// "streaming", "catching up", "seeding", "disconnected".
     #[prost(string, tag = "7")]
     pub state: ::prost::alloc::string::String,
-    /// The log after the replica's last copy of the data was released before it had caught up, so it copies again.
+    /// The log after the replica's last transfer of the data was released before it had caught up, so it fetches again.
     #[prost(bool, tag = "9")]
     pub copies_again: bool,
 }
@@ -6476,7 +6476,7 @@ pub mod welcome {
         /// The replica must cut its uncommitted records after this LSN and send a new hello.
         #[prost(uint64, tag = "4")]
         TruncateTo(u64),
-        /// The primary no longer has the records that the replica needs. The replica must copy a checkpoint.
+        /// The primary no longer has the records that the replica needs. The replica must fetch a checkpoint.
         #[prost(bool, tag = "5")]
         NeedCheckpoint(bool),
     }
@@ -6737,7 +6737,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.v1.Peer", "Replicate"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Copies all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
+        /// Fetches all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
         /// the node's last record.
         pub async fn fetch_checkpoint(
             &mut self,
@@ -6805,7 +6805,7 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Copies all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
+        /// Fetches all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
         /// the node's last record.
         async fn fetch_checkpoint(
             &self,

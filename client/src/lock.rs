@@ -1,0 +1,113 @@
+//! Locks: a key with a lease, which only one client at a time can create.
+
+use std::time::Duration;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::{Changes, Condition, ErrorKind, Lease, Operation, Watch, Write};
+
+/// A lock that is held. Dropping it releases the lock in the background.
+///
+/// A holder can be paused, and then act after it has lost the lock. So whatever the lock protects must check
+/// [`Lock::token`], and a write to the cluster must have [`Lock::condition`].
+#[derive(Debug)]
+#[must_use = "dropping it releases the lock"]
+pub struct Lock {
+    client: Client,
+    key: Vec<u8>,
+    token: u64,
+    lease: Lease,
+}
+
+impl Lock {
+    /// The fencing token. It is higher than that of every earlier holder in this cluster, so a resource can reject a request
+    /// with a lower one than it has seen. It is the version of the lock's key.
+    #[must_use]
+    pub const fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// The condition that this is still the holder when a write is executed.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        Condition::version(self.key.clone(), self.token)
+    }
+
+    /// Returns before the cluster can give the lock to another client, see [`Lease::lost`]. It does not notice if
+    /// somebody deletes the key.
+    pub async fn lost(&self) {
+        self.lease.lost().await;
+    }
+
+    /// Releases the lock, and waits until others can take it. Use this before the program ends.
+    ///
+    /// # Errors
+    /// The same as [`Client::revoke`].
+    pub async fn unlock(self) -> Result<()> {
+        self.client.revoke(self.lease).await
+    }
+}
+
+impl Client {
+    /// Takes the lock with this key. If this client dies, the lock is free again after `ttl`, from one second to one day.
+    ///
+    /// This waits for as long as others hold it, and waiters have no order. To give up, drop the future, as
+    /// [`tokio::time::timeout`] does.
+    ///
+    /// # Errors
+    /// Those of [`Client::lease`], [`Client::write`] and [`Client::watch_with`].
+    pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock> {
+        let key = key.into();
+        let mut lease = self.lease(ttl).await?;
+        // It starts before an attempt, so that it cannot miss the release.
+        let mut changes = None;
+        loop {
+            match self.claim(&key, &lease).await {
+                Ok(Some(token)) => return Ok(Lock { client: self.clone(), key, token, lease }),
+                Ok(None) => {}
+                Err(e) if e.kind() == ErrorKind::LeaseGone => {
+                    lease = self.lease(ttl).await?;
+                    continue;
+                }
+                Err(e) => return Err(e),
+            }
+            changes = match changes {
+                None => Some(self.watch_with(Watch::prefix(key.clone())).await?),
+                Some(changes) => until_deleted(changes, &key).await,
+            };
+            if !lease.is_alive() {
+                lease = self.lease(ttl).await?;
+            }
+        }
+    }
+
+    /// [`Client::lock`] without waiting: returns `None` if another holds it.
+    ///
+    /// # Errors
+    /// Those of [`Client::lease`] and [`Client::write`].
+    pub async fn try_lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Option<Lock>> {
+        let (key, lease) = (key.into(), self.lease(ttl).await?);
+        Ok(self.claim(&key, &lease).await?.map(|token| Lock { client: self.clone(), key, token, lease }))
+    }
+
+    /// Returns the token, or `None` if the key exists. After an error, the end of the lease deletes the key.
+    async fn claim(&self, key: &[u8], lease: &Lease) -> Result<Option<u64>> {
+        // A failover must not lose the claim, also in mode `async`.
+        match self.write(Write::new().put_leased(key, "", lease).condition(Condition::absent(key)).replicated()).await {
+            Ok(written) => Ok(Some(written.lsn)),
+            Err(e) if e.kind() == ErrorKind::ConditionFailed => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+}
+
+/// Waits until `key` may have been deleted. Returns the watch, unless it has failed.
+async fn until_deleted(mut changes: Changes, key: &[u8]) -> Option<Changes> {
+    let deletes = |operation: &Operation| match operation {
+        Operation::Put { .. } => false,
+        Operation::Delete { key: deleted } => deleted == key,
+        Operation::DeleteRange { .. } => true,
+    };
+    while !changes.next().await.ok()??.operations.iter().any(deletes) {}
+    Some(changes)
+}
