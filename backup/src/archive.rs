@@ -3,6 +3,10 @@
 //! The archiver uploads one object at a time, and each object continues the one before. So the archive cannot have a
 //! gap that nobody accepted. Only the parts of a large object travel in parallel. The archiver stops when it finds a
 //! newer epoch or an object that another history wrote, because then another node is the primary.
+//!
+//! Known limits: an object uses up to seven connections only in S3 stores that enforce `If-None-Match` for multipart uploads.
+//! Elsewhere, it uses one, and large tables are uploaded without a condition. A memory limit below 256 MiB also slows the
+//! archive.
 
 mod compare;
 mod end;
@@ -123,7 +127,7 @@ pub enum ArchiverState {
     Stopped,
     /// It stopped at a gap that was not accepted.
     AtGap,
-    /// The repository has disappeared. It waits until the repository is back.
+    /// The repository has disappeared. It waits until the repository is back, or has stopped meanwhile.
     NoRepository,
 }
 
@@ -277,7 +281,7 @@ impl Archiver {
             }
         };
         let mut status = self.handle.lock();
-        if status.state != ArchiverState::AtGap {
+        if !matches!(status.state, ArchiverState::AtGap | ArchiverState::NoRepository) {
             status.state = ArchiverState::Stopped;
         }
         drop(status);

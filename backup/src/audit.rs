@@ -2,10 +2,13 @@
 //!
 //! An audit is cheap. It lists the log since the newest base backup, and reads one byte of each table and of a few log objects. So it
 //! finds objects that were deleted, emptied or moved to cold storage. Only a restore finds changed bytes; it then names the suspects.
+//!
+//! Known limit: an audit can miss a single frozen log object until the next test restore.
 
 mod documents;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, Position};
@@ -33,6 +36,10 @@ const SAMPLES: usize = 8;
 const FREEZES_FROM: u64 = 128 << 10;
 /// Target size of the records in a log object that is written again, in bytes.
 const OBJECT_BYTES: usize = 4 << 20;
+/// Time between two audits. A test restore and a base backup start one, too.
+pub const AUDIT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+/// The same while something is wrong.
+pub const SHORT_AUDIT_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Why the newest write cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]

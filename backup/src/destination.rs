@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, RESTORING};
 use mainstay_engine::fs::{Fs, LockGuard, OpenMode, read_file, write_atomic};
 
 use crate::base::table_path;
@@ -16,12 +17,8 @@ use crate::error::{Error, Result};
 use crate::follow::STANDBY;
 use crate::repository::documents::{TableId, TableRef};
 
-/// The file that a node locks in its data directory. A restore locks it, too, so that they exclude each other.
-pub const NODE_LOCK: &str = "NODE.LOCK";
-/// Names that do not count as data: a directory that some file systems create, and the remains of a failed first start.
-pub const NOT_DATA: [&str; 5] = ["lost+found", NODE_LOCK, "LOCK", "PROMISE.tmp", "audit.jsonl"];
 /// File that identifies a directory as the working directory of a restore. It names what the replay started from.
-const MARKER: &str = "restoring";
+const MARKER: &str = RESTORING;
 /// The directory of the engine's manifest.
 const MANIFEST: &str = "manifest";
 /// All that an attempt leaves behind if it is killed at once.

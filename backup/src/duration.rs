@@ -10,8 +10,19 @@ use jiff::{Span, SpanRelativeTo};
 /// Returns `None` for a negative duration, and for months and years, which vary in length.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
-    let span: Span = text.trim().parse().ok()?;
-    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
+    span(text)?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
+}
+
+/// Parses any span of time, also a negative one. Rejects `1,800s`, which means 1800 s in some countries and 1.8 s in others.
+#[must_use]
+pub fn span(text: &str) -> Option<Span> {
+    let may_separate_thousands =
+        text.match_indices(',').filter_map(|(at, _)| text.split_at_checked(at)).any(|(before, after)| {
+            let whole = before.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+            whole.starts_with(|c| c != '0') && after.bytes().skip(1).take_while(u8::is_ascii_digit).count() == 3
+        });
+    // In `00:00:10,500`, it cannot.
+    text.trim().parse().ok().filter(|_| !may_separate_thousands || text.contains(':'))
 }
 
 /// Rewrites the months and years of a duration as days, so that [`parse`] accepts it. A month has 31 days and a year has 366,
@@ -41,7 +52,7 @@ mod tests {
     fn hours_and_smaller_units_mean_the_same_as_in_jiff() {
         for (millis, texts) in [
             (0, &["0s", "PT0S"][..]),
-            (500, &["500ms", "0.5s", "0,5s", "500 millis", "500000us", "500000µs", "500000000ns", "PT0.5S"]),
+            (500, &["500ms", "0.5s", "0,5s", "0,500s", "500 millis", "500000us", "500000µs", "500000000ns", "PT0.5S"]),
             (10_000, &["10s", "+10s", "010s", "10 s", "10sec", "10 seconds", "00:00:10", "PT10S", "pt10s"]),
             (90_250, &["1m30.25s", "1m 30s 250ms", "1 minute, 30 secs, 250 msec", "00:01:30.25", "PT1M30.25S"]),
             (5_400_000, &["90m", "1h30m", "1h 30m", "1.5h", "1 hr 30 mins", "5400s", "01:30:00", "PT1.5H"]),
@@ -64,7 +75,7 @@ mod tests {
 
     #[test]
     fn other_texts_are_rejected() {
-        for text in ["", "10", "soon", "-5s", "5s ago", "1mo", "1y", "30s 1m", "9223372036854775807h"] {
+        for text in ["", "10", "soon", "-5s", "5s ago", "1mo", "1y", "30s 1m", "1,800s", "9223372036854775807h"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

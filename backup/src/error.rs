@@ -48,6 +48,17 @@ pub enum Error {
         /// What is wrong and what to write instead.
         what: String,
     },
+    /// An option of [`Backups`](crate::Backups) cannot be used.
+    #[error("invalid {name}: {what}")]
+    Option {
+        /// The name of the option.
+        name: &'static str,
+        /// What is wrong and what to write instead.
+        what: String,
+    },
+    /// A restore might not return all writes of a database yet, for this reason.
+    #[error("not all writes are backed up yet: {0}")]
+    Unprotected(String),
     /// The object store returned an error.
     #[error("cannot {action} {object} in {url}: {text}")]
     Store {
@@ -86,7 +97,7 @@ pub enum Error {
     /// The repository existed and has disappeared, for example because its disk is not mounted.
     #[error(
         "the repository {0} has disappeared (no repo.json); mount its disk or move it back, and archiving continues \
-         without a gap. If it is lost forever, start the nodes with another URL"
+         without a gap. If it is lost forever, start again with another URL"
     )]
     RepositoryGone(String),
     /// The repository is encrypted, and no key was given.

@@ -27,7 +27,7 @@ use crate::timeline::read_listed_timeline;
 use crate::wal_object::WalObject;
 
 /// A file with this name marks the data directory of a standby.
-pub const STANDBY: &str = "STANDBY";
+pub const STANDBY: &str = mainstay_engine::directory::STANDBY;
 /// The contents of that file until the standby has had everything that is archived.
 pub const NEW_STANDBY: &[u8] = b"new";
 

@@ -4,6 +4,8 @@
 //! leaves valid base backups and objects that nothing needs, which the next one deletes. A [pin](crate::pin) keeps
 //! backups and restores from relying on an object at the same time. If the store has no room for the pin, the prune first
 //! deletes what no backup reuses: documents of base backups, and the log.
+//!
+//! Known limit: running nodes can take the space that a prune of a full repository needs.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

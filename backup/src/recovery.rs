@@ -19,6 +19,7 @@ use crate::repository::documents::{Document, FORMAT};
 use crate::repository::names::{ContentHash, Listing, ObjectName};
 use crate::repository::spelling::{number, text};
 use crate::repository::{Repository, create_document, read_document};
+use crate::{RestorePlan, Restored};
 
 /// Name of the file in the data directory.
 pub(crate) const FILE: &str = "RECOVERY";
@@ -148,6 +149,27 @@ impl Achieved {
 }
 
 impl Recovery {
+    /// Returns what a restore that has just ended knows about the recovery.
+    #[must_use]
+    pub fn of_restore(plan: &RestorePlan, restored: &Restored, ended_us: u64) -> Self {
+        Self {
+            cluster: plan.cluster,
+            parent: plan.landing_timeline,
+            source: plan.url.clone(),
+            // The record is public, but the key of `--before` is not.
+            target: if plan.target.starts_with("before ") {
+                "the moment before a change".to_owned()
+            } else {
+                plan.target.clone()
+            },
+            kept_epoch: restored.epoch,
+            kept_until_us: restored.ts.0,
+            last_sign_us: restored.ts.0,
+            ended_us,
+            ..Self::default()
+        }
+    }
+
     /// Converts a time of the old cluster. Returns `None` if its clock must have been ahead by more than is known.
     fn corrected(&self, us: u64) -> Option<u64> {
         let is_plausible = self.kept_until_us.saturating_sub(self.ahead_us) <= self.ended_us.saturating_add(SLACK_US);

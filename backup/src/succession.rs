@@ -4,6 +4,7 @@
 //! does no I/O. An [`Observer`] reads the facts from a repository.
 
 mod observer;
+mod relation;
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use mainstay_engine::TimelineId;
 
 use crate::timers::scaled;
 pub use observer::Observer;
+pub use relation::Relation;
 
 /// A cluster that has not written for this long counts as stopped. A running one writes at least twice in that time.
 pub const QUIET_TIME: Duration = Duration::from_secs(60);

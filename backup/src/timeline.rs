@@ -88,7 +88,8 @@ pub(crate) async fn ensure_timeline(
 /// Creates the document of `epoch`, whose first archived record is `start` and follows `prev`.
 ///
 /// # Errors
-/// An error of the store; `Conflict` if one exists that starts after `start` or follows another history.
+/// An error of the store; `Conflict` if one exists that starts after `start` or follows another history, or if another run of the writer's
+/// node has begun the writer's epoch.
 pub(crate) async fn ensure_epoch(
     access: &Access,
     writer: &WriterId,
@@ -114,5 +115,7 @@ pub(crate) async fn ensure_epoch(
     let agrees = (found.cluster, found.timeline, found.epoch) == (doc.cluster, doc.timeline, doc.epoch)
         && (found.start_lsn < start
             || (found.start_lsn == start && (found.prev.lsn, found.prev.chain) == (doc.prev.lsn, doc.prev.chain)));
-    if agrees { Ok(()) } else { Err(access.conflict(&name)) }
+    // Two copies of a directory begin the same epoch. Only the first to say so may archive it.
+    let has_twin = epoch == writer.epoch && found.node == writer.node && found.incarnation != writer.incarnation;
+    if agrees && !has_twin { Ok(()) } else { Err(access.conflict(&name)) }
 }

@@ -14,7 +14,7 @@ use crate::repository::names::hex_bytes;
 use crate::repository::spelling::{TextForm, text};
 
 /// Name of the file in the directory of the tables.
-pub(super) const NAME: &str = "REMOTE";
+pub(super) const NAME: &str = mainstay_engine::directory::REMOTE;
 const FORMAT: u32 = 1;
 /// Maximum size in bytes. A table takes about 1 KiB.
 const BYTES_MAX: u64 = 1 << 30;

@@ -3,6 +3,8 @@
 //! An instant restore creates a data directory without its tables. [`RemoteTables`] is the file system of the node that
 //! opens it: a table that does not exist locally is read from the repository. Meanwhile, `fetch` downloads whole tables. A
 //! table becomes a local file only after its hash was verified.
+//!
+//! Known limit: unlike a full restore, the node cannot do without a table whose damage it finds later.
 
 mod create;
 mod fetch;

@@ -68,7 +68,9 @@ impl Key {
     /// `KeyFile` if the file cannot be read or does not contain a key.
     pub fn read(path: &Path) -> Result<Self> {
         let refuse = |what: String| Error::KeyFile { path: path.display().to_string(), what };
-        let bytes = read_file(&*Env::real().fs, path, KEY_FILE_BYTES_MAX).map_err(|e| refuse(e.to_string()))?;
+        let mut bytes = read_file(&*Env::real().fs, path, KEY_FILE_BYTES_MAX).map_err(|e| refuse(e.to_string()))?;
+        // A key is ASCII, so this converts UTF-16 and removes a byte order mark.
+        bytes.retain(|byte| (1..0x80).contains(byte));
         let key = str::from_utf8(&bytes).ok().and_then(|text| Self::from_text(text.trim()));
         key.ok_or_else(|| refuse("it does not contain 64 lower-case hexadecimal digits".to_owned()))
     }

@@ -214,6 +214,11 @@ impl Repository {
         &self.inner.url
     }
 
+    /// Whether it is a directory in `dir`, or that one itself.
+    pub(crate) fn is_within(&self, dir: &std::path::Path) -> bool {
+        matches!(&self.inner.location, url::Location::Directory(own) if own.starts_with(dir))
+    }
+
     pub(crate) fn env(&self) -> &Env {
         &self.inner.env
     }

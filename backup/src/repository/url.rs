@@ -79,17 +79,28 @@ pub(crate) fn parse(text: &str) -> Result<Address> {
     parse_with(text, &[])
 }
 
-/// Returns the builder of a store with those `variables` that start with `prefix`, or `None` if there are none.
+/// Returns the builder of a store with those `variables` that start with `prefix`, or from the environment if there are none.
+///
+/// Values lose the line end that a file has left in them. The store's client would panic at one in a header.
 fn configured<B: Default, K: FromStr>(
     variables: &[(String, String)],
     prefix: &str,
+    from_env: fn() -> B,
     set: fn(B, K, String) -> B,
-) -> Option<B> {
-    let own = variables.iter().filter(|(name, _)| name.starts_with(prefix));
-    own.fold(None, |builder: Option<B>, (name, value)| match name.to_lowercase().parse() {
-        Ok(key) => Some(set(builder.unwrap_or_default(), key, value.clone())),
-        Err(_) => builder,
-    })
+) -> B {
+    let known = |name: &str, value: &str| {
+        Some((name.to_lowercase().parse().ok().filter(|_| name.starts_with(prefix))?, value.trim_end().to_owned()))
+    };
+    let mut values: Vec<_> = variables.iter().filter_map(|(name, value)| known(name, value)).collect();
+    let mut builder = B::default();
+    if values.is_empty() {
+        builder = from_env();
+        let untrimmed = std::env::vars_os().filter_map(|(name, value)| {
+            known(name.to_str()?, value.to_str().filter(|value| value.ends_with(char::is_whitespace))?)
+        });
+        values.extend(untrimmed);
+    }
+    values.into_iter().fold(builder, |builder, (key, value)| set(builder, key, value))
 }
 
 /// As [`parse`]. If there are `variables` for the store, they replace all of the environment.
@@ -126,19 +137,25 @@ pub(crate) fn parse_with(text: &str, variables: &[(String, String)]) -> Result<A
             Location::Directory(path)
         }
         "s3" => {
-            let store = configured(variables, "AWS_", AmazonS3Builder::with_config);
-            Location::Store(s3(store.unwrap_or_else(AmazonS3Builder::from_env), &url, &options)?)
+            let store = configured(variables, "AWS_", AmazonS3Builder::from_env, AmazonS3Builder::with_config);
+            Location::Store(s3(store, &url, &options)?)
         }
         "gs" => {
-            let store = configured(variables, "GOOGLE_", GoogleCloudStorageBuilder::with_config);
-            let store = store.unwrap_or_else(GoogleCloudStorageBuilder::from_env).with_url(bucket(&url));
+            let store = configured(
+                variables,
+                "GOOGLE_",
+                GoogleCloudStorageBuilder::from_env,
+                GoogleCloudStorageBuilder::with_config,
+            );
+            let store = store.with_url(bucket(&url));
             let store = store.with_client_options(client_options()).with_retry(retry());
             let store = credentials::gs(store).and_then(GoogleCloudStorageBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
         }
         "az" => {
-            let store = configured(variables, "AZURE_", MicrosoftAzureBuilder::with_config);
-            let store = store.unwrap_or_else(MicrosoftAzureBuilder::from_env).with_url(bucket(&url));
+            let store =
+                configured(variables, "AZURE_", MicrosoftAzureBuilder::from_env, MicrosoftAzureBuilder::with_config);
+            let store = store.with_url(bucket(&url));
             let store = store.with_client_options(client_options()).with_retry(retry());
             let store = credentials::az(store).and_then(MicrosoftAzureBuilder::build);
             Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)

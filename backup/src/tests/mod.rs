@@ -6,6 +6,7 @@ mod bucket;
 mod copying;
 mod corpus;
 mod distance;
+mod embedded;
 mod encrypting;
 mod engine;
 mod far_store;

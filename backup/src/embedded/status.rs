@@ -1,0 +1,188 @@
+//! What the backups of a database know, and what may be claimed with it \[I13\].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use mainstay_engine::batch::{Keyspace, Op, ops};
+use mainstay_engine::record::{Kind, Record};
+use mainstay_engine::store::Store;
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{CommitTs, Lsn};
+use parking_lot::Mutex;
+
+use crate::archive::ArchiverState;
+use crate::due::Bases;
+use crate::{ArchiverHandle, Error, LogSource, RecordSource, Result};
+
+/// Bytes of the log in which the oldest write is looked for.
+const LOOK_BYTES: usize = 4096;
+
+/// The state of the backups of a database.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// What the loss of the directory would cost now: the age of the oldest write that a restore would lack. It is `None` if no
+    /// restore is known to work, as before the first base backup.
+    pub rpo: Option<Duration>,
+    /// When the base backup was taken from which a restore would start.
+    pub last_base: Option<SystemTime>,
+    /// What is wrong, and what to do about it.
+    pub problem: Option<String>,
+}
+
+/// The parts that can have a problem. The first one is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    /// The local disk.
+    Disk,
+    /// Why nothing is archived.
+    Admission,
+    /// Another timeline is written, so a restore would not choose this one by itself.
+    Rival,
+    /// What the repository has lost.
+    Damage,
+    Base,
+    Audit,
+    Prune,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// Set while an archiver runs, and after the last one.
+    pub(super) archiver: Option<ArchiverHandle>,
+    pub(super) bases: Bases,
+    problems: BTreeMap<Part, String>,
+}
+
+impl State {
+    /// Whether a restore would return what is archived.
+    fn can_restore(&self) -> bool {
+        let is_there = self.archiver.as_ref().is_some_and(|a| a.status().state != ArchiverState::NoRepository);
+        let is_sound = [Part::Rival, Part::Damage].iter().all(|part| !self.problems.contains_key(part));
+        is_there && is_sound && self.bases.start().is_some()
+    }
+
+    fn problem(&self) -> Option<String> {
+        let of_archiver = self.archiver.as_ref().and_then(|archiver| archiver.status().last_error);
+        let first = self.problems.first_key_value();
+        let urgent = first.filter(|(part, _)| **part < Part::Base || of_archiver.is_none());
+        urgent.map(|(_, text)| text.clone()).or(of_archiver)
+    }
+}
+
+#[derive(Debug)]
+enum Source {
+    Open(Arc<Store>),
+    /// The handles of the program must not keep the directory locked.
+    Closed(Status),
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    source: Mutex<Source>,
+    pub(super) state: Mutex<State>,
+    pub(super) archived: Watermark,
+    /// The last write that a restore was known to return.
+    restorable: Watermark,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        let source = Mutex::new(Source::Closed(Status::default()));
+        Self { source, state: Mutex::default(), archived: Watermark::default(), restorable: Watermark::default() }
+    }
+}
+
+impl Shared {
+    pub(super) fn open(&self, store: &Arc<Store>) {
+        *self.source.lock() = Source::Open(Arc::clone(store));
+    }
+
+    pub(super) fn close(&self) {
+        let status = self.status();
+        if status.rpo != Some(Duration::ZERO) {
+            tracing::warn!(
+                status.problem,
+                "the database has closed, and its repository may lack writes until its next start"
+            );
+        }
+        *self.source.lock() = Source::Closed(status);
+        self.restorable.close();
+    }
+
+    /// Sets or ends the problem of a part, and logs a new one.
+    pub(super) fn report(&self, part: Part, problem: Option<String>) {
+        let mut state = self.state.lock();
+        match problem {
+            Some(text) if state.problems.get(&part) != Some(&text) => {
+                tracing::warn!("backups: {text}");
+                state.problems.insert(part, text);
+            }
+            Some(_) => {}
+            None => drop(state.problems.remove(&part)),
+        }
+        drop(state);
+        self.publish();
+    }
+
+    /// Wakes those who wait for what has become restorable.
+    pub(super) fn publish(&self) {
+        if self.state.lock().can_restore() {
+            self.restorable.raise(self.archived.get());
+        }
+    }
+
+    pub(super) fn status(&self) -> Status {
+        let source = self.source.lock();
+        let store = match &*source {
+            Source::Open(store) => store,
+            Source::Closed(status) => return status.clone(),
+        };
+        let state = self.state.lock();
+        let last_base = state.bases.start().map(|base| SystemTime::UNIX_EPOCH + Duration::from_micros(base.created_us));
+        let archiver = state.archiver.as_ref().filter(|_| state.can_restore()).map(ArchiverHandle::status);
+        let problem = state.problem();
+        drop(state);
+        let archived = self.archived.get();
+        let rpo = archiver.filter(|_| archived > Lsn::ZERO).and_then(|archiver| {
+            // The last archived record is older, so it gives an upper bound.
+            let bound = || Some(archiver.archived_ts).filter(|ts| *ts > CommitTs(0)).map(|ts| store.time_since(ts));
+            age_after(store, archived).or_else(bound)
+        });
+        Status { rpo, last_base, problem }
+    }
+
+    pub(super) fn flush(&self, timeout: Duration) -> Result<()> {
+        let last = match &*self.source.lock() {
+            Source::Open(store) => Some(store.appended().get()),
+            Source::Closed(_) => None,
+        };
+        let is_reached = last.is_some_and(|last| self.restorable.wait(last, timeout) == Ok(true));
+        match self.status() {
+            Status { rpo: Some(rpo), .. } if is_reached || rpo.is_zero() => Ok(()),
+            Status { problem, .. } => {
+                Err(Error::Unprotected(problem.unwrap_or_else(|| "the upload has not finished".into())))
+            }
+        }
+    }
+}
+
+/// Returns the age of the first change of a key after `lsn`, or zero if there is none. The records that the backups write
+/// for themselves do not count. Returns `None` if the log does not say.
+fn age_after(store: &Store, lsn: Lsn) -> Option<Duration> {
+    let last = store.appended().get();
+    if lsn >= last {
+        return Some(Duration::ZERO);
+    }
+    let chunk = LogSource::new(Arc::clone(store.log())).read(lsn.next(), last, LOOK_BYTES).ok()??;
+    for record in chunk.records() {
+        let Record { header, body, .. } = record.ok()?;
+        let is_own = header.kind != Kind::Batch
+            || ops(body).all(|op| matches!(op, Ok(Op::Put { keyspace: Keyspace::SYSTEM, .. })));
+        if !is_own || header.lsn == chunk.last && chunk.last < last {
+            return Some(store.time_since(header.ts));
+        }
+    }
+    Some(Duration::ZERO)
+}
