@@ -18,3 +18,10 @@ inhibit_rules:
   - source_matchers: [alertname="MainstayNoPrimary"]
     target_matchers: ['alertname=~"MainstayRequestsFailing|MainstayWritesSlow"']
     equal: [job]
+  # A page replaces the ticket for the same objective.
+  - source_matchers: [alertname="MainstayRpoViolated"]
+    target_matchers: [alertname="MainstayRpoAtRisk"]
+    equal: [job]
+  - source_matchers: [alertname="MainstayRtoViolated"]
+    target_matchers: [alertname="MainstayRtoAtRisk"]
+    equal: [job]

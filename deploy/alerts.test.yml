@@ -321,7 +321,7 @@ tests:
       - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x120 }
       - { series: 'mainstay_archive_lag_seconds{job="db", instance="a"}', values: 90x120 }
       - { series: 'mainstay_rpo_objective_seconds{job="db", instance="a"}', values: 120x120 }
-      - { series: 'mainstay_predicted_rto_seconds{job="db", instance="a"}', values: 1200x120 }
+      - { series: 'mainstay_predicted_rto_seconds{job="db", instance="a"}', values: 900x120 }
       - { series: 'mainstay_rto_objective_seconds{job="db", instance="a"}', values: 1000x120 }
       - { series: 'mainstay_test_restore_ok{job="db", instance="a"}', values: 0x120 }
       - { series: 'mainstay_test_restore_time_seconds{job="db", instance="a"}', values: -172800x120 }
@@ -341,7 +341,7 @@ tests:
           - exp_labels: { severity: warning, job: db, instance: a }
             exp_annotations:
               summary: The objective recovery.rto is violated, or nearly
-              description: Restoring everything would take 120% of the time that recovery.rto allows.
+              description: Restoring everything would take 90% of the time that recovery.rto allows.
               runbook: mainstay runbook restore-too-slow
     promql_expr_test:
       - <<: *firing
@@ -357,6 +357,25 @@ tests:
           - { labels: '{alertname="MainstayRtoAtRisk"}', value: 1 }
           - { labels: '{alertname="MainstayTestRestoreFailed"}', value: 1 }
           - { labels: '{alertname="MainstayTestRestoreTooOld"}', value: 1 }
+
+  - name: Violated objectives page
+    interval: 1m
+    input_series:
+      - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x60 }
+      - { series: 'mainstay_archive_lag_seconds{job="db", instance="a"}', values: 1 20+60x60 }
+      - { series: 'mainstay_rpo_objective_seconds{job="db", instance="a"}', values: 10x60 }
+      - { series: 'mainstay_predicted_rto_seconds{job="db", instance="a"}', values: 1200x60 }
+      - { series: 'mainstay_rto_objective_seconds{job="db", instance="a"}', values: 1000x60 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="MainstayRpoViolated"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="MainstayRpoViolated"}', value: 1 }
+          - { labels: '{alertname="MainstayRtoViolated"}', value: 1 }
 
   - name: A disk fills up within hours
     interval: 1m

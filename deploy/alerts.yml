@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. `mainstay generate alerts` prints those of the installed version.
 #
-# critical: act now; clients are affected, or one more failure loses service or data.
+# critical: act now; clients are affected, an objective is violated, or one more failure loses service or data.
 # warning:  act within a day.
 #
 # Each cluster needs a scrape job of its own. The annotation `runbook` is the command that prints what to do.
@@ -94,7 +94,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A link does not copy
+          summary: A link does not pull
           description: Cluster {{ $labels.job }} cannot read from the linked cluster {{ $labels.link }}.
           runbook: mainstay runbook link-down
 
@@ -105,7 +105,7 @@ groups:
           unless on (job, link)
           mainstay_link_rpo_seconds <= on (job, instance) group_left () mainstay_link_rpo_objective_seconds
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: critical }
         annotations:
           summary: A linked cluster lacks more writes than link.rpo allows
           description: If cluster {{ $labels.job }} died now, {{ $labels.link }} could miss more than link.rpo allows.
@@ -128,7 +128,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Linked clusters often write the same keys
-          description: More than 1 % of the changes that {{ $labels.job }} copies from {{ $labels.link }} are conflicts.
+          description: More than 1 % of the changes that {{ $labels.job }} pulls from {{ $labels.link }} are conflicts.
           runbook: mainstay runbook link-conflicts
 
       - alert: MainstayDegraded
@@ -154,7 +154,7 @@ groups:
           runbook: mainstay runbook node-in-trouble
 
       - alert: MainstayArchiveBehind
-        # With the objective `recovery.rpo`, MainstayRpoAtRisk replaces this alert.
+        # With the objective `recovery.rpo`, the next two alerts replace this one.
         expr: mainstay_archive_lag_seconds > 60 unless on (job, instance) mainstay_rpo_objective_seconds
         for: 2m
         labels: { severity: warning }
@@ -173,6 +173,15 @@ groups:
           description: >-
             The archive is behind by {{ $value | humanizePercentage }} of what recovery.rpo allows. The loss of all nodes
             would cost these writes.
+          runbook: mainstay runbook archive-behind
+
+      - alert: MainstayRpoViolated
+        expr: mainstay_archive_lag_seconds > mainstay_rpo_objective_seconds
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: The objective recovery.rpo is violated
+          description: The loss of all nodes would cost the last {{ $value | humanizeDuration }} of writes.
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayArchiveGapAhead
@@ -260,6 +269,15 @@ groups:
         annotations:
           summary: The objective recovery.rto is violated, or nearly
           description: Restoring everything would take {{ $value | humanizePercentage }} of the time that recovery.rto allows.
+          runbook: mainstay runbook restore-too-slow
+
+      - alert: MainstayRtoViolated
+        expr: mainstay_predicted_rto_seconds > mainstay_rto_objective_seconds
+        for: 30m
+        labels: { severity: critical }
+        annotations:
+          summary: The objective recovery.rto is violated
+          description: Restoring everything would take {{ $value | humanizeDuration }}.
           runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayTestRestoreFailed

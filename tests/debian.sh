@@ -13,6 +13,9 @@ package=$("$(dirname "$0")/../deploy/debian/build" "$1" "$dir")
 # Slim images leave out man pages.
 dpkg --path-include='/usr/share/*' --install "$package" >/dev/null
 systemd-analyze verify --man=no /usr/lib/systemd/system/mainstay.service
+# needrestart evaluates its files as Perl, and leaves a service alone if a pattern with the value 0 matches.
+perl -e 'do shift; exit !grep { "mainstay.service" =~ /$_/ && !$nrconf{override_rc}{$_} } keys %{$nrconf{override_rc}}' \
+  /etc/needrestart/conf.d/mainstay.conf
 zgrep -q restore /usr/share/man/man1/mainstay-restore.1.gz
 bash -c 'source /usr/share/bash-completion/completions/mainstay && complete -p mainstay' >/dev/null
 

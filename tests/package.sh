@@ -8,10 +8,14 @@ trap 'rm -rf "$out"' EXIT
 cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$out"
 for crate in "$out"/package/*.crate; do tar -xf "$crate" -C "$out"; done
 
-for dir in engine replication backup proto client server; do
-  name=mainstay-$dir
-  [ $dir != server ] || name=mainstay
-  library=$(ls -t target/debug/deps/lib"${name//-/_}"-*.rlib | sed -n 1p)
+for dir in engine replication backup proto client server/status server/drill server/node server; do
+  name=mainstay-${dir#server/}
+  case $dir in
+    server/node) library=mainstay ;;
+    server) name=mainstay library=mainstay_cli ;;
+    *) library=${name//-/_} ;;
+  esac
+  library=$(ls -t target/debug/deps/lib"$library"-*.rlib | sed -n 1p)
   list=${library/deps\/lib/deps/}
   files=$(sed -n "s|^$dir/\(.*\):$|\1|p" "${list%.rlib}.d")
   [ -n "$files" ]
@@ -20,7 +24,7 @@ for dir in engine replication backup proto client server; do
   done
 done
 
-if grep -rnE '^[^/]*"[^"]* (docs|deploy)/' server/src client/src backup/src replication/src || grep -n docs/ deploy/alerts.yml; then
+if grep -rnE '^[^/]*"[^"]* (docs|deploy)/' server/src server/*/src client/src backup/src replication/src || grep -n docs/ deploy/alerts.yml; then
   echo "users have no checkout; name a command instead"
   exit 1
 fi

@@ -1,4 +1,4 @@
-//! Measures links between clusters: what a link costs the writers, how fast it copies, and what the other cluster lacks.
+//! Measures links between clusters: what a link costs the writers, how fast it pulls, and what the other cluster lacks.
 //!
 //! `cargo bench -p mainstay-benches --bench links -- [writers|copy|lag] [--quick] [--json FILE]`
 //!
@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use hdrhistogram::Histogram;
 use mainstay_benches::load::{Args, Rate, repeat, value};
-use mainstay_benches::{Nodes, binary, figure};
+use mainstay_benches::{Nodes, Signal, binary, figure};
 use mainstay_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -37,13 +37,13 @@ impl Region {
         let both = [Self::start(binary).await?, Self::start(binary).await?];
         let invitation = both[0].client.invite_link("eu", &[]).await?;
         both[1].client.join_link(invitation, "us", &[], false).await?;
-        both[0].until_copied().await?;
-        both[1].until_copied().await?;
+        both[0].until_pulled().await?;
+        both[1].until_pulled().await?;
         Ok(both)
     }
 
     /// Waits until the other cluster has confirmed all writes of this one.
-    async fn until_copied(&self) -> anyhow::Result<()> {
+    async fn until_pulled(&self) -> anyhow::Result<()> {
         let end = Instant::now() + Duration::from_secs(600);
         while self.client.links().await?.links.first().is_none_or(|link| link.rpo_records != Some(0)) {
             ensure!(Instant::now() < end, "the link does not catch up");
@@ -92,7 +92,7 @@ async fn writers(args: &Args, binary: &Path) -> anyhow::Result<()> {
         for ((_, region), rates) in &mut results {
             rates.push(region.write(round, puts).await?);
         }
-        read.until_copied().await?;
+        read.until_pulled().await?;
     }
     for ((name, _), rates) in results {
         let rate = Rate::median(&rates);
@@ -108,20 +108,20 @@ async fn copy(args: &Args, binary: &Path) -> anyhow::Result<()> {
     let [eu, us] = Region::linked(binary).await?;
     let mut rates = Vec::new();
     for round in 0..rounds {
-        us.nodes.signal("STOP")?;
+        us.nodes.signal(Signal::STOP)?;
         eu.write(round, puts).await?;
         let last = format!("last/{round}");
         eu.client.put(last.as_str(), "").await?;
         // Asking for the state of the link would cost more than a read.
         let copied = async {
-            us.nodes.signal("CONT")?;
+            us.nodes.signal(Signal::CONT)?;
             while us.client.get(last.as_str()).await?.is_none() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             Ok(())
         };
         rates.push(Rate::of(&us.nodes, puts, copied).await?);
-        us.client.get(format!("{round}/{}", puts - 1)).await?.context("a key was not copied")?;
+        us.client.get(format!("{round}/{}", puts - 1)).await?.context("a key was not pulled")?;
     }
     let rate = Rate::median(&rates);
     figure(args.json.as_deref(), "link-copy", "mainstay", rate.per_second, "changes/s", None)?;

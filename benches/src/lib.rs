@@ -5,17 +5,23 @@ pub mod load;
 pub mod peers;
 pub mod usage;
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
+pub use mainstay_drill::process::Signal;
+use mainstay_drill::process::{self, NodeProcess};
 
 use usage::Usage;
 
 /// Variables for a process that uses the test bucket, which accepts any credentials.
 pub const BUCKET_CREDENTIALS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
+/// Maximum time for a node to start, which may have gigabytes of log to replay.
+const READY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Builds the server in release mode and returns its path, unless `BENCH_BINARY` names another one.
 ///
@@ -41,7 +47,7 @@ pub fn binary() -> anyhow::Result<PathBuf> {
 /// Running nodes. They are killed on drop.
 #[derive(Debug)]
 pub struct Nodes {
-    children: Vec<Child>,
+    children: Vec<NodeProcess>,
     /// Addresses for clients.
     pub endpoints: Vec<String>,
     /// Addresses of the HTTP ports, if these are nodes of Mainstay.
@@ -63,7 +69,7 @@ impl Nodes {
     /// # Errors
     /// A node has ended.
     pub fn usage(&self) -> anyhow::Result<Usage> {
-        Usage::of(self.children.iter().map(Child::id))
+        Usage::of(self.children.iter().map(NodeProcess::id))
     }
 
     /// Returns how often a node has synced its log, on average. `None` for other systems.
@@ -83,16 +89,12 @@ impl Nodes {
         Ok((!self.http.is_empty()).then(|| sum / self.http.len() as f64))
     }
 
-    /// Sends a signal, such as `STOP`, to all nodes.
+    /// Sends a signal to all nodes.
     ///
     /// # Errors
     /// A node has ended.
-    pub fn signal(&self, name: &str) -> anyhow::Result<()> {
-        for child in &self.children {
-            let sent = Command::new("sh").arg("-c").arg(format!("kill -s {name} {}", child.id())).status()?;
-            ensure!(sent.success(), "cannot send {name} to a node");
-        }
-        Ok(())
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        self.children.iter().try_for_each(|child| child.signal(signal))
     }
 
     /// Starts a cluster of `n` nodes on the loopback interface and waits until all are ready.
@@ -151,15 +153,18 @@ impl Nodes {
         let mut command = Command::new(binary);
         command.args(["server", "--listen", client, "--data"]).arg(data).args(args);
         command.envs(BUCKET_CREDENTIALS);
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("starting a node")?;
-        let out = child.stdout.take().context("no output")?;
-        self.children.push(child);
+        let ready = self.spawn(&mut command).context("starting a node")?.blocking_ready(READY_TIMEOUT);
+        let ready = ready.with_context(|| format!("the node at {client} did not start"))?;
         self.endpoints.push(client.to_owned());
-        let mut line = String::new();
-        BufReader::new(out).read_line(&mut line)?;
-        ensure!(line.starts_with("ready "), "the node at {client} did not start");
-        self.http.extend(line.split(' ').find_map(|word| word.strip_prefix("http=")).map(str::to_owned));
+        self.http.extend(process::address(&ready, "http").map(str::to_owned));
         Ok(())
+    }
+
+    /// Starts a node of Mainstay or of another system.
+    fn spawn(&mut self, command: &mut Command) -> std::io::Result<&mut NodeProcess> {
+        let at = self.children.len();
+        self.children.push(NodeProcess::spawn(command, &self.dir.path().join(format!("node{at}.log")))?);
+        Ok(&mut self.children[at])
     }
 
     /// Returns the most memory that a node has used so far, in bytes.
@@ -180,15 +185,6 @@ pub fn most_memory(pid: u32) -> anyhow::Result<u64> {
     let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).context("the process has ended")?;
     let kib: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kib << 10)
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for c in &mut self.children {
-            let _ = c.kill();
-            let _ = c.wait();
-        }
-    }
 }
 
 /// Prints a result, and appends it to `file` as one line of JSON. `ratio` compares it with the best other system.

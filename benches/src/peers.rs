@@ -5,7 +5,7 @@
 mod etcd;
 
 use std::net::TcpListener;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ fn port() -> anyhow::Result<u16> {
 
 /// Starts a process, or returns `None` if the program is not installed.
 fn start(nodes: &mut Nodes, program: &str, args: &[String]) -> anyhow::Result<Option<()>> {
-    match Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
-        Ok(child) => nodes.children.push(child),
+    match nodes.spawn(Command::new(program).args(args)) {
+        Ok(_) => {}
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e).context(format!("starting {program}")),
     }

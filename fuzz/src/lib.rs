@@ -1,7 +1,7 @@
 //! Runs the decoders of all crates under the fuzzer. Each fuzz target only names a decoder.
 //!
 //! Normal tests run the same decoders on the corpus: `engine/tests/corpus.rs`, `backup/src/tests/corpus.rs`,
-//! `replication/src/decoders.rs` and `server/src/protocols/decoders.rs`.
+//! `replication/src/decoders.rs` and `server/node/src/protocols/decoders.rs`.
 
 use mainstay_engine::decoders::{Decoder, run};
 

@@ -7,7 +7,7 @@ use mainstay_engine::Epoch;
 use mainstay_engine::codec::{Cursor, Malformed, put_slice, put_varint};
 
 use crate::policy::Policy;
-use crate::rule::{DiskId, MEMBERS_MAX, Member, MemberKind, Mode, NodeId, Rule};
+use crate::rule::{DiskId, MEMBERS_MAX, Member, Mode, NodeId, Part, Rule};
 
 /// The newest format of a cluster that this release reads. Whatever the release before cannot read belongs to a new format, and
 /// may be written only when [`Configuration::format`] has reached it.
@@ -153,14 +153,14 @@ fn encode_rule(rule: &Rule, format: u32, out: &mut Vec<u8>) {
     for m in &rule.members {
         put_varint(out, m.node.0);
         out.extend(m.disk.0.to_le_bytes());
-        let kind = match m.kind {
-            MemberKind::Voter => 0,
-            MemberKind::Witness => 1,
-            MemberKind::Learner => 2,
-            MemberKind::Joining => 3,
-            MemberKind::Spare => 4,
+        let part = match m.part {
+            Part::Voter => 0,
+            Part::Witness => 1,
+            Part::Learner => 2,
+            Part::Joining => 3,
+            Part::Spare => 4,
         };
-        out.extend([kind, m.in_sync.into()]);
+        out.extend([part, m.in_sync.into()]);
         put_slice(out, m.addr.as_bytes());
         put_slice(out, m.client_addr.as_bytes());
         if format > 1 {
@@ -192,19 +192,19 @@ fn decode_rule(c: &mut Cursor<'_>, format: u32) -> Result<Rule, Malformed> {
 fn decode_member(c: &mut Cursor<'_>, format: u32) -> Result<Member, Malformed> {
     let node = NodeId(c.varint()?);
     let disk = DiskId(c.u64()?);
-    let kind = match c.u8()? {
-        0 => MemberKind::Voter,
-        1 => MemberKind::Witness,
-        2 => MemberKind::Learner,
-        3 => MemberKind::Joining,
-        4 if format > 1 => MemberKind::Spare,
+    let part = match c.u8()? {
+        0 => Part::Voter,
+        1 => Part::Witness,
+        2 => Part::Learner,
+        3 => Part::Joining,
+        4 if format > 1 => Part::Spare,
         _ => return Err(Malformed("part of a member")),
     };
     let in_sync = flag(c)?;
     let addr = text(c)?;
     let client_addr = text(c)?;
     let zone = if format > 1 { text(c)? } else { String::new() };
-    Ok(Member { node, disk, kind, in_sync, addr, client_addr, zone })
+    Ok(Member { node, disk, part, in_sync, addr, client_addr, zone })
 }
 
 pub(crate) fn text(c: &mut Cursor<'_>) -> Result<String, Malformed> {
@@ -217,17 +217,16 @@ mod tests {
 
     #[test]
     fn a_configuration_reads_back_and_a_cut_one_is_refused() {
-        let member = |n, kind| Member {
+        let member = |n, part| Member {
             node: NodeId(n),
             disk: DiskId(n * 1000),
-            kind,
+            part,
             in_sync: n == 1,
             addr: format!("host-{n}:7401"),
             client_addr: format!("host-{n}:7400"),
             zone: format!("zone-{n}"),
         };
-        let members =
-            vec![member(1, MemberKind::Voter), member(2, MemberKind::Witness), member(7, MemberKind::Joining)];
+        let members = vec![member(1, Part::Voter), member(2, Part::Witness), member(7, Part::Joining)];
         let rule = Rule { mode: Mode::Sync, min_in_sync: 1, primary: DiskId(1000), members, policy: Policy::default() };
         let number = Number { epoch: Epoch(9), version: 3 };
         let mut configuration =
@@ -252,7 +251,7 @@ mod tests {
         let member = Member {
             node: NodeId(1),
             disk: DiskId(2),
-            kind: MemberKind::Voter,
+            part: Part::Voter,
             in_sync: true,
             addr: "a".into(),
             client_addr: "b".into(),

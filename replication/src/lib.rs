@@ -1,7 +1,7 @@
 //! Replicates a log between the nodes of a cluster, and replaces a failed primary without losing a committed record.
 //!
 //! This introduction assumes that you know Raft. The protocol is a relative of it, in which a majority is only one of
-//! several ways to commit a record. Numbers such as R8 refer to the rules in `docs/internals/failover.md`, which gives the reason
+//! several ways to commit a record. Numbers such as R8 refer to the rules in `replication/RULES.md`, which gives the reason
 //! for each rule and the files that enforce it. All times below are those of a cluster on one site.
 //!
 //! | in Raft | here |
@@ -16,7 +16,7 @@
 //!
 //! # Members, roles and epochs
 //!
-//! The [`Configuration`] lists the members, each with a [`MemberKind`]. A *voter* votes and holds the data. A *witness*
+//! The [`Configuration`] lists the members, each with a [`Part`]. A *voter* votes and holds the data. A *witness*
 //! only votes, and a *learner* only holds the data (R28, R29). Majorities count voters and witnesses. A member is a node
 //! together with its disk, so a node that returns with an empty disk cannot pass for the one that voted (R2).
 //!
@@ -99,7 +99,7 @@
 //! - **Truncate.** The log ends with records that were never committed, which is common for a former primary. The replica
 //!   saves them for `mainstay cluster lost-writes`, cuts them, and says hello again.
 //! - **Checkpoint.** The primary no longer has the records that the replica needs, or the logs diverge in committed
-//!   records, as after an accepted loss. The replica saves what only it has, and replaces its data with a full copy.
+//!   records, as after an accepted loss. The replica saves what only it has, and replaces its data with a full transfer.
 //!
 //! A node whose data was replaced may lack records that it once acknowledged. Until it has caught up, it cannot *vouch* for
 //! its log: its vote counts toward a majority, but does not help to block the rule.
@@ -141,7 +141,7 @@
 //! # Spares and zones
 //!
 //! A *spare* is a learner that waits for a vote. When a voter with data has been silent for a minute, or for the time in
-//! the policy, the primary lets it exchange its kind with a spare that has caught up (R30). That is an ordinary change of
+//! the policy, the primary lets it exchange its part with a spare that has caught up (R30). That is an ordinary change of
 //! the configuration, so it needs a majority of the old voters.
 //!
 //! A *zone* names the building or region of a node. Zones never decide whether a record is committed or a node may lead.
@@ -176,7 +176,8 @@
 //!
 //! # Files
 //!
-//! Read `rule.rs` first, then `core/voter.rs`, `core/election.rs` and `core/primary.rs`.
+//! The scripts in `core/scenarios` show the protocol at work, step by step. In the code, read `rule.rs` first, then
+//! `core/voter.rs`, `core/election.rs` and `core/primary.rs`.
 //!
 //! | file | contains |
 //! |---|---|
@@ -196,7 +197,7 @@
 //! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
 //! | `driver/ship.rs`, `driver/follow.rs` | the primary's and the replica's end of a stream |
-//! | `driver/checkpoint.rs`, `driver/staged_copy.rs`, `driver/lost.rs` | a full copy, its installation, and the records that it lacks |
+//! | `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
 //! | `driver/promise_file.rs` | the vote and the configuration on disk |
 //! | `driver/requests.rs`, `driver/status.rs` | what the server can request and observe |
 //! | `driver/clocks.rs`, `driver/freshness.rs` | the clock of the cluster, and the age of a replica's data |
@@ -209,7 +210,7 @@
 //! [`Event`]: crate::core::Event
 //! [`Facts`]: crate::core::Facts
 //! [`Hello`]: crate::driver::Hello
-//! [`MemberKind`]: crate::rule::MemberKind
+//! [`Part`]: crate::rule::Part
 //! [`Number`]: crate::configuration::Number
 //! [`PeerState::durable`]: crate::core::PeerState::durable
 //! [`Policy`]: crate::policy::Policy

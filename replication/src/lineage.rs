@@ -34,7 +34,7 @@ pub enum Comparison {
         /// Last LSN to keep.
         to: Lsn,
     },
-    /// This log no longer contains the records that the replica needs. It must copy a checkpoint.
+    /// This log no longer contains the records that the replica needs. It must fetch a checkpoint.
     Checkpoint,
     /// The replica has committed records that this log does not have, or different records with the same numbers. It
     /// must not cut them \[I8\].

@@ -84,7 +84,7 @@ impl FromStr for Mode {
 
 /// What a member does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum MemberKind {
+pub enum Part {
     /// Votes, and holds the data.
     Voter,
     /// Votes, and stores no data (R28).
@@ -97,29 +97,29 @@ pub enum MemberKind {
     Spare,
 }
 
-impl MemberKind {
+impl Part {
     /// The name that `status` shows.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            MemberKind::Voter => "voter",
-            MemberKind::Witness => "witness",
-            MemberKind::Learner => "learner",
-            MemberKind::Joining => "joining",
-            MemberKind::Spare => "spare",
+            Part::Voter => "voter",
+            Part::Witness => "witness",
+            Part::Learner => "learner",
+            Part::Joining => "joining",
+            Part::Spare => "spare",
         }
     }
 
     /// Whether the member votes.
     #[must_use]
     pub const fn votes(self) -> bool {
-        matches!(self, MemberKind::Voter | MemberKind::Witness)
+        matches!(self, Part::Voter | Part::Witness)
     }
 
     /// Whether the member receives the log.
     #[must_use]
     pub const fn has_data(self) -> bool {
-        !matches!(self, MemberKind::Witness)
+        !matches!(self, Part::Witness)
     }
 }
 
@@ -131,7 +131,7 @@ pub struct Member {
     /// The disk that holds its vote and its data.
     pub disk: DiskId,
     /// What it does.
-    pub kind: MemberKind,
+    pub part: Part,
     /// Whether mode `sync` waits for it.
     pub in_sync: bool,
     /// Address at which the other nodes reach it.
@@ -224,7 +224,7 @@ impl Rule {
     /// The oldest format of a cluster that can store this rule.
     #[must_use]
     pub fn needed_format(&self) -> u32 {
-        let is_new = |m: &Member| !m.zone.is_empty() || m.kind == MemberKind::Spare;
+        let is_new = |m: &Member| !m.zone.is_empty() || m.part == Part::Spare;
         if self.policy != Policy::default() || self.members.iter().any(is_new) { 2 } else { 1 }
     }
 
@@ -271,19 +271,19 @@ impl Rule {
     /// All voters, witnesses included.
     #[must_use]
     pub fn voters(&self) -> Set {
-        self.select(|m| matches!(m.kind, MemberKind::Voter | MemberKind::Witness))
+        self.select(|m| matches!(m.part, Part::Voter | Part::Witness))
     }
 
     /// The voters with data.
     #[must_use]
     pub fn data(&self) -> Set {
-        self.select(|m| m.kind == MemberKind::Voter)
+        self.select(|m| m.part == Part::Voter)
     }
 
     /// The voters that mode `sync` waits for.
     #[must_use]
     pub fn in_sync(&self) -> Set {
-        self.select(|m| m.kind == MemberKind::Voter && m.in_sync)
+        self.select(|m| m.part == Part::Voter && m.in_sync)
     }
 
     /// Whether `nodes` contains a majority of the voters.
@@ -352,7 +352,7 @@ impl Rule {
     /// The zones of the voters, sorted.
     #[must_use]
     pub fn zones(&self) -> Vec<&str> {
-        let voters = self.members.iter().filter(|m| matches!(m.kind, MemberKind::Voter | MemberKind::Witness));
+        let voters = self.members.iter().filter(|m| matches!(m.part, Part::Voter | Part::Witness));
         let mut zones: Vec<_> = voters.map(|m| m.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
         zones.sort_unstable();
         zones.dedup();
@@ -407,7 +407,7 @@ mod tests {
         let member = |n| Member {
             node: NodeId(n),
             disk: DiskId(n),
-            kind: if n <= data { MemberKind::Voter } else { MemberKind::Witness },
+            part: if n <= data { Part::Voter } else { Part::Witness },
             in_sync: true,
             addr: String::new(),
             client_addr: String::new(),

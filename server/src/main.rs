@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    mainstay::node::limit_retained_memory();
+    mainstay_node::limit_retained_memory();
     // All TLS connections use the default provider of the process. Installing it fails only if there is one already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_open_files();
-    mainstay::cli::main()
+    mainstay_cli::main()
 }
 
 /// Raises the soft limit of open files to the hard limit. The usual soft limit of 1024 is too low, because every table

@@ -14,7 +14,7 @@ export KUBECONFIG=$dir/kubeconfig KUBECACHEDIR=$dir/cache
 # skip WHY: ends the script, with a failure if MAINSTAY_REQUIRE_KUBE is set.
 skip() {
   [ -z "${MAINSTAY_REQUIRE_KUBE:-}" ] || { echo "MAINSTAY_REQUIRE_KUBE forbids skipping this test: $1"; exit 1; }
-  echo "skipped: $1; see docs/internals/testing.md"
+  echo "skipped: $1; see tests/README.md"
   exit 0
 }
 

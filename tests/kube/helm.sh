@@ -91,12 +91,13 @@ ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
 kubectl create namespace strict >/dev/null
 kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted >/dev/null
 echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull], serviceAccountAnnotations: { role: backup },
-  tolerations: [{ key: database, operator: Exists }], replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
+  tolerations: [{ key: database, operator: Exists }], podLabels: { azure.workload.identity/use: true }, replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
 eventually kubectl get pod strict-1 -n strict
 same "$(kubectl get pod strict-1 -n strict -o json | jq -r '.spec | [.containers[].image, .imagePullSecrets[0].name, .tolerations[0].key] | unique | join(" ")')" \
   "database pull registry:5000/mainstay:$("$MAINSTAY" --version | cut -d' ' -f2)"
 same "$(kubectl get serviceaccount strict -n strict -o 'jsonpath={.metadata.annotations.role}')" backup
-ok "a restricted namespace accepts the pods, and their image has a tag"
+same "$(kubectl get pods -n strict -l azure.workload.identity/use=true -o name)" pod/strict-1
+ok "a restricted namespace accepts the pods, and they have their labels and an image with a tag"
 
 kubectl create secret generic orders-tls --from-file="$dir/tls/ca.crt" $(printf -- '--from-file=%s ' "$dir"/tls/{node,orders-?}.{crt,key}) >/dev/null
 echo "settings: { archive.repository: 'file://$dir/orders' }" |

@@ -1,4 +1,4 @@
-//! Checks that the documents describe every configuration key, subcommand and error code.
+//! Checks that the documents describe every configuration key, subcommand and error code, and that the manual stays short.
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(crate::root().join(path)).unwrap()
@@ -22,7 +22,7 @@ fn subcommands(source: &str, name: &str) -> Vec<String> {
 
 #[test]
 fn every_configuration_key_is_documented() {
-    let keys = config_keys(&read("server/src/config/settings.rs"));
+    let keys = config_keys(&read("server/node/src/config/settings.rs"));
     let page = read("docs/reference/configuration.md");
     assert!(keys.len() > 10, "found only {keys:?}");
     let missing: Vec<_> = keys.iter().filter(|k| !page.contains(&format!("`{k}`"))).collect();
@@ -32,12 +32,12 @@ fn every_configuration_key_is_documented() {
 #[test]
 fn every_subcommand_is_documented() {
     let page = read("docs/reference/cli.md");
-    let names = subcommands(&read("server/src/cli/mod.rs"), "Command");
+    let names = subcommands(&read("server/src/lib.rs"), "Command");
     assert!(names.len() > 10, "found only {names:?}");
     let missing: Vec<_> =
         names.iter().filter(|n| !page.contains(&format!("`{n}")) && !page.contains(&format!(" {n}`"))).collect();
     assert!(missing.is_empty(), "docs/reference/cli.md does not name {missing:?}");
-    let names = subcommands(&read("server/src/cli/cluster/mod.rs"), "ClusterCommand");
+    let names = subcommands(&read("server/src/cluster/mod.rs"), "ClusterCommand");
     assert!(names.contains(&"lost-writes".to_owned()), "found only {names:?}");
     let missing: Vec<_> = names.iter().filter(|n| !page.contains(&format!("`cluster {n}"))).collect();
     assert!(missing.is_empty(), "docs/reference/cli.md does not name {missing:?} of `mainstay cluster`");
@@ -45,7 +45,7 @@ fn every_subcommand_is_documented() {
 
 #[test]
 fn every_error_code_is_documented() {
-    let source = read("server/src/codes.rs");
+    let source = read("server/node/src/codes.rs");
     let page = read("docs/reference/errors.md");
     let table = source.split("\ncodes! {").nth(1).unwrap_or_default();
     let codes: Vec<_> = table.lines().filter_map(|l| l.split_once(": \"")?.1.split('"').next()).collect();
@@ -64,12 +64,24 @@ fn missing_files(text: &str) -> Vec<&str> {
 
 #[test]
 fn files_that_documents_name_exist() {
-    let mut pages = vec![crate::root().join("ARCHITECTURE.md")];
-    crate::files(&crate::root().join("docs"), ".md", &mut pages);
+    let mut pages = Vec::new();
+    crate::files(&crate::root(), ".md", &mut pages);
     for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();
         let missing = missing_files(&text);
         assert!(missing.is_empty(), "{} names {missing:?}", page.display());
     }
     assert_eq!(missing_files("see `engine/src/none.rs` and `engine/src/lib.rs`"), ["engine/src/none.rs"]);
+}
+
+/// What a reader can finish in one evening, counted as `wc -w` does.
+const MANUAL_WORDS_MAX: usize = 50_000;
+
+#[test]
+fn the_manual_is_short() {
+    let mut pages = Vec::new();
+    crate::files(&crate::root().join("docs"), ".md", &mut pages);
+    let words: usize = pages.iter().map(|page| std::fs::read_to_string(page).unwrap().split_whitespace().count()).sum();
+    assert!(pages.len() > 10, "found only {pages:?}");
+    assert!(words <= MANUAL_WORDS_MAX, "docs/ has {words} words; cut a subject, or move it beside its code");
 }

@@ -51,7 +51,7 @@ fn every_decoder_has_a_fuzz_target_and_a_corpus() {
     let corpus = names(&fuzz.join("corpus"));
     assert_eq!(targets, corpus, "fuzz/targets and fuzz/corpus must contain the same names");
     let wrong = differences(&decoders(&crate::sources()), &targets);
-    assert!(wrong.is_empty(), "{wrong:?}; see docs/internals/testing.md");
+    assert!(wrong.is_empty(), "{wrong:?}; see tests/README.md");
     let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
     for name in &targets {
         assert!(

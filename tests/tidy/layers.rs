@@ -1,9 +1,7 @@
-//! Checks that the modules of the server use each other in one direction only.
+//! Checks that the modules of the node use each other in one direction only.
 
-/// The modules of `server/src`. Each one may only use those after it.
-const SERVER: [&str; 20] = [
-    "cli",
-    "drill",
+/// The modules of `server/node/src`. Each one may only use those after it.
+const NODE: [&str; 16] = [
     "node",
     "console",
     "protocols",
@@ -17,31 +15,27 @@ const SERVER: [&str; 20] = [
     "config",
     "net",
     "metrics",
-    "status",
     "limits",
     "events",
     "codes",
-    "format",
 ];
 
-/// Crates that the lower modules of the server must not use, because they belong to one protocol.
+/// Crates that the lower modules of the node must not use, because they belong to one protocol.
 const PROTOCOLS: [&str; 4] = ["axum::", "hyper::", "tonic::", "clap::Parser"];
 
 /// The files of a running node that may append to the log themselves.
-const APPENDS: [&str; 11] = [
+const APPENDS: [&str; 9] = [
     "service/write/",
     // It is admitted, and then appends without waiting for each commit.
-    "links/copy.rs",
+    "links/pull.rs",
     // It only looks at the newest state.
     "service/read/acknowledged.rs",
     // The node's own records. No client waits for them, and nothing may hold them back: they free space, or keep the archive going.
-    "service/expiry.rs",
     "service/drop_history.rs",
     "links/upkeep.rs",
     "service/system_keys.rs",
     "admin/time.rs",
     "links/unstamped.rs",
-    "archive/known_repository.rs",
     "archive/standby.rs",
 ];
 
@@ -57,15 +51,14 @@ fn used(text: &str) -> Vec<&str> {
 }
 
 fn violations(name: &str, text: &str) -> Vec<String> {
-    let Some(path) = name.strip_prefix("server/src/") else { return Vec::new() };
+    let Some(path) = name.strip_prefix("server/node/src/") else { return Vec::new() };
     let module = path.split(['/', '.']).next().unwrap_or_default();
-    let place = |module: &str| SERVER.iter().position(|m| *m == module);
+    let place = |module: &str| NODE.iter().position(|m| *m == module);
     let Some(own) = place(module) else {
-        let known = matches!(module, "lib" | "main");
-        return if known {
+        return if module == "lib" {
             Vec::new()
         } else {
-            vec![format!("{name}: the module {module} has no place in {SERVER:?}")]
+            vec![format!("{name}: the module {module} has no place in {NODE:?}")]
         };
     };
     let mut out = Vec::new();
@@ -86,22 +79,22 @@ fn violations(name: &str, text: &str) -> Vec<String> {
     let appends = ["store.append(", "store.append_", "store.transact", "store.write", "store.submit"]
         .iter()
         .any(|call| code.contains(call));
-    if appends && own > place("drill").unwrap_or_default() && !APPENDS.iter().any(|allowed| path.starts_with(allowed)) {
+    if appends && !APPENDS.iter().any(|allowed| path.starts_with(allowed)) {
         out.push(format!("{name}: a write must go through service/write, so that it is admitted"));
     }
     out
 }
 
 #[test]
-fn modules_of_the_server_use_only_those_below_them() {
+fn modules_of_the_node_use_only_those_below_them() {
     let wrong: Vec<String> = crate::sources().iter().flat_map(|(name, text)| violations(name, text)).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(violations("server/src/service/x.rs", "use crate::cli::output;").len(), 1);
-    assert_eq!(violations("server/src/net.rs", "use crate::{events, service};").len(), 1);
-    assert_eq!(violations("server/src/access/mod.rs", "use axum::Router;").len(), 1);
-    assert_eq!(violations("server/src/service/x.rs", "use crate::links::Links;").len(), 1);
-    assert_eq!(violations("server/src/protocols/x.rs", "use mainstay_replication::driver::Driver;").len(), 1);
-    assert_eq!(violations("server/src/admin/x.rs", "store.append(epoch, &batch, &[])").len(), 1);
-    assert_eq!(violations("server/src/other/mod.rs", "").len(), 1);
-    assert_eq!(violations("server/src/cli/mod.rs", "use crate::service::{Code, Failure};"), Vec::<String>::new());
+    assert_eq!(violations("server/node/src/service/x.rs", "use crate::node::ports;").len(), 1);
+    assert_eq!(violations("server/node/src/net.rs", "use crate::{events, service};").len(), 1);
+    assert_eq!(violations("server/node/src/access/mod.rs", "use axum::Router;").len(), 1);
+    assert_eq!(violations("server/node/src/service/x.rs", "use crate::links::Links;").len(), 1);
+    assert_eq!(violations("server/node/src/protocols/x.rs", "use mainstay_replication::driver::Driver;").len(), 1);
+    assert_eq!(violations("server/node/src/admin/x.rs", "store.append(epoch, &batch, &[])").len(), 1);
+    assert_eq!(violations("server/node/src/other/mod.rs", "").len(), 1);
+    assert_eq!(violations("server/node/src/node/mod.rs", "use crate::service::{Code, Failure};"), Vec::<String>::new());
 }

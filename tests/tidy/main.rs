@@ -50,12 +50,14 @@ fn sources() -> Vec<(String, String)> {
 }
 
 /// Crates that a member must not depend on, by the start of their names.
-const FORBIDDEN: [(&str, &[&str]); 5] = [
+const FORBIDDEN: [(&str, &[&str]); 7] = [
     ("engine", &["mainstay-", "tokio", "tonic", "object_store", "openraft", "futures"]),
     ("replication", &["mainstay-backup", "mainstay-proto", "mainstay-client", "tonic", "object_store"]),
     ("backup", &["mainstay-replication", "mainstay-proto", "mainstay-client", "tonic", "openraft"]),
     ("client", &["mainstay-engine", "mainstay-replication", "mainstay-backup", "object_store", "openraft"]),
     ("proto", &["mainstay-", "tokio", "object_store"]),
+    ("server/status", &["mainstay_node", "mainstay-drill", "clap"]),
+    ("server/drill", &["mainstay_node", "clap"]),
 ];
 
 fn wrong_dependencies(manifest: &str, forbidden: &[&str]) -> Vec<String> {
@@ -102,7 +104,7 @@ fn dependencies_have_one_crypto_provider_and_need_no_build_tools() {
 
 /// The only files that may contain unsafe code. Benchmarks of other engines may contain it, too.
 const MAY_BE_UNSAFE: [&str; 3] =
-    ["engine/src/fs/window.rs", "server/src/node/allocator.rs", "engine/tests/allocations.rs"];
+    ["engine/src/fs/window.rs", "server/node/src/node/allocator.rs", "engine/tests/allocations.rs"];
 
 fn source_violations(name: &str, text: &str) -> Vec<String> {
     let mut out = Vec::new();

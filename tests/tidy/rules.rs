@@ -1,6 +1,6 @@
-//! Checks that the code and `docs/internals/failover.md` agree on the numbered rules of the replication protocol.
+//! Checks that the code and `replication/RULES.md` agree on the numbered rules of the replication protocol.
 
-const PAGE: &str = "docs/internals/failover.md";
+const PAGE: &str = "replication/RULES.md";
 
 /// A row of the tables of rules.
 struct Rule<'a> {

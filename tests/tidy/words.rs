@@ -1,7 +1,7 @@
 //! Checks the words in identifiers, comments and documents.
 
 /// Words that identifiers must not contain, and what to use instead. Each thing has only one name in the code.
-const BANNED_NAMES: [(&str, &str); 14] = [
+const BANNED_NAMES: [(&str, &str); 15] = [
     ("snapshot", "view (a read position), checkpoint (hard links), base backup (uploaded)"),
     ("high_watermark", "commit LSN"),
     ("hwm", "commit LSN"),
@@ -14,6 +14,7 @@ const BANNED_NAMES: [(&str, &str); 14] = [
     ("backup_store", "repository"),
     ("leader", "primary (a leader belongs to Raft)"),
     ("follower", "replica"),
+    ("member_kind", "part"),
     ("game_day", "drill"),
     ("slave", "replica"),
 ];
@@ -68,6 +69,9 @@ fn violations(name: &str, text: &str) -> Vec<String> {
             for (word, instead) in BANNED_NAMES {
                 // The messages of the etcd API have this word in their names.
                 let is_given = word == "leader" && name.contains("etcd");
+                // `Db` has the name that users of other engines know.
+                let is_given =
+                    is_given || word == "snapshot" && (name.contains("/db") || name.starts_with("examples/"));
                 if !is_given && said.contains(&format!("_{word}_")) {
                     out.push(format!("{name}:{}: `{identifier}`: use {instead}", i + 1));
                 }
@@ -98,8 +102,8 @@ fn comments_and_documents_are_in_plain_english() {
     for (name, text) in crate::sources() {
         wrong.extend(banned_phrases(&name, text.lines().map(|line| code_and_comment(line).1)));
     }
-    let mut documents = vec![crate::root().join("README.md")];
-    crate::files(&crate::root().join("docs"), ".md", &mut documents);
+    let mut documents = Vec::new();
+    crate::files(&crate::root(), ".md", &mut documents);
     for path in documents {
         let name = path.strip_prefix(crate::root()).unwrap().display().to_string();
         wrong.extend(banned_phrases(&name, std::fs::read_to_string(path).unwrap().lines()));
@@ -116,4 +120,11 @@ fn one_thing_has_one_name() {
     assert_eq!(violations("x.rs", "let t = TakeSnapshot::new(); // a snapshot\n").len(), 1);
     let quoted = format!("say({q}the leader{q}); // leader\n", q = '"');
     assert_eq!(violations("x.rs", &quoted), Vec::<String>::new());
+}
+
+#[test]
+fn one_type_is_called_node() {
+    let declares = |line: &str| ["struct", "enum"].iter().any(|word| line.contains(&format!("{word} Node {{")));
+    let files = crate::sources().into_iter().filter(|(_, text)| text.lines().any(declares));
+    assert_eq!(files.map(|(name, _)| name).collect::<Vec<_>>(), ["server/node/src/admin/mod.rs"]);
 }

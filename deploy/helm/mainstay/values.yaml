@@ -28,6 +28,8 @@ credentialsSecret: ""
 
 # Annotations of the pods' service account, for example to give it a role at your cloud.
 serviceAccountAnnotations: {}
+# More labels for the pods. Azure's workload identity needs `azure.workload.identity/use: "true"`.
+podLabels: {}
 
 # If true, the pods spread over the zones, and each node gets the zone of its machine as `node.zone`. This adds a ClusterRole that
 # lets the pods read Nodes.

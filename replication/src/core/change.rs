@@ -6,7 +6,7 @@ use super::primary::PeerState;
 use super::{Core, Effect, Message, Peer, REPLACE_AFTER, Role, omits};
 use crate::configuration::{Configuration, Number, add_predecessor};
 use crate::policy::MaxLag;
-use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
+use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// Longest time that a member waits before it returns to the in-sync set (R13).
 const RETURN_MAX: Duration = Duration::from_secs(600);
@@ -71,7 +71,7 @@ impl Core {
             disk == self.me.disk || heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout)
         };
         if new != *old && new.check().is_ok() && !new.works_with(new.set(answers)) {
-            let silent = new.members.iter().filter(|m| m.kind.votes() && !answers(m.disk));
+            let silent = new.members.iter().filter(|m| m.part.votes() && !answers(m.disk));
             let silent = silent.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
             return Err(Refused(format!(
                 "this change would stop the cluster, because these nodes do not answer: {silent}. Start them first, or remove \
@@ -193,9 +193,9 @@ impl Core {
     /// Asks the members of a cluster to take this node in. Only their primary can do that.
     pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool) {
         let times = self.times();
-        let kind = if self.start.kind == MemberKind::Voter { MemberKind::Joining } else { self.start.kind };
+        let part = if self.start.part == Part::Voter { Part::Joining } else { self.start.part };
         for (addr, disk) in members {
-            self.send(addr, Some(disk), Message::Join { kind });
+            self.send(addr, Some(disk), Message::Join { part });
         }
         if !has_primary && self.pre_vote.time_without_primary(self.facts.now) >= 2 * times.timeout {
             self.refuse(
@@ -207,10 +207,10 @@ impl Core {
     }
 
     /// A node asks to be taken in: a new node, or a known one with a new disk (R14).
-    pub(super) fn on_join(&mut self, from: Peer, addr: String, client_addr: String, kind: MemberKind) {
+    pub(super) fn on_join(&mut self, from: Peer, addr: String, client_addr: String, part: Part) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return };
         let known = rule.by_node(from.node).map(|m| m.disk);
-        if known == Some(from.disk) || kind == MemberKind::Voter || self.may_change().is_err() {
+        if known == Some(from.disk) || part == Part::Voter || self.may_change().is_err() {
             return;
         }
         let joined = if let Some(old) = known {
@@ -224,7 +224,7 @@ impl Core {
                 );
                 return self.send(addr, Some(from.disk), Message::JoinRefused { why });
             }
-            let kind = rule.member(old).map_or(kind, |m| self.part_with_new_disk(m.kind, kind));
+            let part = rule.member(old).map_or(part, |m| self.part_with_new_disk(m.part, part));
             // The new disk votes at once. Perhaps no write can be committed before it has caught up.
             self.propose(|rule| {
                 let in_sync = rule.commit_mode() != Mode::Sync;
@@ -232,7 +232,7 @@ impl Core {
                     *m = Member {
                         node: from.node,
                         disk: from.disk,
-                        kind,
+                        part,
                         in_sync,
                         addr: addr.clone(),
                         client_addr: client_addr.clone(),
@@ -244,7 +244,7 @@ impl Core {
             let member = Member {
                 node: from.node,
                 disk: from.disk,
-                kind,
+                part,
                 in_sync: false,
                 addr: addr.clone(),
                 client_addr,
@@ -267,9 +267,9 @@ impl Core {
         let rule = &configuration.rule;
         let may_change = configuration.confirmed && state.hand_over.is_none();
         let keeps_up = |d| state.peers.get(&d).is_some_and(|p| p.kept_up_since.is_some_and(|at| at < self.facts.now));
-        let ready = |m: &&Member| m.kind == MemberKind::Joining && keeps_up(m.disk);
+        let ready = |m: &&Member| m.part == Part::Joining && keeps_up(m.disk);
         if let Some(disk) = rule.members.iter().find(ready).map(|m| m.disk).filter(|_| may_change) {
-            let votes = |m: &mut Member| (m.kind, m.in_sync) = (MemberKind::Voter, true);
+            let votes = |m: &mut Member| (m.part, m.in_sync) = (Part::Voter, true);
             // If it is refused now, the next tick tries again.
             let _ = self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(votes));
             return;
@@ -324,7 +324,7 @@ impl Core {
             let peer = peers.get(&m.disk).copied().unwrap_or_default();
             let silent = now.saturating_sub(peer.heard.unwrap_or(state.since())) >= times.timeout;
             let is_stuck = peer.is_stuck(own, state.since(), now);
-            m.disk != me && m.in_sync && m.kind == MemberKind::Voter && (silent || is_stuck)
+            m.disk != me && m.in_sync && m.part == Part::Voter && (silent || is_stuck)
         };
         if let Some(disk) = rule.members.iter().find(is_gone).map(|m| m.disk) {
             // Below the minimum writes wait, because an operator wants that.
@@ -340,8 +340,7 @@ impl Core {
             let count = departures.iter().filter(|(d, _)| *d == disk).count().saturating_sub(1).min(10);
             (times.timeout * (1 << count)).min(RETURN_MAX)
         };
-        let is_back =
-            |m: &&Member| m.kind == MemberKind::Voter && !m.in_sync && kept_up_for(m.disk) >= waits_for(m.disk);
+        let is_back = |m: &&Member| m.part == Part::Voter && !m.in_sync && kept_up_for(m.disk) >= waits_for(m.disk);
         if let Some(disk) = rule.members.iter().find(is_back).map(|m| m.disk) {
             let _ =
                 self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = true));

@@ -76,7 +76,7 @@ mod tests {
 
     use super::super::{Effect, Event, Facts, Force, LogEnd, Promise, Refused, Start};
     use super::*;
-    use crate::rule::{DiskId, MemberKind, NodeId};
+    use crate::rule::{DiskId, NodeId, Part};
 
     #[test]
     fn a_node_whose_claim_is_denied_leads_only_after_an_operator_has_decided() {
@@ -86,7 +86,7 @@ mod tests {
             client_addr: "a:2".into(),
             zone: String::new(),
             contacts: Vec::new(),
-            kind: MemberKind::Voter,
+            part: Part::Voter,
             join: false,
             rejoin: false,
             mode: None,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Core, Role, omits};
 use crate::policy::Distance;
-use crate::rule::{DiskId, MemberKind, NodeId};
+use crate::rule::{DiskId, NodeId, Part};
 
 /// A measurement takes at least this long.
 const WINDOW: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ impl Core {
     /// Proposes the times that fit the farthest voter.
     pub(super) fn adjust_times(&mut self) {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.changeable_rule()) else { return };
-        let voters = rule.members.iter().filter(|m| matches!(m.kind, MemberKind::Voter | MemberKind::Witness));
+        let voters = rule.members.iter().filter(|m| matches!(m.part, Part::Voter | Part::Witness));
         let others = voters.filter(|m| m.disk != self.me.disk);
         let round_trips = others.map(|m| state.peers.get(&m.disk).and_then(|p| p.round_trips.measured));
         let farthest = round_trips.clone().flatten().max().unwrap_or_default();

@@ -13,7 +13,7 @@ use super::{
     Claim, Core, Effect, LogEnd, Message, Peer, PrimaryState, Promise, Refused, Report, Role, STALL, Times, omits,
 };
 use crate::configuration::{Configuration, Number, add_predecessor};
-use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
+use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// Maximum number of nodes whose answers are remembered: more than a cluster has members.
 const REPLIES_MAX: usize = 64;
@@ -127,40 +127,56 @@ impl Core {
     }
 
     /// Whether this node, with its log ending at `own`, can lead with these votes (R4).
+    ///
+    /// The votes must prove two things: that the epoch gets no second primary, and that this log has every committed record. In
+    /// Raft, a majority proves both. Here a record can be committed by fewer nodes, so the second needs a proof of its own.
     pub(super) fn tally_votes(&self, own: LogEnd, votes: &BTreeMap<DiskId, &Report>, force: &Force) -> VoteResult {
+        // This node's own configuration may be outdated, and with it the answer to who votes (R3).
         let Some(configuration) = self.newest_configuration(votes) else { return VoteResult::NoCandidate };
+
+        // Only a voter with data leads. A learner may if an operator declares all of those destroyed, and accepts the loss (R5).
         let is_lost = |m: &Member| force.destroyed.contains(&m.node) && !votes.contains_key(&m.disk);
-        let no_voter_is_left = configuration.everybody().all(|m| m.kind != MemberKind::Voter || is_lost(m));
-        // Without any voter that holds data, an operator can let a learner lead.
+        let no_voter_is_left = configuration.everybody().all(|m| m.part != Part::Voter || is_lost(m));
         let learners_lead = no_voter_is_left && force.accept_loss;
         let can_lead = |disk| {
-            let kind = configuration.rule.member(disk).map(|m| m.kind);
-            kind == Some(MemberKind::Voter) || learners_lead && kind.is_some_and(MemberKind::has_data)
+            let part = configuration.rule.member(disk).map(|m| m.part);
+            part == Some(Part::Voter) || learners_lead && part.is_some_and(Part::has_data)
         };
         if !can_lead(self.me.disk) {
-            let is_learner = configuration.rule.member(self.me.disk).is_some_and(|m| m.kind.has_data());
+            let is_learner = configuration.rule.member(self.me.disk).is_some_and(|m| m.part.has_data());
             return if is_learner && self.facts.has_data { VoteResult::Learner } else { VoteResult::NoCandidate };
         }
+
+        // Voters do not compare logs, so the candidate does. A node with a newer log must lead instead, if it can.
         let is_newer = |report: &Report| report.last > own && !omits!(self, NewestLog);
         if let Some((disk, _)) = votes.iter().find(|(disk, r)| is_newer(r) && can_lead(**disk)) {
             return VoteResult::Behind(*disk);
         }
+
         // A learner takes no part in commits, so nothing proves that it has every record.
         let mut lossy = learners_lead;
-        let missing = self.missing_commit(own, votes);
+        // While a change is pending, an earlier primary may have acted under any of these rules (R10).
         let active = if omits!(self, Pending) { 1 } else { usize::MAX };
         for rule in configuration.active().take(active) {
+            // The first proof: any two majorities share a voter, which votes only once. No accepted loss waives this. But a
+            // destroyed node can vote for nobody else, so it counts.
             let is_destroyed = |disk| rule.member(disk).is_some_and(|m| force.destroyed.contains(&m.node));
             let voted = rule.set(|d| d == self.me.disk || votes.contains_key(&d) || is_destroyed(d));
             if !rule.is_majority(voted) && !omits!(self, Majority) {
                 return VoteResult::NoMajority;
             }
+
+            // The second proof: the other nodes could have committed nothing among themselves. Then each committed record is on
+            // a node that vouches for its log, and none of those logs is newer than this one.
             let can_vouch = |d| match votes.get(&d) {
                 // A node that is being removed can have a newer log, but cannot lead. Then the others have to prove that
                 // nothing in it was committed.
                 Some(report) => report.can_vouch && !is_newer(report),
+                // This node vouches for itself, unless it has lost data and not caught up since.
                 None => d == self.me.disk && own.lsn >= self.promise.catch_up_to,
             };
+            // With `max_lag`, the old primary may have acknowledged more than was committed. Without an operator, only the
+            // policy gives that up (R27).
             let may_lose = rule.policy.accepts_loss || omits!(self, LossPolicy);
             let needs_primary = !may_lose && self.misses_primary(rule, votes);
             if (needs_primary || !rule.is_blocked_by(rule.set(can_vouch))) && !omits!(self, Blocking) {
@@ -170,9 +186,11 @@ impl Core {
                 lossy = true;
             }
         }
-        match missing {
+
+        // Both proofs rely on disks that keep what they were given. A known commit that this log lacks shows otherwise (R37).
+        match self.missing_commit(own, votes) {
             Some(record) if !force.accept_loss => VoteResult::LacksCommit(record),
-            _ => VoteResult::Leads { lossy: lossy || missing.is_some() },
+            missing => VoteResult::Leads { lossy: lossy || missing.is_some() },
         }
     }
 
@@ -230,17 +248,17 @@ impl Core {
         self.maybe_campaign();
     }
 
-    /// Address and disk of the other members of the active configurations that are of these kinds.
+    /// Address and disk of the other members of the active configurations that have these parts.
     fn other_members(
         &self,
         replies: &BTreeMap<DiskId, &Report>,
-        is_asked: impl Fn(MemberKind) -> bool,
+        is_asked: impl Fn(Part) -> bool,
     ) -> Vec<(String, DiskId)> {
         let Some(configuration) = self.newest_configuration(replies) else { return Vec::new() };
         // A voter that is becoming a spare has both parts until that is confirmed.
-        let had_kind = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.kind));
-        let has_kind = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.kind) } else { had_kind(m.disk) };
-        let others = configuration.everybody().filter(|m| m.disk != self.me.disk && has_kind(m));
+        let had_part = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.part));
+        let has_part = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.part) } else { had_part(m.disk) };
+        let others = configuration.everybody().filter(|m| m.disk != self.me.disk && has_part(m));
         others.map(|m| (m.addr.clone(), m.disk)).collect()
     }
 
@@ -268,45 +286,64 @@ impl Core {
     fn maybe_campaign(&mut self) {
         let times = self.times();
         let now = self.facts.now;
-        let is_able = self.facts.has_data && self.facts.sync_age < STALL && self.read_lease_has_ended();
-        let alone = self.rule().is_some_and(|r| r.voters() == r.set(|d| d == self.me.disk));
-        let may_stand = is_able || alone && self.facts.has_data;
-        if !matches!(self.role, Role::Following)
-            || !self.claim.may_lead()
-            || self.primary_is_alive()
-            || now < self.pre_vote.wait_until
-            || !may_stand
-        {
+
+        // It is a candidate or the primary already, or it follows a primary that is alive.
+        if !matches!(self.role, Role::Following) || self.primary_is_alive() {
             return;
         }
+        // Another cluster has taken over, or the archive may have more than this log (R38).
+        if !self.claim.may_lead() {
+            return;
+        }
+        // It has voted and gives that candidate time (R20), or it backs off after a failed attempt (R19).
+        if now < self.pre_vote.wait_until {
+            return;
+        }
+        // A primary needs a log. It also needs a disk that works, and its own vote, which a read lease forbids (R22). The only
+        // voter is excused from these two, because no other node could lead.
+        let is_able = self.facts.sync_age < STALL && self.read_lease_has_ended();
+        let is_alone = self.rule().is_some_and(|r| r.voters() == r.set(|d| d == self.me.disk));
+        if !self.facts.has_data || !(is_able || is_alone) {
+            return;
+        }
+
+        // The answers to the probes are counted as if they were votes. A node that would lose raises no epoch (R18).
         let own = self.facts.last;
         let replies = self.pre_vote.recent_replies(now, times);
         match self.tally_votes(own, &replies, &Force::default()) {
             VoteResult::Leads { .. } => {}
+            // No node that answers will do better, so an operator has to know.
             lacks @ VoteResult::LacksCommit(_) => return self.refuse(self.refusal_reason(&lacks).unwrap_or_default()),
+            // Another node stands, or more nodes have to answer.
             _ => return,
         }
+        // If the others still reach the primary, the fault is in this node's own line.
         let Some(configuration) = self.newest_configuration(&replies) else { return };
         let sees_none = |d| d == self.me.disk || replies.get(&d).is_some_and(|r| !r.primary_alive);
         if !configuration.active().all(|rule| rule.is_majority(rule.set(sees_none))) {
             return;
         }
+
+        // Other voters with the same log may have come this far. They would split the vote, so they take turns: each one waits a read
+        // lease for every node that ranks before it (R19, R36).
         let Some(me) = configuration.rule.member(self.me.disk) else { return };
         let rank = |m: &Member, is_unfit| (self.precedence(&configuration.rule, m, is_unfit, true), m.node);
         let is_better = |m: &&Member| {
             let able = replies.get(&m.disk).filter(|r| r.has_data && r.can_vouch && r.last == own);
-            m.kind == MemberKind::Voter && able.is_some_and(|r| rank(m, r.is_unfit) < rank(me, self.is_unfit()))
+            m.part == Part::Voter && able.is_some_and(|r| rank(m, r.is_unfit) < rank(me, self.is_unfit()))
         };
         let better = configuration.rule.members.iter().filter(is_better).count();
-        // The read lease of the old primary ends for all candidates at about the same time. Count from there, so that they
-        // do not all stand at once.
-        let since = self.pre_vote.since.unwrap_or(now).max(self.read_lease_until).max(self.may_vote_from);
-        // If the old primary only restarts, its acknowledged writes need not be lost (R27).
-        let may_lose = self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime);
-        let since =
-            if may_lose { since.max(self.read_lease_until.max(self.may_vote_from) + times.timeout) } else { since };
-        let waited = now.saturating_sub(since);
-        if waited >= times.read_lease * u32::try_from(better).unwrap_or(u32::MAX) && (now >= since || !may_lose) {
+        // The read lease of the old primary ends for all candidates at about the same time, so the turns count from there.
+        let lease_end = self.read_lease_until.max(self.may_vote_from);
+        let mut first_turn = self.pre_vote.since.unwrap_or(now).max(lease_end);
+        // If the old primary only restarts, its acknowledged writes need not be lost. It gets the time for that (R27).
+        if self.possible_loss(configuration, &replies).is_some() && !omits!(self, RestartTime) {
+            first_turn = first_turn.max(lease_end + times.timeout);
+            if now < first_turn {
+                return;
+            }
+        }
+        if now.saturating_sub(first_turn) >= times.read_lease * u32::try_from(better).unwrap_or(u32::MAX) {
             self.become_candidate(None, Force::default());
         }
     }
@@ -354,9 +391,7 @@ impl Core {
     fn refusal_reason(&self, result: &VoteResult) -> Option<String> {
         let replies = self.pre_vote.recent_replies(self.facts.now, self.times());
         let members = || self.newest_configuration(&replies).into_iter().flat_map(Configuration::everybody);
-        let voters = || {
-            members().filter(|m| m.disk != self.me.disk && matches!(m.kind, MemberKind::Voter | MemberKind::Witness))
-        };
+        let voters = || members().filter(|m| m.disk != self.me.disk && matches!(m.part, Part::Voter | Part::Witness));
         let names = |proves: &dyn Fn(&Report) -> bool| {
             let missing = voters().filter(|m| !replies.get(&m.disk).is_some_and(|r| proves(r)));
             missing.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",")
@@ -365,7 +400,7 @@ impl Core {
             VoteResult::Leads { .. } => return None,
             VoteResult::NoCandidate => "this node holds no data in the newest configuration".into(),
             VoteResult::Learner => {
-                let with_data = members().filter(|m| m.kind == MemberKind::Voter);
+                let with_data = members().filter(|m| m.part == Part::Voter);
                 let nodes = with_data.map(|m| m.node.to_string()).collect::<Vec<_>>().join(",");
                 format!(
                     "this node is a learner; start one of the nodes {nodes}, or, if all of them are gone forever, promote \
@@ -418,7 +453,7 @@ impl Core {
         let Role::Candidate(candidate) = &self.role else { return };
         let message = Message::RequestVote { epoch: candidate.epoch, take_over: candidate.take_over };
         let votes: BTreeMap<_, _> = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
-        let may_vote = |kind| matches!(kind, MemberKind::Voter | MemberKind::Witness);
+        let may_vote = |part| matches!(part, Part::Voter | Part::Witness);
         let missing = self.other_members(&votes, may_vote).into_iter().filter(|(_, disk)| !votes.contains_key(disk));
         for (addr, disk) in missing.collect::<Vec<_>>() {
             self.send(addr, Some(disk), message.clone());
@@ -426,12 +461,14 @@ impl Core {
     }
 
     pub(super) fn on_vote(&mut self, from: Peer, epoch: Epoch, granted: bool, report: Report) {
+        // Even a late or denied vote says what the voter knows, like the answer to a probe.
         self.pre_vote.replies.insert(from, (self.facts.now, report.clone()));
         let Role::Candidate(candidate) = &mut self.role else { return };
         if candidate.epoch != epoch {
             return;
         }
         if !granted {
+            // The voter has voted for another candidate. If that has a higher epoch, or no majority is left, waiting is useless.
             candidate.refusals.insert(from.disk);
             let may_win = |rule: &Rule| rule.is_majority(rule.set(|d| !candidate.refusals.contains(&d)));
             let is_split = !self.promise.configuration.iter().flat_map(Configuration::active).all(may_win);
@@ -440,6 +477,7 @@ impl Core {
             }
             return;
         }
+        // A newer configuration may have voters that were not asked yet (R3).
         let known = self.promise.configuration.as_ref().map(Configuration::held);
         let names_others = report.configuration.as_ref().map(Configuration::held) > known;
         candidate.votes.insert(from.disk, report);
@@ -456,8 +494,10 @@ impl Core {
         }
     }
 
+    /// Leads, gives up, or waits for more votes.
     fn count_votes(&mut self) {
         let Role::Candidate(candidate) = &self.role else { return };
+        // Like every vote, its own counts only when its log is on disk (R1).
         let Some(own) = candidate.own else { return };
         let votes = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
         match self.tally_votes(own, &votes, &candidate.force) {
@@ -469,12 +509,15 @@ impl Core {
                 }
                 self.become_primary(lossy || decides);
             }
+            // No further vote makes this log the newest one.
             VoteResult::Behind(_) => self.abandon_candidacy("another node has newer records"),
             // A spare may have become a voter without knowing it. The votes that bring that configuration are still missing.
             VoteResult::NoCandidate | VoteResult::Learner if self.is_voter_by_probes() => {}
+            // It has lost its vote in a change that it did not know of.
             VoteResult::NoCandidate | VoteResult::Learner => {
                 self.abandon_candidacy("this node is no voter with data in the newest configuration");
             }
+            // Further votes can change these. If none arrive, `tick_election` ends the candidacy.
             VoteResult::NoMajority | VoteResult::NotBlocked | VoteResult::LacksCommit(_) => {}
         }
     }
@@ -482,7 +525,7 @@ impl Core {
     fn is_voter_by_probes(&self) -> bool {
         let replies = self.pre_vote.replies.iter().map(|(peer, (_, report))| (peer.disk, report)).collect();
         let me = self.newest_configuration(&replies).and_then(|c| c.rule.member(self.me.disk));
-        me.is_some_and(|m| m.kind == MemberKind::Voter)
+        me.is_some_and(|m| m.part == Part::Voter)
     }
 
     fn abandon_candidacy(&mut self, why: &str) {
@@ -521,7 +564,7 @@ impl Core {
             }
         }
         // A learner that leads is the first voter of the new timeline.
-        rule.members.iter_mut().filter(|m| m.disk == me).for_each(|m| (m.kind, m.in_sync) = (MemberKind::Voter, true));
+        rule.members.iter_mut().filter(|m| m.disk == me).for_each(|m| (m.part, m.in_sync) = (Part::Voter, true));
         let is_destroyed = |m: &Member| candidate.force.destroyed.contains(&m.node);
         let destroyed: BTreeSet<DiskId> = newest.everybody().filter(|m| is_destroyed(m)).map(|m| m.disk).collect();
         if !destroyed.is_empty() {
@@ -601,16 +644,16 @@ impl Core {
             return;
         }
         let member = |(node, addr): &(NodeId, String)| {
-            let (kind, client_addr) = if *node == self.me.node {
-                (self.start.kind, self.start.client_addr.clone())
+            let (part, client_addr) = if *node == self.me.node {
+                (self.start.part, self.start.client_addr.clone())
             } else {
                 let report = found(*node)?.1;
-                (report.kind?, report.client_addr.clone())
+                (report.part?, report.client_addr.clone())
             };
             let disk = disk(*node)?;
             let node = *node;
             let addr = addr.clone();
-            Some(Member { node, disk, kind, in_sync: true, addr, client_addr, zone: String::new() })
+            Some(Member { node, disk, part, in_sync: true, addr, client_addr, zone: String::new() })
         };
         let Some(mut members) = founders.iter().map(member).collect::<Option<Vec<_>>>() else { return };
         // Only now, because a node that has not answered yet may know the cluster.

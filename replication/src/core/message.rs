@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_engine::{Epoch, Lsn};
 
 use crate::configuration::{Configuration, Number};
-use crate::rule::{DiskId, MemberKind, NodeId};
+use crate::rule::{DiskId, NodeId, Part};
 
 /// A node together with the disk that holds its votes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,7 +54,7 @@ pub struct Report {
     /// Whether it considers the primary alive.
     pub primary_alive: bool,
     /// What it wants to be in a new cluster.
-    pub kind: Option<MemberKind>,
+    pub part: Option<Part>,
     /// Address at which it answers clients.
     pub client_addr: String,
     /// The newest configuration that it holds.
@@ -132,7 +132,7 @@ pub enum Message {
     /// A node without a configuration asks the primary to take it in.
     Join {
         /// What it wants to be: a voter joins as `Joining`.
-        kind: MemberKind,
+        part: Part,
     },
     /// The primary does not take the node in.
     JoinRefused {

@@ -3,7 +3,7 @@
 //! It is a state machine without I/O: events go in, effects come out, and time is part of the input. The driver carries
 //! out the effects of one event, in order, before it passes the next event or appends a record. The simulation does the
 //! same with simulated disks and an in-memory network. The [crate's introduction](crate) explains the protocol, and
-//! `docs/internals/failover.md` defines the numbered rules.
+//! `replication/RULES.md` defines the numbered rules.
 
 mod change;
 mod claim;
@@ -39,7 +39,7 @@ pub use times::Times;
 
 use crate::configuration::{Configuration, NEWEST_FORMAT};
 use crate::policy::Policy;
-use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
+use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// Time without progress after which a disk counts as stuck.
 pub const STALL: Duration = Duration::from_secs(3);
@@ -64,9 +64,9 @@ pub struct Promise {
 impl Promise {
     /// Returns the part that this node has in its cluster, or will have when it has caught up.
     #[must_use]
-    pub fn part(&self) -> Option<MemberKind> {
-        let kind = self.configuration.as_ref()?.rule.member(self.disk)?.kind;
-        Some(if kind == MemberKind::Joining { MemberKind::Voter } else { kind })
+    pub fn part(&self) -> Option<Part> {
+        let part = self.configuration.as_ref()?.rule.member(self.disk)?.part;
+        Some(if part == Part::Joining { Part::Voter } else { part })
     }
 }
 
@@ -227,7 +227,7 @@ pub struct Start {
     /// Nodes to ask for the cluster, this one included if it may create a cluster.
     pub contacts: Vec<(NodeId, String)>,
     /// What this node wants to be in the cluster.
-    pub kind: MemberKind,
+    pub part: Part,
     /// Whether to join an existing cluster only, never to create one.
     pub join: bool,
     /// Whether to join again if this node was removed before it started.
@@ -589,7 +589,7 @@ impl Core {
                 }
             }
             Message::TakeOver { epoch } => self.on_take_over(from, epoch),
-            Message::Join { kind } => self.on_join(from, from_addr, client_addr, kind),
+            Message::Join { part } => self.on_join(from, from_addr, client_addr, part),
             Message::JoinRefused { why } => {
                 if self.myself().is_none() {
                     self.effects.push(Effect::Refused(Refused(why)));
@@ -621,7 +621,7 @@ impl Core {
             is_unfit: self.is_unfit(),
             has_data: self.facts.has_data,
             primary_alive: self.primary_is_alive(),
-            kind: Some(self.start.kind),
+            part: Some(self.start.part),
             client_addr: self.start.client_addr.clone(),
             configuration: self.promise.configuration.clone(),
         }

@@ -10,7 +10,7 @@ use super::early_ack::EarlyAcks;
 use super::successor::HandOver;
 use super::{Core, Effect, LogEnd, Message, Progress, Role, STALL, Times, omits};
 use crate::configuration::{Configuration, Number};
-use crate::rule::{DiskId, MemberKind, Rule, Set};
+use crate::rule::{DiskId, Member, Part, Rule, Set};
 
 /// What a primary knows about another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,6 +69,8 @@ pub struct PrimaryState {
     pub(super) preferred_at: Duration,
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<Rule>,
+    /// The rules that an election had to satisfy until the last confirmation.
+    superseded: Vec<Rule>,
     /// Whether a configuration of this epoch has been confirmed (R9).
     pub(super) is_established: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
@@ -89,6 +91,7 @@ impl PrimaryState {
         Self {
             epoch,
             in_force,
+            superseded: Vec::new(),
             destroyed,
             since: now,
             times_since: Number { epoch, version: 0 },
@@ -220,7 +223,7 @@ impl Core {
             d == me || now.saturating_sub(heard) < times.timeout
         };
         let is_followed = state.in_force.iter().chain([rule]).all(|rule| rule.proves_leadership(rule.set(is_here)));
-        let has_replica = rule.members.iter().any(|m| m.disk != me && m.kind == MemberKind::Voter && is_here(m.disk));
+        let has_replica = rule.members.iter().any(|m| m.disk != me && m.part == Part::Voter && is_here(m.disk));
         if !is_followed {
             return self.resign();
         }
@@ -274,13 +277,21 @@ impl Core {
     /// answered lately and, if they hold data, keep up.
     #[must_use]
     pub fn tolerated_failures(&self) -> usize {
-        let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return 0 };
+        let (Role::Primary(state), Some(configuration)) = (&self.role, self.configuration()) else { return 0 };
         if !state.is_established {
             return 0;
         }
+        let rule = &configuration.rule;
         let tolerated = |rule: &Rule| rule.tolerated_failures(self.up_to_date(rule));
         // While a change is pending, an election has to satisfy the old rule, too.
-        state.in_force.iter().chain([rule]).map(tolerated).min().unwrap_or(0)
+        let now = state.in_force.iter().chain([rule]).map(tolerated).min().unwrap_or(0);
+        let Some(before) = state.superseded.iter().map(tolerated).min().filter(|_| configuration.confirmed) else {
+            return now;
+        };
+        // That still holds after the confirmation, unless a voter survives that knows of it.
+        let knows = |m: &&Member| state.peers.get(&m.disk).is_some_and(|p| p.held == Some(configuration.held()));
+        let informed = rule.members.iter().filter(|m| m.part.votes() && m.disk != self.me.disk).filter(knows).count();
+        now.min(before.max(informed))
     }
 
     /// The members that have answered this primary lately and, if they hold data, keep up.
@@ -289,7 +300,7 @@ impl Core {
         rule.set(|disk| {
             let peer = state.peers.get(&disk).copied().unwrap_or_default();
             let is_here = peer.heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().timeout);
-            let has_data = rule.member(disk).is_some_and(|m| m.kind.has_data());
+            let has_data = rule.member(disk).is_some_and(|m| m.part.has_data());
             disk == self.me.disk || is_here && (!has_data || peer.kept_up_since.is_some())
         })
     }
@@ -422,7 +433,7 @@ impl Core {
         }
         if is_confirmed {
             configuration.confirmed = true;
-            configuration.predecessors.clear();
+            state.superseded = std::mem::take(&mut configuration.predecessors);
             state.is_established = true;
             state.in_force = vec![configuration.rule.clone()];
             // The others store that it is confirmed, so that a later election needs fewer votes.

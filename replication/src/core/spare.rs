@@ -10,7 +10,7 @@ use mainstay_engine::Lsn;
 
 use super::{Core, Refused, Role, omits};
 use crate::configuration::Configuration;
-use crate::rule::{DiskId, Member, MemberKind, NodeId, Rule};
+use crate::rule::{DiskId, Member, NodeId, Part, Rule};
 
 /// How long a voter must be gone before a spare takes its vote, unless the cluster has another time.
 pub const SPARE_AFTER: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ impl Core {
         } else {
             state.epoch_start > Lsn::ZERO && peer.durable >= state.epoch_start
         };
-        member.disk == self.me.disk || is_here && (has_log || !member.kind.has_data())
+        member.disk == self.me.disk || is_here && (has_log || !member.part.has_data())
     }
 
     fn may_get_vote(&self, member: &Member) -> bool {
@@ -53,7 +53,7 @@ impl Core {
         let rule = &configuration.rule;
         let after = rule.policy.spare_after.unwrap_or(SPARE_AFTER).max(timeout);
         let mut gone = None;
-        for voter in rule.members.iter().filter(|m| m.kind == MemberKind::Voter && m.disk != me) {
+        for voter in rule.members.iter().filter(|m| m.part == Part::Voter && m.disk != me) {
             let peer = state.peers.entry(voter.disk).or_default();
             // A new disk of a voter has never answered, but it has not been gone since this epoch began.
             let expected = *peer.expected_since.get_or_insert(now);
@@ -70,29 +70,25 @@ impl Core {
         let Some(spare) = self.best_spare(&gone) else { return };
         // If it is refused now, the next tick tries again.
         let _ = self.propose(|rule| {
-            set_kind(rule, spare, MemberKind::Voter);
-            set_kind(rule, gone.disk, MemberKind::Spare);
+            set_part(rule, spare, Part::Voter);
+            set_part(rule, gone.disk, Part::Spare);
         });
     }
 
     /// Prefers the zone of the voter that is gone, and then a zone with few voters, so that the voters stay spread.
     fn best_spare(&self, gone: &Member) -> Option<DiskId> {
         let members = &self.rule()?.members;
-        let voters_in = |zone: &str| members.iter().filter(|m| m.kind.votes() && m.zone == zone).count();
-        let spares = members.iter().filter(|m| m.kind == MemberKind::Spare && self.may_get_vote(m));
+        let voters_in = |zone: &str| members.iter().filter(|m| m.part.votes() && m.zone == zone).count();
+        let spares = members.iter().filter(|m| m.part == Part::Spare && self.may_get_vote(m));
         spares.min_by_key(|m| (Reverse(m.zone == gone.zone), voters_in(&m.zone), m.node)).map(|m| m.disk)
     }
 
     /// The part of a member that asks to join with a new disk. A voter and a spare may have exchanged their parts since their
     /// settings were written, so each keeps the one that it has (R30).
-    pub(super) fn part_with_new_disk(&self, old: MemberKind, wanted: MemberKind) -> MemberKind {
+    pub(super) fn part_with_new_disk(&self, old: Part, wanted: Part) -> Part {
         match (old, wanted) {
-            (MemberKind::Voter, MemberKind::Joining) => old,
-            (MemberKind::Voter, MemberKind::Spare) | (MemberKind::Spare, MemberKind::Joining)
-                if !omits!(self, KeptPart) =>
-            {
-                old
-            }
+            (Part::Voter, Part::Joining) => old,
+            (Part::Voter, Part::Spare) | (Part::Spare, Part::Joining) if !omits!(self, KeptPart) => old,
             _ => wanted,
         }
     }
@@ -105,23 +101,23 @@ impl Core {
     }
 
     pub(super) fn add_voter(&mut self, node: NodeId) -> Result<(), Refused> {
-        if self.member(node)?.kind == MemberKind::Voter {
+        if self.member(node)?.part == Part::Voter {
             return Ok(());
         }
         let disk = self.next_voter(node)?;
-        self.propose_if_workable(|rule| set_kind(rule, disk, MemberKind::Voter))
+        self.propose_if_workable(|rule| set_part(rule, disk, Part::Voter))
     }
 
     /// Makes `new` a voter, unless it is one, and removes the voter `old`.
     pub(super) fn replace(&mut self, old: NodeId, new: NodeId) -> Result<(), Refused> {
-        let kind = self.member(old)?.kind;
+        let part = self.member(old)?.part;
         if old == new {
             return Err(Refused(format!("node {old} cannot replace itself; give the new node another ID")));
         }
-        if kind != MemberKind::Voter {
+        if part != Part::Voter {
             return Err(Refused(format!(
                 "node {old} is no voter with data (its part is {}); remove it with `mainstay cluster remove {old}`",
-                kind.as_str()
+                part.as_str()
             )));
         }
         if old == self.me.node {
@@ -129,7 +125,7 @@ impl Core {
         }
         let disk = self.next_voter(new)?;
         self.propose_if_workable(|rule| {
-            set_kind(rule, disk, MemberKind::Voter);
+            set_part(rule, disk, Part::Voter);
             rule.members.retain(|m| m.node != old);
         })
     }
@@ -142,7 +138,7 @@ impl Core {
     /// The disk of a node that can be a voter with data now.
     fn next_voter(&self, node: NodeId) -> Result<DiskId, Refused> {
         let member = self.member(node)?;
-        if !member.kind.has_data() {
+        if !member.part.has_data() {
             return Err(Refused(format!("node {node} is a witness, and holds no data")));
         }
         if !self.may_get_vote(member) {
@@ -170,8 +166,8 @@ impl Core {
     }
 }
 
-fn set_kind(rule: &mut Rule, disk: DiskId, kind: MemberKind) {
+fn set_part(rule: &mut Rule, disk: DiskId, part: Part) {
     for member in rule.members.iter_mut().filter(|m| m.disk == disk) {
-        (member.kind, member.in_sync) = (kind, kind == MemberKind::Voter);
+        (member.part, member.in_sync) = (part, part == Part::Voter);
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::{Claim, Core, Message, Refused, Role};
-use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId, Rule};
+use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// A primary that gives its role to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Core {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let is_recent = |at| self.facts.now.saturating_sub(at) < self.times().timeout;
         let peer = |disk| state.peers.get(&disk).filter(|peer| peer.heard.is_some_and(is_recent));
-        let is_full = |m: &&Member| m.kind == MemberKind::Voter && peer(m.disk).is_some_and(|peer| peer.is_full);
+        let is_full = |m: &&Member| m.part == Part::Voter && peer(m.disk).is_some_and(|peer| peer.is_full);
         // The others have been left behind already.
         let full = rule.members.iter().filter(is_full).max_by_key(|m| peer(m.disk).map(|peer| peer.durable))?;
         let with_space = rule.set(|disk| disk == self.me.disk || peer(disk).is_some_and(|peer| !peer.is_full));
@@ -62,7 +62,7 @@ impl Core {
         let peer = |m: &Member| state.peers.get(&m.disk).copied().unwrap_or_default();
         let is_here =
             |m: &Member| peer(m).heard.is_some_and(|at| self.facts.now.saturating_sub(at) < self.times().read_lease);
-        let is_able = |m: &&Member| m.kind == MemberKind::Voter && m.disk != self.me.disk && is_here(m);
+        let is_able = |m: &&Member| m.part == Part::Voter && m.disk != self.me.disk && is_here(m);
         let is_wanted = |m: &&Member| wanted.is_none_or(|node| m.node == node && !peer(m).is_unfit);
         let order = |m: &&Member| {
             let peer = peer(m);

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{Core, Refused, Role, omits};
-use crate::rule::{DiskId, Member, MemberKind, NodeId, Rule};
+use crate::rule::{DiskId, Member, NodeId, Part, Rule};
 
 /// How long a node in a preferred zone must keep up before the primary hands over to it.
 const RETURN_AFTER: Duration = Duration::from_secs(5);
@@ -45,8 +45,7 @@ impl Core {
     pub(super) fn prefer_zones(&mut self, mut zones: Vec<String>) -> Result<(), Refused> {
         let Some(configuration) = self.configuration() else { return Ok(()) };
         let can_lead = |zone: &String| {
-            !zone.is_empty()
-                && configuration.rule.members.iter().any(|m| m.kind == MemberKind::Voter && m.zone == *zone)
+            !zone.is_empty() && configuration.rule.members.iter().any(|m| m.part == Part::Voter && m.zone == *zone)
         };
         // Before format 2 no zones are stored, and the proposal says what to do.
         if let Some(zone) = zones.iter().find(|zone| !can_lead(zone) && configuration.format >= 2) {
@@ -86,7 +85,7 @@ impl Core {
             let since = state.peers.get(&m.disk).and_then(|p| p.kept_up_since);
             since.is_some_and(|since| now.saturating_sub(since.max(earliest)) >= wait)
         };
-        let is_able = |m: &Member| m.kind == MemberKind::Voter && self.successor(Some(m.node)).is_some();
+        let is_able = |m: &Member| m.part == Part::Voter && self.successor(Some(m.node)).is_some();
         let next = rule.members.iter().find(|m| preferred.contains(&m.zone) && is_steady(m) && is_able(m));
         if let Some(node) = next.map(|m| m.node) {
             self.returns.push(now);

@@ -1,6 +1,6 @@
-//! Copying all data of the primary to a node that has none, or whose log no longer connects.
+//! Fetching all data of the primary to a node that has none, or whose log no longer connects.
 //!
-//! The copy is received beside the node's old data and takes its place only when it is complete. Every table is checked
+//! The transfer is received beside the node's old data and takes its place only when it is complete. Every table is checked
 //! against its hash. Records that only this node has are saved before that (see `lost`).
 
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use mainstay_engine::{ClusterId, Env, Error, Lsn, Position, Result};
 use tokio::sync::mpsc;
 
 use super::outgoing::{Outgoing, PATIENCE, Parts, outgoing};
-use super::staged_copy::{INCOMING, StagedCopy, remove_dir};
+use super::staged_transfer::{INCOMING, StagedTransfer, remove_dir};
 use super::transport::{CheckpointPart, EPOCHS_MAX, TransportError};
 use super::{Driver, RETRY, SCRATCH_DIR, lost};
 
@@ -23,7 +23,7 @@ const PART_BYTES: usize = 1 << 20;
 /// Silence after which a transfer is given up.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why no copy was received.
+/// Why no transfer was received.
 #[derive(Debug)]
 pub(super) enum FetchError {
     /// The peer did not send it as it should. It may do so later.
@@ -54,19 +54,19 @@ impl Driver {
             FetchError::Own(e) => e.to_string(),
             FetchError::Peer(why) => why,
         };
-        self.set_trouble(Some(format!("cannot copy the data of the primary: {why}")));
-        let failures = self.failed_copies.fetch_add(1, Ordering::Relaxed).min(8);
+        self.set_trouble(Some(format!("cannot fetch the data of the primary: {why}")));
+        let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
         tokio::time::sleep(10 * RETRY * (1 << failures)).await;
         Ok(())
     }
 
-    /// Decides that a copy takes the place of the node's data, at the latest with the next start. No stream from a primary
-    /// may be open any more, so that nothing is acknowledged that the copy does not account for.
-    pub(super) fn complete_copy(&self, mut copy: StagedCopy) -> Result<StagedCopy> {
+    /// Decides that a transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
+    /// may be open any more, so that nothing is acknowledged that the transfer does not account for.
+    pub(super) fn complete_transfer(&self, mut transfer: StagedTransfer) -> Result<StagedTransfer> {
         let _append_lock = self.append_lock();
-        copy.catch_up_to = copy.catch_up_to.max(self.last().lsn);
-        copy.declare_complete(&self.env, &self.settings.dir)?;
-        Ok(copy)
+        transfer.catch_up_to = transfer.catch_up_to.max(self.last().lsn);
+        transfer.declare_complete(&self.env, &self.settings.dir)?;
+        Ok(transfer)
     }
 
     /// Decides that the data of this node is kept aside, beginning with the next start. The node then joins its cluster like
@@ -77,12 +77,12 @@ impl Driver {
     pub fn set_data_aside(&self) -> Result<()> {
         let dir = self.settings.dir.join(INCOMING);
         self.env.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
-        // A complete copy without any files.
-        StagedCopy::new(Lsn::ZERO, true, self.env.clock.wall()).declare_complete(&self.env, &self.settings.dir)
+        // A complete transfer without any files.
+        StagedTransfer::new(Lsn::ZERO, true, self.env.clock.wall()).declare_complete(&self.env, &self.settings.dir)
     }
 
-    /// Receives a copy of the primary's data beside this node's own, and saves the records that only this node has.
-    pub(super) async fn fetch_copy(self: &Arc<Self>, addr: &str) -> FetchResult<StagedCopy> {
+    /// Receives a transfer of the primary's data beside this node's own, and saves the records that only this node has.
+    pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<StagedTransfer> {
         // An earlier attempt that was given up may still be writing.
         let receiving = Arc::clone(&self.receiving).lock_owned().await;
         let failed = |e: TransportError| FetchError::Peer(e.to_string());
@@ -153,7 +153,7 @@ impl Driver {
             // Before the checkpoint is made, so that the log after it stays for the new node.
             let slot = store.log().slot(&name, store.applied().get());
             let dir = store.dir().join(SCRATCH_DIR).join(&name);
-            let sent = send(&store, &dir, end, &out).map(|position| this.retain_log_after_copy(position, slot));
+            let sent = send(&store, &dir, end, &out).map(|position| this.retain_log_after_transfer(position, slot));
             if let Err(why) = &sent {
                 tracing::warn!(why, "a checkpoint was not sent completely");
             }
@@ -187,15 +187,19 @@ fn send(store: &Store, dir: &Path, end: Lsn, out: &Outgoing<CheckpointPart>) -> 
     let files = store.tree().checkpoint_files(dir);
     for table in &checkpoint.tables {
         out.send(CheckpointPart::Table { id: table.id, bytes: table.bytes, blake3: table.blake3 })?;
-        let mut copy = files.open(&**fs, table).map_err(failed)?;
-        while copy.left() > 0 {
-            out.send(CheckpointPart::Data(copy.read(PART_BYTES).map_err(failed)?))?;
+        let mut file = files.open(&**fs, table).map_err(failed)?;
+        while file.left() > 0 {
+            out.send(CheckpointPart::Data(file.read(PART_BYTES).map_err(failed)?))?;
         }
     }
     Ok(checkpoint.position)
 }
 
-fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &AtomicBool) -> FetchResult<StagedCopy> {
+fn receive(
+    driver: &Driver,
+    parts: &mut mpsc::Receiver<CheckpointPart>,
+    whole: &AtomicBool,
+) -> FetchResult<StagedTransfer> {
     let env = &driver.env;
     let dir = driver.settings.dir.join(INCOMING);
     let first = parts.blocking_recv();
@@ -209,7 +213,11 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
     if let Ok(free) = free
         && free < needed
     {
-        return peer_error(format!("the copy needs {} MiB on this disk, {} MiB are free", needed >> 20, free >> 20));
+        return peer_error(format!(
+            "the transfer needs {} MiB on this disk, {} MiB are free",
+            needed >> 20,
+            free >> 20
+        ));
     }
     let tables = dir.join("tables");
     env.fs.create_dir_all(&tables).map_err(|e| Error::io("create", &tables, e))?;
@@ -219,7 +227,7 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
         if let CheckpointPart::Data(data) = &part {
             done += data.len() as u64;
         }
-        *driver.long_step.lock() = Some(super::LongStep::Copying { done, total: total_bytes });
+        *driver.long_step.lock() = Some(super::LongStep::Transfer { done, total: total_bytes });
         match part {
             CheckpointPart::Table { id, bytes, blake3 } => {
                 finish_table(open.replace(Incoming::create(env, &tables, id, bytes, blake3)?))?;
@@ -250,7 +258,7 @@ fn receive(driver: &Driver, parts: &mut mpsc::Receiver<CheckpointPart>, whole: &
             env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))?
         }
     };
-    Ok(StagedCopy::new(end, keep, env.clock.wall()))
+    Ok(StagedTransfer::new(end, keep, env.clock.wall()))
 }
 
 fn finish_table(table: Option<Incoming>) -> FetchResult<()> {

@@ -9,10 +9,10 @@ use mainstay_engine::fs::create_dir_synced;
 use mainstay_engine::{Env, Error, Lsn, Result};
 
 use super::promise_file::PromiseFile;
-use super::staged_copy::{INCOMING, REPLACED, StagedCopy, clean};
+use super::staged_transfer::{INCOMING, REPLACED, StagedTransfer, clean};
 use crate::core::Promise;
 
-/// Maximum number of directories with old data. A disk that damages every copy must not fill up with them.
+/// Maximum number of directories with old data. A disk that damages every transfer must not fill up with them.
 const KEPT_MAX: usize = 3;
 
 /// Returns the newest promise that can still be read. It may be out of date, so use it only to find the cluster.
@@ -27,8 +27,8 @@ pub(super) fn check_complete(env: &Env, dir: &Path) -> Result<()> {
     let Some(promise) = readable_promise(env, dir) else { return Ok(()) };
     let has_others = promise.configuration.iter().flat_map(|c| c.everybody()).any(|m| m.disk != promise.disk);
     let exists = |name: &str| env.fs.exists(&dir.join(name)).map_err(|e| Error::io("look for", &dir.join(name), e));
-    // A node without an identity gets a new disk id anyway. Parts are also missing while a copy is installed.
-    if !has_others || !exists("IDENTITY")? || StagedCopy::find(env, dir)?.is_some() {
+    // A node without an identity gets a new disk id anyway. Parts are also missing while a transfer is installed.
+    if !has_others || !exists("IDENTITY")? || StagedTransfer::find(env, dir)?.is_some() {
         return Ok(());
     }
     for name in ["PROMISE", "log"] {
@@ -52,7 +52,7 @@ pub fn give_up_disk(env: &Env, dir: &Path) -> Result<()> {
     }
     clean(env, dir)?;
     create_dir_synced(&*env.fs, &dir.join(INCOMING))?;
-    let nothing = StagedCopy::new(Lsn::ZERO, true, env.clock.wall());
+    let nothing = StagedTransfer::new(Lsn::ZERO, true, env.clock.wall());
     nothing.declare_complete(env, dir)?;
     nothing.install(env, dir)?;
     // Only now: data without a promise looks like a restored directory.

@@ -9,7 +9,7 @@ use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::staged_copy::StagedCopy;
+use super::staged_transfer::StagedTransfer;
 use super::transport::{Ack, FromPrimary, Hello, Next, PROTOCOL, Welcome};
 use super::{AbortOnDrop, Driver, RETRY, blocking};
 use crate::core::{Event, Peer, Times};
@@ -40,14 +40,14 @@ struct Received {
 }
 
 impl Driver {
-    /// Follows `primary` until its stream ends or another primary is to be followed. Returns a copy of the primary's data if
+    /// Follows `primary` until its stream ends or another primary is to be followed. Returns a transfer of the primary's data if
     /// the logs do not connect.
     pub(super) async fn follow(
         self: &Arc<Self>,
         store: &Arc<Store>,
         primary: Peer,
         addr: &str,
-    ) -> Result<Option<StagedCopy>> {
+    ) -> Result<Option<StagedTransfer>> {
         let epoch = self.inner().core.promise().epoch;
         let end = tokio::select! {
             end = self.stream_from(store, primary, addr, epoch) => match end {
@@ -69,9 +69,9 @@ impl Driver {
             tokio::time::sleep(RETRY).await;
             return Ok(None);
         }
-        // The old data stays in use until the new copy is complete.
-        match self.fetch_copy(addr).await {
-            Ok(copy) => Ok(Some(copy)),
+        // The old data stays in use until the new transfer is complete.
+        match self.fetch_transfer(addr).await {
+            Ok(transfer) => Ok(Some(transfer)),
             Err(e) => self.fetch_failed(e).await.map(|()| None),
         }
     }
@@ -163,7 +163,7 @@ impl Driver {
                 self.release_history();
                 self.release_log_for_others();
                 self.note_log_matches_primary();
-                self.failed_copies.store(0, Ordering::Relaxed);
+                self.failed_transfers.store(0, Ordering::Relaxed);
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
                 if welcome.timeline != store.identity().timeline {
                     // The primary has compared the logs: this one is a prefix of the new timeline.

@@ -1,6 +1,6 @@
 //! Records that only this node has, because the cluster continued without them.
 //!
-//! When the logs do not connect, the node's data is replaced by a copy of the primary's. Before that, these records are
+//! When the logs do not connect, the node's data is replaced by a transfer of the primary's. Before that, these records are
 //! saved in `diverged/`, where cut tails are kept as well.
 
 use mainstay_engine::store::Store;

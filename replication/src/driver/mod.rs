@@ -1,7 +1,7 @@
 //! The driver: it carries the core's decisions out with a store, a transport and timers.
 //!
 //! `step` is the only way into the core, and `run` the loop that feeds it. A primary sends its log in `ship`, a replica
-//! receives it in `follow`, and a node that cannot continue its own log copies all data in `checkpoint`.
+//! receives it in `follow`, and a node that cannot continue its own log fetches all data in `checkpoint`.
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -22,7 +22,7 @@ mod retention;
 mod run;
 mod ship;
 mod signs;
-mod staged_copy;
+mod staged_transfer;
 mod status;
 mod step;
 #[cfg(test)]
@@ -46,7 +46,7 @@ pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
 pub use signs::Sign;
-pub use staged_copy::kept_data;
+pub use staged_transfer::kept_data;
 pub use status::{ClusterView, LongStep, PeerProgress, RoleName, RoleView};
 pub use transport::{
     Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, PROTOCOL, Transport, TransportError, Welcome,
@@ -60,10 +60,10 @@ use promise_file::PromiseFile;
 use retention::Retention;
 use ship::ReplicaStreams;
 use signs::Signs;
-use staged_copy::StagedCopy;
+use staged_transfer::StagedTransfer;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
-pub const SCRATCH_DIR: &str = "seeds";
+pub const SCRATCH_DIR: &str = mainstay_engine::directory::SCRATCH_DIR;
 /// Pause before the next attempt at anything that failed.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -121,9 +121,9 @@ pub struct Driver {
     cluster: watch::Sender<Arc<ClusterView>>,
     /// How old the data is while this node is a replica.
     freshness: Mutex<Freshness>,
-    /// Copies of the primary's data that failed since the last success.
-    failed_copies: AtomicU32,
-    /// Held while a copy of the primary's data is being received.
+    /// Transfers of the primary's data that failed since the last success.
+    failed_transfers: AtomicU32,
+    /// Held while a transfer of the primary's data is being received.
     receiving: Arc<tokio::sync::Mutex<()>>,
     long_step: Mutex<Option<LongStep>>,
     /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
@@ -149,12 +149,12 @@ impl Driver {
         mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
         let mut file = PromiseFile::read(&env, &settings.dir)?.unwrap_or_default();
         damaged::check_complete(&env, &settings.dir)?;
-        if let Some(copy) = StagedCopy::find(&env, &settings.dir)? {
-            file.promise.catch_up_to = file.promise.catch_up_to.max(copy.catch_up_to);
+        if let Some(transfer) = StagedTransfer::find(&env, &settings.dir)? {
+            file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
             file.write(&env, &settings.dir)?;
-            copy.install(&env, &settings.dir)?;
+            transfer.install(&env, &settings.dir)?;
         }
-        staged_copy::clean(&env, &settings.dir)?;
+        staged_transfer::clean(&env, &settings.dir)?;
         let has_data = Identity::read(&env, &settings.dir)?.is_some();
         if file.had_data && !has_data {
             // Without the records that it has acknowledged, it is another member (R2).
@@ -171,7 +171,7 @@ impl Driver {
         file.starts += 1;
         file.write(&env, &settings.dir)?;
         // The part that a node asks for counts only when it joins.
-        settings.start.kind = file.promise.part().unwrap_or(settings.start.kind);
+        settings.start.part = file.promise.part().unwrap_or(settings.start.part);
         let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
         let starts = file.starts;
         let inner =
@@ -193,7 +193,7 @@ impl Driver {
             retention: Mutex::default(),
             cluster: watch::Sender::default(),
             freshness: Mutex::default(),
-            failed_copies: AtomicU32::new(0),
+            failed_transfers: AtomicU32::new(0),
             receiving: Arc::default(),
             long_step: Mutex::default(),
             is_open: AtomicBool::new(false),

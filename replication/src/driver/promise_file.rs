@@ -15,7 +15,7 @@ use crate::configuration::{CONFIGURATION_BYTES_MAX, Configuration, NEWEST_FORMAT
 use crate::core::{Peer, Promise};
 use crate::rule::{DiskId, NodeId};
 
-const NAME: &str = "PROMISE";
+const NAME: &str = mainstay_engine::directory::PROMISE;
 /// An old version, whose blocks the next version reuses.
 const NEXT: &str = "PROMISE.tmp";
 /// A second name of the current version while it is being replaced.
@@ -212,14 +212,14 @@ pub(super) fn first_release() -> Vec<u8> {
 /// For fuzzing: the files of a new node, of a voter, and of the first release.
 #[cfg(any(test, feature = "sim"))]
 pub(crate) fn promise_seeds() -> Vec<Vec<u8>> {
-    use crate::rule::{Member, MemberKind, Mode, Rule};
+    use crate::rule::{Member, Mode, Part, Rule};
 
     let disk = DiskId(77);
     let node = NodeId(3);
     let member = Member {
         node,
         disk,
-        kind: MemberKind::Voter,
+        part: Part::Voter,
         in_sync: true,
         addr: "a:7401".into(),
         client_addr: "a:7400".into(),

@@ -1,7 +1,7 @@
 //! The log that this node retains for other nodes, and for how long.
 //!
 //! A slot exists only while some node can need its log. Each one is also limited by the retained bytes. A replica that
-//! needs more than that during a copy must copy again, and the primary reports this.
+//! needs more than that during a transfer must fetch again, and the primary reports this.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use super::Driver;
 use crate::configuration::Configuration;
 use crate::rule::DiskId;
 
-/// How long the log after a copy is kept for the node that fetched it, until that node opens its stream.
-const COPY_GRACE: Duration = Duration::from_secs(120);
+/// How long the log after a transfer is kept for the node that fetched it, until that node opens its stream.
+const TRANSFER_GRACE: Duration = Duration::from_secs(120);
 
 /// The slots of the driver.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The log that each replica still needs, connected or not.
     replicas: BTreeMap<DiskId, Arc<Slot>>,
-    /// The copies that were sent completely, with the time at which they expire. The receiver is known only when it says
-    /// hello with the position of its copy.
-    copies: Vec<(Position, Slot, Duration)>,
+    /// The transfers that were sent completely, with the time at which they expire. The receiver is known only when it says
+    /// hello with the position of its transfer.
+    transfers: Vec<(Position, Slot, Duration)>,
     /// Keeps the log after a start until it is known to be part of the cluster's history. If it is not, the records that
     /// only this node has are saved from it.
     history: Option<Slot>,
@@ -51,30 +51,30 @@ impl Driver {
         slot
     }
 
-    /// Keeps `slot` for the node that has received a copy at `position`.
-    pub(super) fn retain_log_after_copy(&self, position: Position, slot: Slot) {
-        self.retention.lock().copies.push((position, slot, self.now() + COPY_GRACE));
+    /// Keeps `slot` for the node that has received a transfer at `position`.
+    pub(super) fn retain_log_after_transfer(&self, position: Position, slot: Slot) {
+        self.retention.lock().transfers.push((position, slot, self.now() + TRANSFER_GRACE));
     }
 
-    /// Returns the slot of a copy at `position`, for a replica whose log ends there.
-    pub(super) fn claim_copy(&self, position: Position) -> Option<Slot> {
-        let copies = &mut self.retention.lock().copies;
-        let found = copies.iter().position(|(at, ..)| *at == position)?;
-        Some(copies.remove(found).1)
+    /// Returns the slot of a transfer at `position`, for a replica whose log ends there.
+    pub(super) fn claim_transfer(&self, position: Position) -> Option<Slot> {
+        let transfers = &mut self.retention.lock().transfers;
+        let found = transfers.iter().position(|(at, ..)| *at == position)?;
+        Some(transfers.remove(found).1)
     }
 
     /// Releases the log for other nodes, because they get it from another primary.
     pub(super) fn release_log_for_others(&self) {
         let mut retention = self.retention.lock();
         retention.replicas.clear();
-        retention.copies.clear();
+        retention.transfers.clear();
     }
 
-    /// Releases the log for disks that are not members, and for copies whose receiver has not returned.
+    /// Releases the log for disks that are not members, and for transfers whose receiver has not returned.
     pub(super) fn release_unneeded_log(&self, configuration: Option<&Configuration>) {
         let now = self.now();
         let mut retention = self.retention.lock();
         retention.replicas.retain(|disk, _| configuration.is_some_and(|c| c.everybody().any(|m| m.disk == *disk)));
-        retention.copies.retain(|(.., until)| now < *until);
+        retention.transfers.retain(|(.., until)| now < *until);
     }
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mainstay_engine::Result;
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
 use super::fitness::until_damaged;
-use super::staged_copy::StagedCopy;
+use super::staged_transfer::StagedTransfer;
 use super::{AbortOnDrop, Driver, SCRATCH_DIR, blocking};
 use crate::core::{Event, Refused, Times};
-use crate::rule::MemberKind;
+use crate::rule::Part;
 
 /// Interval of the core's clock ticks.
 const TICK: Duration = Duration::from_millis(10);
@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub enum ExitReason {
     /// It was told to.
     Stopped,
-    /// A new copy of the data is complete and takes the place of the old data at the next start.
+    /// A new transfer of the data is complete and takes the place of the old data at the next start.
     Replaced,
 }
 
@@ -50,7 +50,7 @@ impl Driver {
         let there = blocking(move || {
             let mut inner = this.inner();
             if inner.file.directory != this.settings.directory {
-                // Only now: the caller may have found out that this is a copy after all.
+                // Only now: the caller may have found out that this is a clone after all.
                 inner.file.directory = this.settings.directory;
                 inner.file.write(&this.env, &this.settings.dir)?;
             }
@@ -89,18 +89,18 @@ impl Driver {
                 watcher = Some([durable, fitness, clock].map(|task| AbortOnDrop(task.abort_handle())));
             }
             let follows = self.inner().core.follows().map(|(primary, m)| (primary, m.addr.clone()));
-            let is_witness = self.settings.start.kind == MemberKind::Witness;
+            let is_witness = self.settings.start.part == Part::Witness;
             match (self.store().cloned(), follows) {
                 (None, _) if *wants_log.borrow_and_update() => self.open_store(Self::create_new).await?,
                 (Some(store), Some((primary, addr))) => {
-                    let copy = tokio::select! {
-                        copy = self.follow(&store, primary, &addr) => copy?,
-                        copy = self.replace_if_damaged(&store, &addr) => Some(copy?),
+                    let transfer = tokio::select! {
+                        transfer = self.follow(&store, primary, &addr) => transfer?,
+                        transfer = self.replace_if_damaged(&store, &addr) => Some(transfer?),
                     };
-                    if let Some(copy) = copy {
+                    if let Some(transfer) = transfer {
                         self.is_open.store(false, Ordering::Release);
                         let this = Arc::clone(self);
-                        blocking(move || this.complete_copy(copy)).await?;
+                        blocking(move || this.complete_transfer(transfer)).await?;
                         return Ok(ExitReason::Replaced);
                     }
                 }
@@ -130,11 +130,7 @@ impl Driver {
                 }
             }
             let store = open(&this)?;
-            // Checkpoints that were being sent or uploaded: their links would keep old tables forever.
-            let checkpoints = this.settings.dir.join(SCRATCH_DIR);
-            if this.env.fs.exists(&checkpoints).map_err(|e| Error::io("look for", &checkpoints, e))? {
-                this.env.fs.remove_dir_all(&checkpoints).map_err(|e| Error::io("remove", &checkpoints, e))?;
-            }
+            mainstay_engine::directory::clear(&this.env, &this.settings.dir.join(SCRATCH_DIR))?;
             if let Some(torn) = &store.recovered().torn {
                 tracing::warn!(
                     file = %torn.path.display(),
@@ -160,20 +156,20 @@ impl Driver {
 
     /// Gives an empty node its data. Failures of the primary are left to the next attempt.
     async fn fetch_first_data(self: &Arc<Self>, addr: &str) -> Result<()> {
-        if self.failed_copies.load(Ordering::Relaxed) == 0 {
-            // The reason why this node could not join is over, and the copy may take long.
+        if self.failed_transfers.load(Ordering::Relaxed) == 0 {
+            // The reason why this node could not join is over, and the transfer may take long.
             self.set_trouble(None);
         }
-        match self.fetch_copy(addr).await {
-            Ok(copy) => {
+        match self.fetch_transfer(addr).await {
+            Ok(transfer) => {
                 self.open_store(move |this| {
-                    let copy = this.complete_copy(copy)?;
+                    let transfer = this.complete_transfer(transfer)?;
                     {
                         let mut inner = this.inner();
-                        inner.file.promise = inner.core.must_catch_up_to(copy.catch_up_to).clone();
+                        inner.file.promise = inner.core.must_catch_up_to(transfer.catch_up_to).clone();
                         inner.file.write(&this.env, &this.settings.dir)?;
                     }
-                    copy.install(&this.env, &this.settings.dir)?;
+                    transfer.install(&this.env, &this.settings.dir)?;
                     this.open_existing()
                 })
                 .await
@@ -193,13 +189,13 @@ impl Driver {
         Ok(store)
     }
 
-    /// Copies the primary's data if the local data is damaged. Meanwhile this node goes on following.
-    async fn replace_if_damaged(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<StagedCopy> {
+    /// Fetches the primary's data if the local data is damaged. Meanwhile this node goes on following.
+    async fn replace_if_damaged(self: &Arc<Self>, store: &Arc<Store>, addr: &str) -> Result<StagedTransfer> {
         loop {
             until_damaged(store).await?;
-            tracing::warn!("the data of this node is damaged; copying the primary's");
-            match self.fetch_copy(addr).await {
-                Ok(copy) => return Ok(copy),
+            tracing::warn!("the data of this node is damaged; fetching the primary's");
+            match self.fetch_transfer(addr).await {
+                Ok(transfer) => return Ok(transfer),
                 Err(e) => self.fetch_failed(e).await?,
             }
         }

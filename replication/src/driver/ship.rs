@@ -34,7 +34,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStreams {
     opened: u64,
-    /// While the replica catches up after a copy of the data: where the log ended when it returned with the copy.
+    /// While the replica catches up after a transfer of the data: where the log ended when it returned with the transfer.
     catches_up_to: Option<Lsn>,
     pub(super) progress: PeerProgress,
 }
@@ -63,7 +63,7 @@ impl LogFacts for StoreLog<'_> {
     }
 }
 
-/// Decides how a replica can follow the log of `store`. If the records that it needs are damaged, it gets a copy of the
+/// Decides how a replica can follow the log of `store`. If the records that it needs are damaged, it gets a transfer of the
 /// data, because no other node may be able to take over.
 fn compare_with(store: &Store, hello: &Hello) -> Result<Comparison> {
     let compared = compare(&StoreLog { store, epochs: store.epochs()? }, hello.last, hello.commit);
@@ -152,20 +152,20 @@ impl Driver {
     /// Notes what a replica must do next. If it gets a stream, returns the first LSN of that, and the slot that retains it.
     fn note_welcome(&self, store: &Store, hello: &Hello, next: Next) -> Option<(Lsn, Arc<Slot>)> {
         // This retains the log until the replica has a slot of its own.
-        let copy = self.claim_copy(hello.last);
+        let transfer = self.claim_transfer(hello.last);
         let (oldest, end) = (store.log().oldest(), store.appended().get());
         {
             let mut peers = self.peers.lock();
             let streams = peers.entry(hello.from.node).or_default();
-            if copy.is_some() {
+            if transfer.is_some() {
                 streams.catches_up_to = Some(end);
             }
             let is_log_gone = matches!(next, Next::Checkpoint) && hello.last.lsn.next() < oldest;
             if is_log_gone && streams.catches_up_to.take().is_some() {
-                streams.progress.copies_again = true;
+                streams.progress.needs_another_transfer = true;
                 tracing::warn!(
                     node = hello.from.node.0,
-                    "a replica must copy all data again, because the log written during its copy exceeded \
+                    "a replica must fetch all data again, because the log written during its transfer exceeded \
                      storage.retained_log_bytes"
                 );
             }
@@ -242,7 +242,7 @@ impl Driver {
             self.note_progress(replica.node, stream, |streams| {
                 streams.catches_up_to.take_if(|end| ack.durable >= *end);
                 let p = &mut streams.progress;
-                p.copies_again &= streams.catches_up_to.is_some();
+                p.needs_another_transfer &= streams.catches_up_to.is_some();
                 p.durable = p.durable.max(ack.durable);
                 p.applied = p.applied.max(ack.applied);
             });

@@ -12,18 +12,18 @@ use super::freshness::Freshness;
 use super::{Driver, Inner};
 use crate::configuration::Configuration;
 use crate::core::{Role, Times};
-use crate::rule::{MemberKind, NodeId, Rule};
+use crate::rule::{NodeId, Part, Rule};
 
 /// Work that takes longer the more data a node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LongStep {
     /// The node opens its data and replays its log.
     Opening,
-    /// The node copies the data of the primary.
-    Copying {
+    /// The node fetches the data of the primary.
+    Transfer {
         /// Bytes that have arrived.
         done: u64,
-        /// Size of the copy in bytes.
+        /// Size of the transfer in bytes.
         total: u64,
     },
 }
@@ -108,9 +108,9 @@ pub struct PeerProgress {
     pub durable: Lsn,
     /// Visible there.
     pub applied: Lsn,
-    /// The log after its last copy of the data was released before it had caught up, so it must copy again. This repeats
-    /// until more log is retained, the copy is faster, or clients write less.
-    pub copies_again: bool,
+    /// The log after its last transfer of the data was released before it had caught up, so it must fetch again. This repeats
+    /// until more log is retained, the transfer is faster, or clients write less.
+    pub needs_another_transfer: bool,
 }
 
 impl Driver {
@@ -199,7 +199,7 @@ impl Driver {
                 (RoleName::Primary, state.epoch_start(), state.is_handing_over())
             }
             Role::Primary(_) | Role::Candidate(_) => (RoleName::Candidate, Lsn::ZERO, false),
-            Role::Following if self.settings.start.kind == MemberKind::Witness => (RoleName::Witness, Lsn::ZERO, false),
+            Role::Following if self.settings.start.part == Part::Witness => (RoleName::Witness, Lsn::ZERO, false),
             Role::Following if self.store().is_some() => (RoleName::Replica, Lsn::ZERO, false),
             Role::Following => (RoleName::Joining, Lsn::ZERO, false),
         };

@@ -195,5 +195,5 @@ impl Driver {
 /// The disks of all members with data.
 fn disks(core: &Core) -> Vec<DiskId> {
     let members = core.rule().into_iter().flat_map(|r| &r.members);
-    members.filter(|m| m.kind.has_data() && m.disk != core.me().disk).map(|m| m.disk).collect()
+    members.filter(|m| m.part.has_data() && m.disk != core.me().disk).map(|m| m.disk).collect()
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
 use crate::core::{Envelope, Message, Peer};
-use crate::rule::MemberKind;
+use crate::rule::Part;
 
 const DIR: &str = "/data";
 const OTHER: Peer = Peer { node: NodeId(2), disk: DiskId(5) };
@@ -55,7 +55,7 @@ impl Transport for Sent {
     }
 }
 
-struct Node {
+struct Running {
     driver: Arc<Driver>,
     fs: Arc<SimFs>,
     fatal: SimFatal,
@@ -65,7 +65,7 @@ struct Node {
 }
 
 /// A node that runs on a simulated disk, in real time.
-fn node(peers: &[u64]) -> Node {
+fn node(peers: &[u64]) -> Running {
     let fs = SimFs::new(1);
     fs.prepare_dir(Path::new("/")).unwrap();
     let (env, fatal) = Env::sim(Arc::clone(&fs), mainstay_engine::clock::SimClock::new(CommitTs(1)), 1);
@@ -76,7 +76,7 @@ fn node(peers: &[u64]) -> Node {
         client_addr: String::new(),
         zone: String::new(),
         contacts: peers.iter().map(|n| (NodeId(*n), format!("host-{n}"))).collect(),
-        kind: MemberKind::Voter,
+        part: Part::Voter,
         join: false,
         rejoin: false,
         mode: None,
@@ -91,7 +91,7 @@ fn node(peers: &[u64]) -> Node {
     let driver = Driver::new(env, settings, Arc::new(Sent(tx))).unwrap();
     let stop = CancellationToken::new();
     tokio::spawn(Arc::clone(&driver).run(stop.clone()));
-    Node { driver, fs, fatal, sent, _stop: stop.drop_guard() }
+    Running { driver, fs, fatal, sent, _stop: stop.drop_guard() }
 }
 
 async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
@@ -151,7 +151,7 @@ async fn the_end_of_an_old_stream_does_not_disconnect_the_new_one() {
     assert!(!progress().connected);
 }
 
-async fn only_primary() -> (Node, Arc<Store>) {
+async fn only_primary() -> (Running, Arc<Store>) {
     let node = node(&[]);
     let mut role = node.driver.role();
     soon("a primary", role.wait_for(|r| r.role == RoleName::Primary)).await.unwrap();
@@ -174,8 +174,8 @@ async fn write(store: &Store, count: u32) {
     }
 }
 
-/// Receives a whole copy of the data. Returns its position.
-async fn copy(primary: &Arc<Driver>) -> Position {
+/// Receives a whole transfer of the data. Returns its position.
+async fn transfer(primary: &Arc<Driver>) -> Position {
     let mut parts = primary.serve_checkpoint(ClusterId(0)).await.unwrap();
     let Some(Ok(CheckpointPart::Start { position, .. })) = parts.recv().await else { panic!("no checkpoint") };
     while let Some(part) = soon("a part", parts.recv()).await {
@@ -194,9 +194,9 @@ async fn until(what: &str, is_done: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn log_is_retained_after_a_copy_but_not_for_a_node_that_is_no_member() {
+async fn log_is_retained_after_a_transfer_but_not_for_a_node_that_is_no_member() {
     let (node, store) = only_primary().await;
-    let position = copy(&node.driver).await;
+    let position = transfer(&node.driver).await;
     write(&store, 40).await;
     let (next, acks, messages) = hello(&node.driver, position).await;
     assert_eq!(next, Next::Stream(position.lsn.next()));
@@ -206,26 +206,30 @@ async fn log_is_retained_after_a_copy_but_not_for_a_node_that_is_no_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_needs_more_log_during_its_copy_than_is_retained_is_reported_until_it_catches_up() {
+async fn a_replica_that_needs_more_log_during_its_transfer_than_is_retained_is_reported_until_it_catches_up() {
     let (node, store) = only_primary().await;
-    let copies_again = || node.driver.peers()[&OTHER.node].copies_again;
+    let needs_another_transfer = || node.driver.peers()[&OTHER.node].needs_another_transfer;
     let old = store.log().last();
     write(&store, 160).await;
-    assert_eq!((hello(&node.driver, old).await.0, copies_again()), (Next::Checkpoint, false), "the first copy");
-    let first = copy(&node.driver).await;
+    assert_eq!(
+        (hello(&node.driver, old).await.0, needs_another_transfer()),
+        (Next::Checkpoint, false),
+        "the first transfer"
+    );
+    let first = transfer(&node.driver).await;
     write(&store, 160).await;
-    assert_eq!((hello(&node.driver, first).await.0, copies_again()), (Next::Checkpoint, true));
-    let second = copy(&node.driver).await;
+    assert_eq!((hello(&node.driver, first).await.0, needs_another_transfer()), (Next::Checkpoint, true));
+    let second = transfer(&node.driver).await;
     write(&store, 3).await;
     let (next, acks, _messages) = hello(&node.driver, second).await;
-    assert_eq!((next, copies_again()), (Next::Stream(second.lsn.next()), true));
+    assert_eq!((next, needs_another_transfer()), (Next::Stream(second.lsn.next()), true));
     let Position { epoch, lsn, .. } = store.log().last();
     acks.send(Ack { epoch, durable: lsn, ..Ack::default() }).await.unwrap();
-    until("the end of the report", || !copies_again()).await;
+    until("the end of the report", || !needs_another_transfer()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_needs_damaged_log_gets_a_copy() {
+async fn a_replica_that_needs_damaged_log_gets_a_transfer() {
     let (node, store) = only_primary().await;
     let _kept = store.log().slot("kept", Lsn::ZERO);
     let behind = store.log().last();
@@ -242,7 +246,7 @@ async fn a_replica_that_needs_damaged_log_gets_a_copy() {
 }
 
 /// Asks for a vote until it is given.
-async fn vote(node: &mut Node, epoch: Epoch) {
+async fn vote(node: &mut Running, epoch: Epoch) {
     let request = Envelope {
         from: OTHER,
         from_addr: "host-2".into(),

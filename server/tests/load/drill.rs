@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::support::{Node, Scratch, json, mainstay, skip_unless_set, skips_load, succeed, wrong_clock};
+use crate::support::{Scratch, TestNode, json, mainstay, skip_unless_set, skips_load, succeed, wrong_clock};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -201,7 +201,7 @@ async fn real_backups_are_measured_against_their_objectives_and_not_changed() {
     succeed(&["backup", "create-key", &key]);
     let repository = ["--repository", &scratch.bucket(), "--key-file", &key];
     let objectives = ["--set", "recovery.rpo=1h", "--set", "recovery.rto=15m"];
-    let mut node = Node::new(&scratch, 1, &[repository, objectives].concat());
+    let mut node = TestNode::new(&scratch, 1, &[repository, objectives].concat());
     node.start();
     node.archived("a").await;
     assert!(node.run(&["backup", "create"]).status.success());
@@ -286,7 +286,7 @@ fn a_gap_in_the_archive_fails_the_drill() {
 async fn a_cluster_whose_time_is_ahead_does_not_make_its_backups_look_new() {
     let Some(clock) = wrong_clock("+1h") else { return };
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     node.env.extend(clock);
     node.start();
     assert!(node.run(&["backup", "create"]).status.success());

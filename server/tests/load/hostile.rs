@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::support::{Cluster, Node, PATIENCE, Scratch, json, skips_load, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, skips_load, until};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -154,7 +154,7 @@ async fn send(
 }
 
 /// Asserts that an HTTP port answers a health check.
-async fn check_health(node: &Node) {
+async fn check_health(node: &TestNode) {
     let http = node.ready.split_whitespace().find_map(|word| word.strip_prefix("http=")).unwrap();
     let mut stream = TcpStream::connect(http).await.unwrap();
     stream.write_all(b"GET /livez HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.unwrap();
@@ -224,7 +224,7 @@ async fn other_clients_keep_working_beside_hostile_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administration_works_while_too_many_requests_are_in_progress() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     // With this limit, a node accepts 256 connections and 1024 requests.
     node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), "16MiB".into()));
     node.start();
@@ -258,7 +258,7 @@ async fn administration_works_while_too_many_requests_are_in_progress() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_take_no_answers_need_little_memory_and_block_nobody() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));
     node.start();
     let client = Client::builder().endpoints([&node.client]).timeout(PATIENCE).no_retries().connect().unwrap();
@@ -305,7 +305,7 @@ async fn clients_that_take_no_answers_need_little_memory_and_block_nobody() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_can_read_large_values_while_it_scans_them() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let client = Client::builder().endpoints([&node.client]).timeout(PATIENCE).no_retries().connect().unwrap();
     for n in 0..12 {
@@ -328,7 +328,7 @@ async fn a_program_can_read_large_values_while_it_scans_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_scans_of_large_values_do_not_hold_up_other_clients() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let connect = || Client::builder().endpoints([&node.client]).timeout(PATIENCE).no_retries().connect().unwrap();
     let client = connect();
@@ -364,7 +364,7 @@ async fn slow_scans_of_large_values_do_not_hold_up_other_clients() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_rejects_too_many_open_scans() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let client = Client::connect([&node.client]).unwrap();
     for n in 0..10 {
@@ -384,7 +384,7 @@ async fn a_node_rejects_too_many_open_scans() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_are_closed_if_the_caller_does_not_answer() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let address = &node.client;
     // One caller sends nothing. The other one opens an HTTP/2 connection, but does not answer pings.

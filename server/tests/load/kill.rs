@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
-use crate::support::{Node, PATIENCE, Scratch, is_full};
+use crate::support::{PATIENCE, Scratch, TestNode, is_full};
 use mainstay_client::{Client, ErrorClass};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -57,7 +57,7 @@ async fn fifty_kills_lose_no_write_and_no_delete() {
     // Small sizes, so that some kills hit a flush, a compaction or a new log segment.
     let config = scratch.join("small.toml");
     std::fs::write(&config, "[storage]\nmemtable_bytes = 65536\nsegment_bytes = 25165824\n").unwrap();
-    let mut node = Node::new(&scratch, 1, &["--config", config.to_str().unwrap()]);
+    let mut node = TestNode::new(&scratch, 1, &["--config", config.to_str().unwrap()]);
     let ledger = Ledger::default();
     let rng = SeededRng::new(seed);
     let mut total = 0u64;

@@ -2,7 +2,7 @@
 //! many clients.
 
 use crate::support::web::{http, request};
-use crate::support::{Cluster, Node, Scratch, skips_load, until};
+use crate::support::{Cluster, Scratch, TestNode, skips_load, until};
 use mainstay_client::{Client, ReadOptions, Scan, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -45,7 +45,7 @@ async fn a_node_respects_its_memory_limit() {
         return;
     }
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));
     node.start();
     let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(load(node.client.clone(), 11 + n))).collect();

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use mainstay_client::{Client, Scan};
 use serde_json::Value;
 
-use crate::support::{BINARY, Cluster, Node, Scratch, check_refusal, json, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 
 async fn keys(client: &Client, prefix: &str) -> Vec<String> {
     let Ok(mut entries) = client.scan(Scan::prefix(prefix).keys_only()).await else { return vec!["?".to_owned()] };
@@ -91,7 +91,7 @@ fn a_bench_whose_writes_are_refused_does_not_pass() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_bench_reports_a_lost_write_and_deletes_its_keys() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let client = Client::connect([node.client.clone()]).unwrap();
     let mut bench = Command::new(BINARY);

@@ -9,12 +9,14 @@ pub mod stores;
 pub mod web;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use mainstay_client::{Client, ErrorClass, StatusResponse, Tls};
+use mainstay_drill::process::NodeProcess;
+pub use mainstay_drill::process::Signal;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_mainstay");
@@ -24,11 +26,11 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns an unused port that no other test in this process gets.
 pub fn free_port() -> u16 {
-    mainstay::drill::ports::unused(1).unwrap()[0]
+    mainstay_drill::ports::unused(1).unwrap()[0]
 }
 
 /// Whether each thread of a process has stopped, or is in a system call that it cannot leave without stopping.
-fn is_stopped(pid: &str) -> bool {
+fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
     states.all(|status| !status.contains("State:\tR") && !status.contains("State:\tS"))
@@ -102,7 +104,7 @@ impl Drop for Scratch {
 }
 
 /// A node, and its process while it runs.
-pub struct Node {
+pub struct TestNode {
     pub id: u64,
     pub client: String,
     pub peer: String,
@@ -118,12 +120,12 @@ pub struct Node {
     /// The binary under test, or that of a release.
     pub binary: PathBuf,
     log: PathBuf,
-    child: Option<Child>,
+    process: Option<NodeProcess>,
     /// The line that the node printed when it was ready.
     pub ready: String,
 }
 
-impl Node {
+impl TestNode {
     /// Prepares a node without starting it.
     pub fn new(scratch: &Scratch, id: u64, args: &[&str]) -> Self {
         Self {
@@ -137,7 +139,7 @@ impl Node {
             under: Vec::new(),
             binary: BINARY.into(),
             log: scratch.join(&format!("node{id}.log")),
-            child: None,
+            process: None,
             ready: String::new(),
         }
     }
@@ -153,24 +155,14 @@ impl Node {
 
     /// Starts the process and waits for its ready line.
     pub fn start(&mut self) {
-        let log = std::fs::File::options().create(true).append(true).open(&self.log).unwrap();
-        let mut child = self.command().stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let (stdout, (said, first_line)) = (child.stdout.take().unwrap(), std::sync::mpsc::channel());
-        self.child = Some(child);
-        std::thread::spawn(move || {
-            let mut line = String::new();
-            BufReader::new(stdout).read_line(&mut line).unwrap();
-            said.send(line)
-        });
-        let line = first_line.recv_timeout(PATIENCE * 2).unwrap_or_default();
-        assert!(line.starts_with("ready "), "node {} said {line:?}; its log:\n{}", self.id, self.log());
-        self.ready = line;
+        self.spawn();
+        let ready = self.process.as_mut().unwrap().blocking_ready(PATIENCE * 2);
+        self.ready = ready.unwrap_or_else(|_| panic!("node {} does not start; its log:\n{}", self.id, self.log()));
     }
 
     /// Starts the process without waiting for it.
     pub fn spawn(&mut self) {
-        let log = std::fs::File::options().create(true).append(true).open(&self.log).unwrap();
-        self.child = Some(self.command().stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        self.process = Some(NodeProcess::spawn(&mut self.command(), &self.log).unwrap());
     }
 
     pub fn log(&self) -> String {
@@ -179,40 +171,39 @@ impl Node {
 
     /// Kills the process and waits for it to exit.
     pub fn kill(&mut self) {
-        if let Some(mut c) = self.child.take() {
-            c.kill().unwrap();
-            c.wait().unwrap();
+        if self.is_running() {
+            self.signal(Signal::KILL);
+            self.ended();
         }
     }
 
     /// Stops the process with SIGTERM. Panics if it exits with an error.
     pub fn stop(&mut self) {
-        if let Some(mut c) = self.child.take() {
-            let sent = Command::new("kill").arg(c.id().to_string()).status().unwrap();
-            assert!(sent.success());
-            let end = c.wait().unwrap();
+        if self.is_running() {
+            self.signal(Signal::TERM);
+            let end = self.ended();
             assert!(end.success(), "node {} ended with {end}; its log:\n{}", self.id, self.log());
         }
     }
 
     /// Waits for a process that exits by itself.
     pub fn ended(&mut self) -> std::process::ExitStatus {
-        self.child.take().unwrap().wait().unwrap()
+        let end = self.process.take().unwrap().blocking_exited(PATIENCE * 2);
+        end.unwrap_or_else(|_| panic!("node {} does not exit; its log:\n{}", self.id, self.log()))
     }
 
-    pub fn signal(&self, name: &str) {
-        let pid = self.child.as_ref().unwrap().id().to_string();
-        assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
+    pub fn signal(&self, signal: Signal) {
+        self.process.as_ref().unwrap().signal(signal).unwrap();
         // A process goes on until one of its threads is scheduled and takes the signal. On a busy machine, that takes a while.
         let end = Instant::now() + PATIENCE;
-        while name == "-STOP" && !is_stopped(&pid) {
+        while signal == Signal::STOP && !is_stopped(self.pid()) {
             assert!(Instant::now() < end, "node {} does not stop", self.id);
             std::thread::yield_now();
         }
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+        self.process.as_ref().unwrap().id()
     }
 
     /// Returns the peak memory of the process in MiB.
@@ -257,22 +248,13 @@ impl Node {
     }
 
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(mut c) = self.child.take() {
-            let _ = c.kill();
-            let _ = c.wait();
-        }
+        self.process.is_some()
     }
 }
 
 /// A cluster of nodes.
 pub struct Cluster {
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<TestNode>,
     /// The certificate of clients, if the cluster uses TLS.
     pub certificate: Option<PathBuf>,
 }
@@ -280,7 +262,7 @@ pub struct Cluster {
 impl Cluster {
     /// Prepares `n` nodes, which create a cluster when they are started.
     pub fn new(scratch: &Scratch, n: u64, mode: &str, args: &[&str]) -> Self {
-        let mut nodes: Vec<Node> = (1..=n).map(|id| Node::new(scratch, id, args)).collect();
+        let mut nodes: Vec<TestNode> = (1..=n).map(|id| TestNode::new(scratch, id, args)).collect();
         let peers = nodes.iter().map(|n| format!("{}={}", n.id, n.peer)).collect::<Vec<_>>().join(",");
         for node in &mut nodes {
             node.args.extend(["--peers".into(), peers.clone(), "--mode".into(), mode.to_owned()]);
@@ -319,14 +301,14 @@ impl Cluster {
         }
     }
 
-    pub fn node(&mut self, id: u64) -> &mut Node {
+    pub fn node(&mut self, id: u64) -> &mut TestNode {
         self.nodes.iter_mut().find(|n| n.id == id).unwrap()
     }
 
     /// Prepares a node that joins this cluster with the role `part` when it is started.
-    pub fn newcomer(&mut self, scratch: &Scratch, id: u64, part: &str) -> &mut Node {
+    pub fn newcomer(&mut self, scratch: &Scratch, id: u64, part: &str) -> &mut TestNode {
         let join = self.nodes.iter().map(|n| n.peer.clone()).collect::<Vec<_>>().join(",");
-        self.nodes.push(Node::new(scratch, id, &["--join", &join, "--part", part]));
+        self.nodes.push(TestNode::new(scratch, id, &["--join", &join, "--part", part]));
         self.nodes.last_mut().unwrap()
     }
 
@@ -342,7 +324,7 @@ impl Cluster {
     /// Waits until the running nodes satisfy `good`. Returns the status of the primary with the highest epoch.
     async fn primary_when(&self, what: &str, good: impl Fn(&[Option<StatusResponse>]) -> bool) -> StatusResponse {
         let client = self.client();
-        let running: Vec<&Node> = self.nodes.iter().filter(|n| n.is_running()).collect();
+        let running: Vec<&TestNode> = self.nodes.iter().filter(|n| n.is_running()).collect();
         let ask = || async {
             let asked = running.iter().map(|n| async { client.status(&n.client).await.ok() });
             futures::future::join_all(asked).await
@@ -378,14 +360,14 @@ impl Cluster {
             let builder = Client::builder().endpoints([&self.node(lead).client]).timeout(Duration::from_secs(1));
             let alone = builder.no_retries().connect().unwrap();
             alone.get(key).await.unwrap();
-            self.nodes.iter_mut().filter(|n| n.id != lead).for_each(Node::kill);
+            self.nodes.iter_mut().filter(|n| n.id != lead).for_each(TestNode::kill);
             let refused = alone.put(key, value).await.unwrap_err();
             if refused.class() == ErrorClass::Indeterminate {
                 return lead;
             }
             // The primary noticed that it is alone before the write arrived.
             assert!(refused.class() == ErrorClass::NotExecuted && Instant::now() < end, "{refused}");
-            self.nodes.iter_mut().filter(|n| n.id != lead).for_each(Node::start);
+            self.nodes.iter_mut().filter(|n| n.id != lead).for_each(TestNode::start);
         }
     }
 
@@ -426,7 +408,7 @@ fn is_whole(all: &[Option<StatusResponse>]) -> bool {
 }
 
 /// Asserts that a server exits with code 1 and prints these texts.
-pub fn refused(node: &Node, what: &str, says: &[&str]) {
+pub fn refused(node: &TestNode, what: &str, says: &[&str]) {
     let mut server = node.command().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let end = Instant::now() + PATIENCE;
     while server.try_wait().unwrap().is_none() {

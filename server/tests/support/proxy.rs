@@ -1,20 +1,22 @@
-//! A proxy between clients and a node that delays, holds, loses and resets what they send.
-//!
-//! The node listens at 127.0.0.1 and tells clients to use 127.0.0.2, where the proxy listens at the same port. So clients
-//! that follow the node's hints also use the proxy. Connections between nodes do not.
+//! A proxy that delays, holds, loses and resets what passes it, on the way to a node or to any other server.
 
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
+
+/// Proxies also work while their test blocks, or has no runtime.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// What happens to the bytes between the clients and the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub struct Proxy {
 struct Routes {
     /// Where the next connection leads.
     node: String,
+    /// Whether a new connection from this address passes.
+    admits: Box<dyn FnMut(SocketAddr) -> bool + Send>,
     /// The task of each connection so far, and how many bytes its client has sent.
     connections: Vec<(AbortHandle, Arc<AtomicUsize>)>,
 }
@@ -54,25 +58,47 @@ impl Proxy {
     /// The flags of a node that is behind a proxy.
     pub const ARGS: [&str; 2] = ["--advertise", "127.0.0.2"];
 
-    /// Starts a proxy for the node that listens at `node`.
-    pub async fn start(node: &str) -> Self {
-        let addr = node.replace("127.0.0.1", "127.0.0.2");
-        let listener = TcpListener::bind(&addr).await.unwrap();
+    /// Starts a proxy for a node with [`Self::ARGS`] that listens at `node`. The proxy has the same port at 127.0.0.2, so
+    /// everybody who follows the node's hints passes it.
+    pub fn start(node: &str) -> Self {
+        Self::at(&node.replace("127.0.0.1", "127.0.0.2"), node)
+    }
+
+    /// Starts a proxy at a free port, for the server that listens at `server`.
+    pub fn before(server: &str) -> Self {
+        Self::at("127.0.0.1:0", server)
+    }
+
+    fn at(addr: &str, node: &str) -> Self {
+        let _entered = RUNTIME.enter();
+        let listener = std::net::TcpListener::bind(addr).unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        listener.set_nonblocking(true).unwrap();
+        let listener = TcpListener::from_std(listener).unwrap();
         let fault = watch::Sender::new(Fault::None);
-        let routes = Arc::new(Mutex::new(Routes { node: node.to_owned(), connections: Vec::new() }));
+        let routes = Routes { node: node.to_owned(), admits: Box::new(|_| true), connections: Vec::new() };
+        let routes = Arc::new(Mutex::new(routes));
         let shared = Arc::clone(&routes);
         let faults = fault.subscribe();
         let mut all = JoinSet::new();
         all.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((near, _)) = listener.accept().await {
+            while let Ok((near, from)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
                 let (mut routes, sent) = (shared.lock(), Arc::default());
+                if !(routes.admits)(from) {
+                    continue;
+                }
                 let task = connections.spawn(connect(near, routes.node.clone(), faults.clone(), Arc::clone(&sent)));
                 routes.connections.push((task, sent));
             }
         });
         Self { addr, fault, routes, _connections: all }
+    }
+
+    /// Closes further connections at once, unless `admits` accepts the address of their client.
+    pub fn admit(&self, admits: impl FnMut(SocketAddr) -> bool + Send + 'static) {
+        self.routes.lock().admits = Box::new(admits);
     }
 
     /// Leads further connections to another address, as a load balancer may.

@@ -1,9 +1,8 @@
-//! Object stores for tests: a real S3 server, a proxy that can disconnect it, and a server that
-//! denies every request.
+//! Object stores for tests: a real S3 server, and a server that denies every request.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::net::{TcpListener, TcpStream};
+use std::sync::LazyLock;
 
 use super::{Scratch, skip_unless_set};
 
@@ -102,63 +101,6 @@ pub fn unique(scratch: &Scratch) -> String {
 /// Returns the part of a repository's URL that is printed.
 pub fn shown(url: &str) -> &str {
     url.split('?').next().unwrap()
-}
-
-/// A TCP proxy that can be closed. While it is closed, existing connections are cut and new ones are refused.
-pub struct Gate {
-    pub address: String,
-    state: Arc<Mutex<GateState>>,
-}
-
-struct GateState {
-    open: bool,
-    streams: Vec<TcpStream>,
-}
-
-impl Gate {
-    /// Starts an open proxy for `target`. Its threads end with the test process.
-    pub fn before(target: &str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let state = Arc::new(Mutex::new(GateState { open: true, streams: Vec::new() }));
-        let shared = Arc::clone(&state);
-        let target = target.to_owned();
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let mut state = shared.lock().unwrap();
-                if state.open
-                    && let Ok(server) = TcpStream::connect(&target)
-                {
-                    pass(&client, &server);
-                    pass(&server, &client);
-                    state.streams.extend([client, server]);
-                }
-            }
-        });
-        Self { address, state }
-    }
-
-    pub fn shut(&self) {
-        let mut state = self.state.lock().unwrap();
-        state.open = false;
-        for stream in state.streams.drain(..) {
-            // The stream may already be closed.
-            let _ = stream.shutdown(Shutdown::Both);
-        }
-    }
-
-    pub fn open(&self) {
-        self.state.lock().unwrap().open = true;
-    }
-}
-
-fn pass(from: &TcpStream, to: &TcpStream) {
-    let mut from = from.try_clone().unwrap();
-    let mut to = to.try_clone().unwrap();
-    std::thread::spawn(move || {
-        let _ = std::io::copy(&mut from, &mut to);
-        let _ = to.shutdown(Shutdown::Write);
-    });
 }
 
 /// Starts an S3 server that answers every request with 403. Returns its address. Its threads end

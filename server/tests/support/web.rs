@@ -9,12 +9,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use super::{Node, free_port, skip_unless_set, until};
+use super::{TestNode, free_port, skip_unless_set, until};
 
 const JSON: &str = "content-type: application/json";
 
 /// The address of the node's HTTP port.
-pub fn http(node: &Node) -> String {
+pub fn http(node: &TestNode) -> String {
     node.http.clone()
 }
 
@@ -88,7 +88,7 @@ pub fn request(address: &str, method: &str, path: &str, headers: &[&str], body: 
     (code, String::from_utf8(body).unwrap())
 }
 
-pub fn get(node: &Node, path: &str) -> (u16, String) {
+pub fn get(node: &TestNode, path: &str) -> (u16, String) {
     request(&http(node), "GET", path, &[], "")
 }
 
@@ -151,9 +151,18 @@ impl Browser {
 
     /// Clicks on an element as a user would. Fails if the element is not visible.
     pub fn click(&self, selector: &str) {
-        let found = self.in_session("element", json!({"using": "css selector", "value": selector}));
-        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap().to_owned();
-        self.in_session(&format!("element/{id}/click"), json!({}));
+        // The driver clicks at a position, and misses if the page has moved in that moment. A new page has no `missed`.
+        let listen = "window.missed = true; arguments[0].addEventListener('click', () => window.missed = false)";
+        for _ in 0..5 {
+            let found = self.in_session("element", json!({"using": "css selector", "value": selector}));
+            self.in_session("execute/sync", json!({"script": listen, "args": [found]}));
+            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap().to_owned();
+            self.in_session(&format!("element/{id}/click"), json!({}));
+            if self.value("window.missed") != true {
+                return;
+            }
+        }
+        panic!("{selector} takes no click");
     }
 
     /// Returns the value of a JavaScript expression.

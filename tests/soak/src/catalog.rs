@@ -232,7 +232,7 @@ mod tests {
         let code = sources(&package.join("src"));
         // What a comment mentions is not used.
         let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-        let page = std::fs::read_to_string(package.join("../../docs/internals/soak.md")).unwrap();
+        let page = std::fs::read_to_string(package.join("README.md")).unwrap();
         let rows = page.split_once("## What it leaves out").unwrap().1.lines().filter(|line| line.starts_with("| `"));
         let left_out: Vec<_> =
             rows.flat_map(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2)).collect();
@@ -245,14 +245,14 @@ mod tests {
                 .iter()
                 .any(|start| ends.iter().any(|end| code.contains(&format!("{start}{name}{end}"))))
         };
-        let cli = mainstay::cli::Cli::command();
+        let cli = mainstay_cli::Cli::command();
         let mut unknown: Vec<_> = commands(&cli).into_iter().filter(|name| !is_run(name)).collect();
-        let is_set = |key: &&mainstay::config::Key| {
+        let is_set = |key: &&mainstay_node::config::Key| {
             code.contains(&format!("{}=", key.path))
                 || key.flag.is_some_and(|flag| code.contains(&format!("--{}", flag.name)))
         };
-        unknown.extend(mainstay::config::KEYS.iter().filter(|key| !is_set(key)).map(|key| key.path.to_owned()));
+        unknown.extend(mainstay_node::config::KEYS.iter().filter(|key| !is_set(key)).map(|key| key.path.to_owned()));
         unknown.retain(|name| !is_left_out(name));
-        assert!(unknown.is_empty(), "teach the soak test these, or list them in docs/internals/soak.md: {unknown:?}");
+        assert!(unknown.is_empty(), "teach the soak test these, or list them in tests/soak/README.md: {unknown:?}");
     }
 }

@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay::drill::network::{Cut, Network};
 use mainstay_bucket::{Behavior, Bucket};
 use mainstay_client::{Client, Tls};
+use mainstay_drill::network::{Cut, Network};
 use tokio::time::Instant;
 
 use crate::judge::{Mark, broken};
 use crate::ledger::Ledger;
 use crate::load::{Doors, Load, User};
 use crate::machine::SHORT_TIMERS;
-use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, Node, PEER_PORT, Side};
+use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, PEER_PORT, Side, SoakNode};
 use crate::shell::{Shell, Status};
 use crate::story::Line;
 use crate::{Machine, printed, until};
@@ -66,7 +66,7 @@ pub(crate) struct Cluster {
     pub(crate) index: usize,
     pub(crate) dir: PathBuf,
     pub(crate) machine: Arc<Machine>,
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) nodes: Vec<SoakNode>,
     pub(crate) repository: Option<Store>,
     pub(crate) copy: Option<Store>,
     pub(crate) network: Network,
@@ -249,9 +249,9 @@ impl Cluster {
     }
 
     /// Prepares a node with the next ID, and does not start it.
-    pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut Node> {
+    pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut SoakNode> {
         let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
-        let mut node = Node::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
+        let mut node = SoakNode::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.machine.binary)?;
         (node.part, node.pid, node.env) = (part.to_owned(), pid, self.env());
         let [mut client, mut peer, http, etcd] =
             [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
@@ -369,11 +369,11 @@ impl Cluster {
         Ok(node.id)
     }
 
-    pub(crate) fn node(&mut self, id: u32) -> anyhow::Result<&mut Node> {
+    pub(crate) fn node(&mut self, id: u32) -> anyhow::Result<&mut SoakNode> {
         self.nodes.iter_mut().find(|node| node.id == id).with_context(|| format!("there is no node {id}"))
     }
 
-    pub(crate) fn on(&mut self, side: Side) -> impl Iterator<Item = &mut Node> {
+    pub(crate) fn on(&mut self, side: Side) -> impl Iterator<Item = &mut SoakNode> {
         self.nodes.iter_mut().filter(move |node| node.side == side)
     }
 
@@ -504,7 +504,7 @@ fn connects(_: u32, _: u16, _: u16) -> bool {
 }
 
 /// The last error with which a node has exited.
-pub(crate) fn last_error(node: &Node) -> String {
+pub(crate) fn last_error(node: &SoakNode) -> String {
     let log = node.log();
     log.rfind("error: ")
         .and_then(|at| log.get(at..))

@@ -1,4 +1,4 @@
-//! Changes single bytes of a node's files and of a repository's objects. `docs/reference/formats.md` describes both.
+//! Changes single bytes of a node's files and of a repository's objects. `engine/FORMATS.md` and `backup/FORMATS.md` describe them.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

@@ -1,5 +1,5 @@
 //! The soak test: plays random stories of failures, accidents and commands on real processes, and judges each by the promises of
-//! the manual. See `docs/internals/soak.md`.
+//! the manual. See `tests/soak/README.md`.
 
 #![expect(clippy::disallowed_methods, reason = "an outside observer, with real files and real time")]
 

@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use tokio::process::Child;
+use mainstay_drill::process::{NodeProcess, Signal};
 use tokio::time::Instant;
 
 use crate::damage::Hidden;
@@ -21,7 +21,7 @@ pub(crate) const HTTP_PORT: u16 = 27402;
 pub(crate) const ETCD_PORT: u16 = 27403;
 /// An orderly stop may wait 35 s for lagging replicas.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough for the log segments, the reserve, and a copy of the data.
+/// Enough for the log segments, the reserve, and a transfer of the data.
 const SMALL_DISK: &str = "size=256m";
 
 /// What a node is to its cluster.
@@ -29,7 +29,7 @@ const SMALL_DISK: &str = "size=256m";
 pub(crate) enum Side {
     Member,
     Standby,
-    /// It continues the same data elsewhere: as a restored copy, or in a region that was given up.
+    /// It continues the same data elsewhere: as a clone, or in a region that was given up.
     Rival,
     /// It was restored as a new cluster, to look at the data.
     Trial,
@@ -39,7 +39,7 @@ pub(crate) enum Side {
 
 /// A node, running or not.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct SoakNode {
     pub(crate) id: u32,
     pub(crate) side: Side,
     /// `voter`, `witness`, `learner` or `spare`, when it joined.
@@ -68,10 +68,10 @@ pub(crate) struct Node {
     /// Its key, its log and its snapshot.
     dir: PathBuf,
     is_mounted: bool,
-    process: Option<Child>,
+    process: Option<NodeProcess>,
 }
 
-impl Node {
+impl SoakNode {
     pub(crate) fn new(id: u32, ip: String, dir: PathBuf, binary: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(dir.join("disk"))?;
         Ok(Self {
@@ -126,7 +126,7 @@ impl Node {
     }
 
     pub(crate) fn is_running(&mut self) -> bool {
-        self.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
+        self.process.as_mut().is_some_and(|process| process.exit_status().is_none())
     }
 
     /// Starts the node unless it runs. `once` are flags for this start only. `clock` is an offset such as `+2h`.
@@ -134,8 +134,7 @@ impl Node {
         if self.is_running() {
             return Ok(());
         }
-        let log = fs::File::options().create(true).append(true).open(self.dir.join("log"))?;
-        let mut command = crate::shell::command(&self.binary);
+        let mut command = crate::shell::command(&self.binary).into_std();
         command
             .arg("server")
             .arg("--data")
@@ -143,23 +142,20 @@ impl Node {
             .args(&self.flags)
             .args(&self.backup_flags)
             .envs(self.env.clone());
-        command.args(once.split_whitespace()).stdout(log.try_clone()?).stderr(log).process_group(0);
+        command.args(once.split_whitespace()).process_group(0);
         if let Some((clock, library)) = clock.zip(faketime()) {
             command.env("LD_PRELOAD", library).envs([("FAKETIME", clock), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
         }
-        let process = command.spawn().with_context(|| format!("cannot run {}", self.binary.display()))?;
-        self.pid.store(process.id().unwrap_or(0), Relaxed);
+        let process = NodeProcess::spawn(&mut command, &self.dir.join("log"));
+        let process = process.with_context(|| format!("cannot run {}", self.binary.display()))?;
+        self.pid.store(process.id(), Relaxed);
         (self.process, self.is_paused, self.is_odd, self.killed_at) = (Some(process), false, false, None);
         Ok(())
     }
 
-    fn signal(&mut self, signal: Signal) {
-        // The ID of a process that has ended may belong to another one.
-        let id = self.is_running().then(|| self.process.as_ref()?.id()).flatten();
-        if let Some(pid) = id.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            // A supervisor also ends the children, such as a test restore.
-            let _ = if signal == Signal::KILL { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
-        }
+    /// Does nothing unless the node runs.
+    fn signal(&self, signal: Signal) {
+        let _ = self.process.as_ref().map(|process| process.signal(signal));
     }
 
     pub(crate) fn pause(&mut self, is_paused: bool) {
@@ -170,7 +166,7 @@ impl Node {
     pub(crate) async fn kill(&mut self) {
         self.signal(Signal::KILL);
         if let Some(mut process) = self.process.take() {
-            let _ = process.kill().await;
+            let _ = process.exited(STOP_TIMEOUT).await;
             self.killed_at = Some(Instant::now());
         }
         self.pid.store(0, Relaxed);
@@ -183,9 +179,9 @@ impl Node {
         self.pause(false);
         self.signal(Signal::TERM);
         let Some(mut process) = self.process.take().filter(|_| was_running) else { return Ok(false) };
-        let status = tokio::time::timeout(STOP_TIMEOUT, process.wait()).await;
+        let status = process.exited(STOP_TIMEOUT).await;
         self.pid.store(0, Relaxed);
-        Ok(status.map_err(|_| broken("hang", format!("node {} ignores SIGTERM", self.id)))??.success())
+        Ok(status.map_err(|_| broken("hang", format!("node {} ignores SIGTERM", self.id)))?.success())
     }
 
     pub(crate) async fn wipe(&mut self) {
@@ -244,9 +240,9 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for SoakNode {
     fn drop(&mut self) {
-        self.signal(Signal::KILL);
+        self.process = None;
         if self.is_mounted {
             let _ = std::process::Command::new("umount").arg("--lazy").arg(self.dir.join("disk")).status();
         }

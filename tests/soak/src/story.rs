@@ -1,4 +1,4 @@
-//! A story: the setup and the events of one run, as lines of words. `docs/internals/soak.md` describes the language.
+//! A story: the setup and the events of one run, as lines of words. `tests/soak/README.md` describes the language.
 
 use std::fmt;
 use std::time::Duration;

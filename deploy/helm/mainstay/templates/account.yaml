@@ -14,7 +14,7 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-cluster
 ---
-# A pod that stops asks whether its number is still wanted.
+# A pod that stops asks whether its number is still wanted. Without an answer, it stays a member, and the primary removes it later.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -52,7 +52,11 @@ spec:
   selector: { matchLabels: { app.kubernetes.io/instance: {{ $name }} } }
   template:
     metadata:
-      labels: { app.kubernetes.io/instance: {{ $name }} }
+      labels:
+        app.kubernetes.io/instance: {{ $name }}
+        {{- range $label, $value := omit (default dict .Values.podLabels) "app.kubernetes.io/instance" "mainstay/role" }}
+        {{ quote $label }}: {{ quote $value }}
+        {{- end }}
       annotations: { kubectl.kubernetes.io/default-container: mainstay }
     spec:
       serviceAccountName: {{ include "mainstay.account" . }}

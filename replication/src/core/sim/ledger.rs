@@ -27,6 +27,8 @@ pub(super) struct Ledger {
     configured: BTreeMap<Number, Configured>,
     last: Option<(Number, bool)>,
     pub(super) reads: usize,
+    /// The node that has answered the last read, and how many records that saw.
+    pub(super) last_read: Option<(usize, usize)>,
     pub(super) early: super::bounded_loss::Early,
 }
 
@@ -46,6 +48,11 @@ impl Ledger {
 
     pub(super) fn epochs(&self) -> usize {
         self.started.len()
+    }
+
+    /// An operator accepts the loss of all records after the first `len`.
+    pub(super) fn give_up_after(&mut self, len: usize) {
+        self.acknowledged.truncate(len);
     }
 
     /// A primary starts an epoch with this log.
@@ -88,6 +95,7 @@ impl Ledger {
 
     pub(super) fn read(&mut self, node: usize, sees: usize, required: usize) {
         self.reads += 1;
+        self.last_read = Some((node, sees));
         if sees < required {
             self.violated(format!("node {} serves a read at LSN {sees}, but {required} is acknowledged", node + 1));
         }

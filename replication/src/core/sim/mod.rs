@@ -7,6 +7,7 @@ mod bounded_loss;
 mod ledger;
 mod omissions;
 mod scenario;
+mod script;
 mod spares;
 mod timing;
 mod world;
@@ -20,7 +21,8 @@ use mainstay_engine::rng::{OsRng, Rng};
 use scenario::{ANYTHING, RunStats, run};
 
 /// Seeds that failed once.
-const FAILED: &[u64] = &[15_282_930_755_792, 7_612_258_847_167, 5_167_340_518_027, 1_945_578_721_312];
+const FAILED: &[u64] =
+    &[15_282_930_755_792, 7_612_258_847_167, 5_167_340_518_027, 1_945_578_721_312, 9_985_325_239_223];
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|s| s.parse().ok())

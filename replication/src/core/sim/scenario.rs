@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::world::{Disk, Node, World, ms};
+use super::world::{Disk, SimNode, World, ms};
 use super::zones::{self, ZoneFault};
-use crate::configuration::Number;
+use crate::configuration::{Configuration, Number};
 use crate::core::election::VoteResult;
 use crate::core::{Change, Core, Event, Force, Omitted, Promise, Role, Start};
-use crate::rule::{DiskId, Member, MemberKind, Mode, NodeId};
+use crate::rule::{DiskId, Member, Mode, NodeId, Part};
 
 /// What can go wrong, or be asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,8 +166,8 @@ pub(super) fn go_through(mut w: World, mix: Mix) -> Result<RunStats, String> {
                 .all(is_known)
             && rule.members.iter().all(|m| {
                 let node = w.nodes.iter().find(|n| n.disk.promise.disk == m.disk);
-                let has_all = node.is_some_and(|n| m.kind == MemberKind::Witness || n.disk.commit >= needed);
-                m.kind != MemberKind::Joining && has_all && !rule.is_degraded()
+                let has_all = node.is_some_and(|n| m.part == Part::Witness || n.disk.commit >= needed);
+                m.part != Part::Joining && has_all && !rule.is_degraded()
             })
     };
     if !w.run(ms(30_000), is_whole)? {
@@ -210,7 +210,7 @@ fn describe(w: &World) -> String {
                     " {}{}:{}{}",
                     m.node,
                     if is_there { "" } else { "(lost)" },
-                    m.kind.as_str(),
+                    m.part.as_str(),
                     if m.in_sync { "+" } else { "" }
                 );
             }
@@ -244,7 +244,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
             addr: addr(n),
             zone: if has_zones { zones::zone(n) } else { String::new() },
             contacts: founders.clone(),
-            kind: if n > data && n <= data + witnesses { MemberKind::Witness } else { MemberKind::Voter },
+            part: if n > data && n <= data + witnesses { Part::Witness } else { Part::Voter },
             join: n > data + witnesses,
             rejoin: false,
             mode: Some(mode),
@@ -258,7 +258,7 @@ pub(super) fn create(w: &mut World, mix: &Mix) {
         // Releases are mixed at first.
         let reads = if mix.nodes.is_none() { 1 + u32::from(w.chance(50)) } else { 1 };
         let reads = if has_zones || start.policy.max_lag.is_some() { 2 } else { reads };
-        w.nodes.push(Node { start, disk, clock, reads, life: 0, process: None });
+        w.nodes.push(SimNode { start, disk, clock, reads, life: 0, process: None });
     }
     (0..founders.len()).for_each(|i| w.start(i));
 }
@@ -464,6 +464,23 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
     }
 }
 
+/// Two nodes that have moved at once cannot find each other without a primary. As the manual says, an operator then names the
+/// new addresses in `--peers`. That takes a restart, so this ends the node.
+fn introduce_moved_nodes(w: &mut World, i: usize) {
+    let Some(core) = w.core(i) else { return };
+    let members = || core.configuration().into_iter().flat_map(Configuration::everybody);
+    let has_moved = |start: &&Start| members().any(|m| m.node == start.node && m.addr != start.addr);
+    let moved = w.nodes.iter().map(|n| &n.start).filter(has_moved).map(|s| (s.node, s.addr.clone()));
+    let (itself, mut others): (Vec<_>, Vec<_>) = moved.partition(|(node, _)| *node == core.me().node);
+    others.retain(|other| !core.start.contacts.contains(other));
+    if !itself.is_empty() && !others.is_empty() {
+        w.crash(i);
+        let contacts = &mut w.nodes[i].start.contacts;
+        contacts.retain(|known| !others.contains(known));
+        contacts.extend(others);
+    }
+}
+
 /// Ends all faults. Returns whether lost disks keep every node from leading.
 fn heal(w: &mut World) -> Result<bool, String> {
     w.trace(0, || "FAULTS END".into());
@@ -478,6 +495,7 @@ fn heal(w: &mut World) -> Result<bool, String> {
         if w.core(i).is_some_and(|core| core.configuration().is_none()) {
             w.crash(i);
         }
+        introduce_moved_nodes(w, i);
         if w.nodes[i].life > 0 && w.nodes[i].process.is_none() {
             w.start(i);
         }

@@ -6,7 +6,7 @@ use super::scenario::{Fault, Mix, create, go_through, lose_disk, restart_later};
 use super::timing::{cluster_without, primary};
 use super::world::{World, ms};
 use crate::core::{Change, Core, Event, Omitted};
-use crate::rule::{MemberKind, Mode, NodeId, Rule};
+use crate::rule::{Mode, NodeId, Part, Rule};
 
 const SPARES: Mix = Mix {
     nodes: None,
@@ -70,7 +70,7 @@ fn with_impatient_spares(seed: u64) -> World {
     for i in 0..w.nodes.len() {
         w.nodes[i].start.rejoin = w.chance(50);
         if w.nodes[i].life == 0 {
-            w.nodes[i].start.kind = MemberKind::Spare;
+            w.nodes[i].start.part = Part::Spare;
             w.start(i);
         }
     }
@@ -102,8 +102,8 @@ fn lead(w: &World) -> Option<&Core> {
 }
 
 /// The part of node `i`, as the primary knows it.
-fn part(w: &World, i: usize) -> Option<MemberKind> {
-    Some(lead(w)?.rule()?.by_node(w.nodes[i].start.node)?.kind)
+fn part(w: &World, i: usize) -> Option<Part> {
+    Some(lead(w)?.rule()?.by_node(w.nodes[i].start.node)?.part)
 }
 
 fn wait(w: &mut World, time: Duration) {
@@ -121,13 +121,13 @@ fn writes(w: &mut World) -> bool {
 fn with_spare(omitted: Option<Omitted>, nodes: (u64, u64), mode: Mode) -> (World, usize, usize) {
     let mut w = cluster_without(omitted, 1, nodes, mode);
     upgrade(&mut w);
-    w.nodes[SPARE].start.kind = MemberKind::Spare;
+    w.nodes[SPARE].start.part = Part::Spare;
     w.start(SPARE);
     wait(&mut w, ms(5000));
     let first = primary(&w);
     w.event(first, Event::Change(Change::SpareAfter(AFTER)));
     wait(&mut w, ms(100));
-    assert_eq!(part(&w, SPARE), Some(MemberKind::Spare));
+    assert_eq!(part(&w, SPARE), Some(Part::Spare));
     (w, first, usize::from(first == 0))
 }
 
@@ -137,13 +137,13 @@ fn a_spare_takes_the_vote_in_every_mode_and_the_voter_returns_as_a_spare() {
         let (mut w, _, other) = with_spare(None, (3, 0), mode);
         w.crash(other);
         wait(&mut w, AFTER + ms(200));
-        assert_eq!((part(&w, SPARE), part(&w, other)), (Some(MemberKind::Voter), Some(MemberKind::Spare)), "{mode}");
+        assert_eq!((part(&w, SPARE), part(&w, other)), (Some(Part::Voter), Some(Part::Spare)), "{mode}");
         assert!(writes(&mut w), "{mode}");
         assert!(!lead(&w).and_then(Core::rule).is_some_and(Rule::is_degraded), "{mode}");
         w.start(other);
         wait(&mut w, ms(500));
         assert_eq!(lead(&w).unwrap().caught_up().len(), 4, "{mode}");
-        assert_eq!(part(&w, other), Some(MemberKind::Spare), "{mode}");
+        assert_eq!(part(&w, other), Some(Part::Spare), "{mode}");
     }
 }
 
@@ -156,7 +156,7 @@ fn a_spare_ends_the_wait_for_a_primary_that_is_gone() {
     w.crash(first);
     wait(&mut w, AFTER);
     assert!(writes(&mut w));
-    assert_eq!(part(&w, SPARE), Some(MemberKind::Voter));
+    assert_eq!(part(&w, SPARE), Some(Part::Voter));
 }
 
 /// In mode `async`, the primary goes on alone.
@@ -166,16 +166,16 @@ fn a_spare_waits_for_a_majority() {
     w.crash(other);
     w.crash(3 - first - other);
     wait(&mut w, 2 * AFTER);
-    assert_eq!(part(&w, SPARE), Some(MemberKind::Spare));
+    assert_eq!(part(&w, SPARE), Some(Part::Spare));
     w.start(other);
     wait(&mut w, AFTER);
-    assert_eq!((part(&w, SPARE), part(&w, other)), (Some(MemberKind::Voter), Some(MemberKind::Voter)));
+    assert_eq!((part(&w, SPARE), part(&w, other)), (Some(Part::Voter), Some(Part::Voter)));
 }
 
 #[test]
 fn the_spare_in_the_zone_of_the_lost_voter_goes_first() {
     let (mut w, _, other) = with_spare(None, (3, 0), Mode::Quorum);
-    w.nodes[4].start.kind = MemberKind::Spare;
+    w.nodes[4].start.part = Part::Spare;
     w.crash(other);
     for i in [other, 4] {
         w.nodes[i].start.zone = "b".into();
@@ -184,7 +184,7 @@ fn the_spare_in_the_zone_of_the_lost_voter_goes_first() {
     wait(&mut w, ms(1500));
     w.crash(other);
     wait(&mut w, 2 * AFTER);
-    assert_eq!((part(&w, SPARE), part(&w, 4)), (Some(MemberKind::Spare), Some(MemberKind::Voter)));
+    assert_eq!((part(&w, SPARE), part(&w, 4)), (Some(Part::Spare), Some(Part::Voter)));
 }
 
 /// The spare gets no records. A voter is away for a while, and later the primary dies.
@@ -217,11 +217,11 @@ fn a_replacement_never_leaves_fewer_copies() {
         let (old, new) = (w.nodes[other].start.node, w.nodes[SPARE].start.node);
         w.event(first, Event::Change(Change::Replace { old, new }));
         wait(&mut w, ms(100));
-        let has_copy = |i: &usize| part(&w, *i) == Some(MemberKind::Voter) && w.nodes[*i].disk.synced >= committed;
+        let has_copy = |i: &usize| part(&w, *i) == Some(Part::Voter) && w.nodes[*i].disk.synced >= committed;
         ((0..4).filter(has_copy).count(), part(&w, other))
     };
     assert_eq!(copies_after(None, Duration::ZERO), (3, None));
-    assert_eq!(copies_after(None, ms(100_000)), (3, Some(MemberKind::Voter)));
+    assert_eq!(copies_after(None, ms(100_000)), (3, Some(Part::Voter)));
     assert_eq!(copies_after(Some(Omitted::CaughtUp), ms(100_000)), (2, None));
 }
 
@@ -235,8 +235,8 @@ fn a_voter_that_returns_in_time_keeps_its_vote() {
         wait(&mut w, 2 * AFTER);
         part(&w, other)
     };
-    assert_eq!(run(None), Some(MemberKind::Voter));
-    assert_eq!(run(Some(Omitted::SpareWaits)), Some(MemberKind::Spare));
+    assert_eq!(run(None), Some(Part::Voter));
+    assert_eq!(run(Some(Omitted::SpareWaits)), Some(Part::Spare));
 }
 
 /// Both nodes still have the settings with which they joined.
@@ -284,7 +284,7 @@ fn a_spare_leads_although_it_has_missed_its_exchange() {
     wait(&mut w, ms(1500));
     let missed = w.nodes[SPARE].disk.promise.configuration.clone();
     wait(&mut w, AFTER);
-    assert_eq!(part(&w, SPARE), Some(MemberKind::Voter));
+    assert_eq!(part(&w, SPARE), Some(Part::Voter));
     [first, SPARE].iter().for_each(|i| w.crash(*i));
     w.nodes[SPARE].disk.promise.configuration = missed;
     w.start(SPARE);
@@ -309,7 +309,7 @@ fn a_removed_node_rejoins_only_at_its_next_start() {
     assert_eq!(part(&w, other), None);
     w.nodes[other].start.rejoin = true;
     restart(&mut w);
-    assert_eq!(part(&w, other), Some(MemberKind::Voter));
+    assert_eq!(part(&w, other), Some(Part::Voter));
 }
 
 /// Only the new node receives the configuration with its join before the primary dies.
@@ -324,5 +324,5 @@ fn a_node_joins_again_if_a_failover_has_undone_its_join() {
     w.crash(first);
     w.network.cuts.clear();
     wait(&mut w, ms(10_000));
-    assert_eq!(part(&w, new), Some(MemberKind::Voter));
+    assert_eq!(part(&w, new), Some(Part::Voter));
 }

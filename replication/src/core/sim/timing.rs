@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::scenario::{Fault, Mix, clients, create, move_to_new_address};
-use super::world::{Node, World, ms};
+use super::world::{SimNode, World, ms};
 use crate::core::{Core, Event, Force, Omitted};
-use crate::rule::{MemberKind, Mode, NodeId};
+use crate::rule::{Mode, NodeId, Part};
 
 /// A cluster that works, with instant disks.
 fn cluster(seed: u64, nodes: (u64, u64), mode: Mode) -> World {
@@ -57,6 +57,19 @@ fn a_killed_primary_is_replaced_within_350_ms() {
     }
 }
 
+/// A voter that has not learned of the confirmation still needs a majority of the two old voters.
+#[test]
+fn the_primary_may_fail_as_soon_as_it_says_so_after_a_join() {
+    for seed in 0..20 {
+        let mut w = cluster(seed, (2, 0), Mode::Quorum);
+        let primary = primary(&w);
+        w.start(2);
+        assert_eq!(w.run(ms(10_000), |w| w.core(primary).unwrap().tolerated_failures() == 1), Ok(true), "seed {seed}");
+        w.crash(primary);
+        time_to_commit(&mut w, ms(3000));
+    }
+}
+
 /// The first release stored votes, but neither disks nor a configuration. A start of all nodes creates the cluster again.
 #[test]
 fn the_newest_log_creates_the_cluster_after_an_upgrade_from_the_first_release() {
@@ -66,7 +79,7 @@ fn the_newest_log_creates_the_cluster_after_an_upgrade_from_the_first_release() 
         w.nodes[behind].disk.stream_gap = ms(100_000);
         assert_eq!(w.run(ms(500), |_| false), Ok(false));
         (0..3).for_each(|i| w.crash(i));
-        for Node { disk, .. } in &mut w.nodes {
+        for SimNode { disk, .. } in &mut w.nodes {
             disk.stream_gap = Duration::ZERO;
             disk.promise.configuration = None;
             disk.promise.primary = None;
@@ -206,7 +219,7 @@ fn a_promoted_node_keeps_its_lease() {
 #[test]
 fn a_learner_leads_when_all_voters_are_declared_destroyed() {
     let mut w = cluster(1, (3, 0), Mode::Quorum);
-    w.nodes[3].start.kind = MemberKind::Learner;
+    w.nodes[3].start.part = Part::Learner;
     w.start(3);
     let has_all = |w: &World| w.nodes[3].disk.commit >= w.ledger.acknowledged();
     assert!(w.run(ms(5000), |w| w.core(3).is_some_and(|core| core.myself().is_some()) && has_all(w)).unwrap());
@@ -225,7 +238,7 @@ fn a_learner_leads_when_all_voters_are_declared_destroyed() {
     let needed = w.ledger.acknowledged();
     assert!(w.run(ms(1000), |w| w.ledger.acknowledged() > needed).unwrap());
     let members = &w.core(3).and_then(Core::rule).unwrap().members;
-    assert_eq!(members.iter().map(|m| (m.node, m.kind)).collect::<Vec<_>>(), [(NodeId(4), MemberKind::Voter)]);
+    assert_eq!(members.iter().map(|m| (m.node, m.part)).collect::<Vec<_>>(), [(NodeId(4), Part::Voter)]);
 }
 
 #[test]

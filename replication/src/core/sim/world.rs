@@ -103,7 +103,7 @@ pub(super) struct Process {
     reads: Vec<Read>,
 }
 
-pub(super) struct Node {
+pub(super) struct SimNode {
     pub(super) start: Start,
     pub(super) disk: Disk,
     /// What the clock showed at time 0, and its speed.
@@ -130,7 +130,7 @@ type Action = Box<dyn FnOnce(&mut World)>;
 
 pub(super) struct World {
     pub(super) now: Duration,
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<SimNode>,
     pub(super) network: Network,
     pub(super) ledger: Ledger,
     pub(super) omitted: Option<Omitted>,
@@ -145,7 +145,10 @@ pub(super) struct World {
     pub(super) batch: Option<usize>,
     /// Usual time of a sync.
     pub(super) sync_time: Duration,
-    random: SeededRng,
+    /// Every effect so far with its node, if a script wants to tell them.
+    pub(super) effects: Option<Vec<(usize, Effect)>>,
+    /// Without it, every choice is the first one.
+    random: Option<SeededRng>,
     queue: BTreeMap<(Duration, u64), Action>,
     count: u64,
 }
@@ -164,14 +167,20 @@ impl World {
             crashes_at_start: 0,
             batch: None,
             sync_time: ms(1),
-            random: SeededRng::new(seed),
+            effects: None,
+            random: Some(SeededRng::new(seed)),
             queue: BTreeMap::new(),
             count: 0,
         }
     }
 
+    /// A world for scripts. Its disks are instant, and each message takes 0.1 ms.
+    pub(super) fn without_chance() -> Self {
+        Self { effects: Some(Vec::new()), random: None, batch: Some(usize::MAX), ..Self::new(0, None) }
+    }
+
     pub(super) fn below(&self, bound: u64) -> u64 {
-        self.random.below(bound)
+        self.random.as_ref().map_or(0, |random| random.below(bound))
     }
 
     pub(super) fn chance(&self, percent: u64) -> bool {
@@ -221,7 +230,7 @@ impl World {
     }
 
     fn facts(&self, i: usize) -> Facts {
-        let Node { disk, process, .. } = &self.nodes[i];
+        let SimNode { disk, process, .. } = &self.nodes[i];
         let began = process.as_ref().and_then(|p| p.sync.as_ref()).map_or(self.now, |s| s.began);
         Facts {
             now: self.clock(i),
@@ -269,7 +278,7 @@ impl World {
         let lost = self.below(4);
         let new_clock = self.time_below(ms(100_000));
         let machine_fails = self.chance(30);
-        let Node { disk, life, clock, .. } = &mut self.nodes[i];
+        let SimNode { disk, life, clock, .. } = &mut self.nodes[i];
         *life += 1;
         if machine_fails {
             clock.0 = new_clock;
@@ -423,7 +432,7 @@ impl World {
                 let last = disk.end(len.min(disk.synced));
                 votes.into_iter().for_each(|epoch| self.step(i, Event::LogSynced { epoch, last }));
                 self.step(i, Event::Durable(last.lsn));
-                let Node { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
+                let SimNode { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
                 let epoch = process.core.promise().epoch;
                 let synced = disk.synced;
                 if process.catches_up.take_if(|(e, len)| *e == epoch && *len <= synced).is_some() {
@@ -481,6 +490,9 @@ impl World {
     }
 
     fn carry_out(&mut self, i: usize, effect: Effect) {
+        if let Some(effects) = &mut self.effects {
+            effects.push((i, effect.clone()));
+        }
         if !matches!(effect, Effect::Send { .. }) {
             self.trace(i, || format!("{effect:?}"));
         }
@@ -500,7 +512,7 @@ impl World {
             }
             Effect::SyncLog { epoch } => self.sync(i, Some(epoch)),
             Effect::StartEpoch { epoch, .. } => {
-                let Node { disk, .. } = &self.nodes[i];
+                let SimNode { disk, .. } = &self.nodes[i];
                 self.ledger.started(epoch, disk.promise.disk, disk.records().to_vec());
                 if self.chance(self.crashes_at_start) {
                     let delay = self.time_below(ms(20));
@@ -516,7 +528,7 @@ impl World {
             }
             Effect::Skip { epoch, records } => (0..records).for_each(|_| _ = self.append(i, Record { epoch, id: 0 })),
             Effect::Commit(lsn) => {
-                let Node { disk, process, .. } = &mut self.nodes[i];
+                let SimNode { disk, process, .. } = &mut self.nodes[i];
                 let len = usize::try_from(lsn.0).unwrap().min(disk.records().len());
                 let epoch = process.as_ref().unwrap().core.promise().epoch;
                 self.ledger.acknowledge(epoch, disk.commit, &disk.records()[..len]);
@@ -537,7 +549,7 @@ impl World {
         let time = self.disk_time(i);
         let life = self.nodes[i].life;
         let now = self.now;
-        let Node { disk, process, .. } = &mut self.nodes[i];
+        let SimNode { disk, process, .. } = &mut self.nodes[i];
         if now < disk.full_until {
             let process = process.as_mut().unwrap();
             process.core.go_back_to(disk.promise.clone());
@@ -564,7 +576,7 @@ impl World {
         let now = self.now;
         let time = self.disk_time(i);
         let life = self.nodes[i].life;
-        let Node { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
+        let SimNode { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
         process.next_sync.get_or_insert_default().extend(vote);
         if process.sync.is_some() {
             return;
@@ -587,7 +599,7 @@ impl World {
     /// Answers the reads that the core allows, and checks them.
     fn answer_reads(&mut self, i: usize) {
         let now = self.clock(i);
-        let Node { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
+        let SimNode { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
         let leadership = process.core.leadership();
         if process.core.leads().is_none() {
             return process.reads.clear();

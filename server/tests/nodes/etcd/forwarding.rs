@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{bytes, channel, cluster, enable, prefix, url};
 use crate::support::proxy::{Fault, Proxy};
-use crate::support::{Cluster, Scratch, until};
+use crate::support::{Cluster, Scratch, Signal, until};
 
 const NOT_EXECUTED: &str = "there is no connection available";
 
@@ -32,7 +32,7 @@ async fn a_replica_asks_clients_to_repeat_only_writes_that_were_not_executed() {
     assert_eq!(put().await.unwrap_err().message(), NOT_EXECUTED);
     assert_eq!(version(true).await, Some(0));
 
-    let proxy = Proxy::start(&cluster.nodes[0].client).await;
+    let proxy = Proxy::start(&cluster.nodes[0].client);
     until("a write", put, |put| !put.as_ref().is_err_and(|e| e.message() == NOT_EXECUTED)).await.unwrap();
     for expected in 2..20 {
         put().await.unwrap();
@@ -63,13 +63,13 @@ async fn the_timeouts_of_one_client_leave_the_forwarded_writes_of_others_alone()
     until("both connections", async || put(&patient).await.and(put(&hasty).await), Result::is_ok).await.unwrap();
 
     // The primary then finds all requests together with their resets.
-    cluster.nodes[0].signal("-STOP");
+    cluster.nodes[0].signal(Signal::STOP);
     let (written, ()) = tokio::join!(put(&patient), async {
         let calls = (0..100).map(|_| tokio::time::timeout(Duration::from_millis(200), put(&hasty)));
         assert!(futures::future::join_all(calls).await.iter().all(Result::is_err));
         // The replica has seen the resets when it answers the next call of that connection.
         hasty.clone().range(RangeRequest { serializable: true, ..prefix("k") }).await.unwrap();
-        cluster.nodes[0].signal("-CONT");
+        cluster.nodes[0].signal(Signal::CONT);
     });
     written.unwrap();
 }

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::{RealEtcd, cluster, enable, url};
 use crate::support::web::{request, secure};
-use crate::support::{Cluster, Node, PATIENCE, Scratch, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, until};
 
-fn address(node: &Node) -> String {
+fn address(node: &TestNode) -> String {
     url(node).split_once("://").unwrap().1.to_owned()
 }
 

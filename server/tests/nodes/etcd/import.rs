@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use super::{RealEtcd, bytes, channel, cluster, enable, prefix, url};
 use crate::support::{
-    BINARY, Cluster, Node, PATIENCE, Scratch, check_refusal, free_port, json, mainstay, succeed, until,
+    BINARY, Cluster, PATIENCE, Scratch, TestNode, check_refusal, free_port, json, mainstay, succeed, until,
 };
 
 /// A client of the etcd API.
@@ -102,7 +102,7 @@ async fn a_prepared_cluster_continues_etcd_even_if_its_primary_dies() {
         old.grant(id, 200_000).await;
         old.put(format!("lock/{id:x}"), "", id).await;
     }
-    let mut first = Node::new(&scratch, 1, &[]);
+    let mut first = TestNode::new(&scratch, 1, &[]);
     let prepare = ["import", "--from", &etcd.url, "--prepare", first.data.to_str().unwrap()];
     succeed(&prepare);
     check_refusal(&mainstay(&prepare), "a directory with data", 1, &["not an empty directory"]);
@@ -152,7 +152,7 @@ async fn changes_that_etcd_compacts_during_an_outage_are_not_lost() {
         old.put(key, "1", 0).await;
     }
     let cluster = cluster(&scratch, 1);
-    let proxy = Proxy::start(etcd.url.trim_start_matches("http://")).await;
+    let proxy = Proxy::start(etcd.url.trim_start_matches("http://"));
     let import = Import::start(&scratch, &proxy.addr, &cluster).await;
     proxy.set(Fault::Reset);
     import.says("trying again").await;
@@ -287,7 +287,7 @@ async fn a_cluster_does_not_import_itself() {
 fn the_backups_of_a_prepared_cluster_are_complete() {
     let scratch = Scratch::new();
     let Some(etcd) = RealEtcd::start(&scratch) else { return };
-    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     succeed(&["import", "--from", &etcd.url, "--prepare", node.data.to_str().unwrap()]);
     node.start();
     for command in [&["put", "a", "1", "--ack", "archived"][..], &["backup", "create"], &["backup", "verify"]] {

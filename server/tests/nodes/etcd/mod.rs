@@ -22,10 +22,10 @@ use bytes::Bytes;
 use mainstay_proto::etcd::RangeRequest;
 use tonic::transport::Channel;
 
-use crate::support::{Cluster, Node, PATIENCE, Scratch, free_port, skip_unless_set};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, free_port, skip_unless_set};
 
 /// Turns on the etcd port of a node that is not running.
-pub(crate) fn enable(node: &mut Node) {
+pub(crate) fn enable(node: &mut TestNode) {
     node.args.extend(["--etcd-listen".to_owned(), format!("127.0.0.1:{}", free_port())]);
 }
 
@@ -37,13 +37,13 @@ pub(crate) fn cluster(scratch: &Scratch, n: u64) -> Cluster {
     cluster
 }
 
-pub(crate) fn url(node: &Node) -> String {
+pub(crate) fn url(node: &TestNode) -> String {
     let scheme = if node.args.iter().any(|arg| arg == "--tls-cert") { "https" } else { "http" };
     format!("{scheme}://{}", node.args.iter().skip_while(|arg| *arg != "--etcd-listen").nth(1).unwrap())
 }
 
 /// Returns a connection without TLS. It connects again after a restart of the node.
-pub(crate) fn channel(node: &Node) -> Channel {
+pub(crate) fn channel(node: &TestNode) -> Channel {
     Channel::from_shared(url(node)).unwrap().connect_lazy()
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
 
 /// Returns a request for all keys with a prefix.
 pub(crate) fn prefix(prefix: &str) -> RangeRequest {
-    let range_end = mainstay::service::prefix_end(prefix.as_bytes()).into();
+    let range_end = mainstay_node::service::prefix_end(prefix.as_bytes()).into();
     RangeRequest { key: bytes(prefix), range_end, ..RangeRequest::default() }
 }
 

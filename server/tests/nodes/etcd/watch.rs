@@ -19,7 +19,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tonic::{Request, Status, Streaming};
 
 use super::{RealEtcd, bytes, channel, cluster, enable, prefix, url};
-use crate::support::{Cluster, Node, PATIENCE, Scratch, json, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, succeed, until};
 
 /// A stream of watches.
 pub(super) struct Watches {
@@ -45,7 +45,7 @@ impl Watches {
         Ok(watches)
     }
 
-    async fn at(node: &Node) -> Self {
+    async fn at(node: &TestNode) -> Self {
         Self::open(channel(node), &[]).await.unwrap()
     }
 
@@ -285,7 +285,7 @@ async fn compacted(watches: &mut Watches, keys: &str, from: u64) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
     let scratch = Scratch::new();
-    let mut node = Node::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     enable(&mut node);
     node.start();
     let address = node.client.clone();
@@ -319,7 +319,7 @@ async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
 async fn the_log_stays_for_the_history_window_unless_it_is_too_long() {
     for (retained, stays) in [("1GiB", true), ("0", false)] {
         let scratch = Scratch::new();
-        let mut node = Node::new(&scratch, 1, &[]);
+        let mut node = TestNode::new(&scratch, 1, &[]);
         node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), "64MiB".into()));
         node.env.push(("MAINSTAY__STORAGE__RETAINED_LOG_BYTES".into(), retained.into()));
         enable(&mut node);
@@ -343,7 +343,7 @@ async fn the_log_stays_for_the_history_window_unless_it_is_too_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_has_copied_the_data_serves_watches_from_the_revisions_that_it_can_read() {
+async fn a_replica_that_has_fetched_the_data_serves_watches_from_the_revisions_that_it_can_read() {
     let scratch = Scratch::new();
     let mut cluster = cluster(&scratch, 1);
     let client = cluster.client();
@@ -382,7 +382,7 @@ async fn a_lost_majority_ends_streams_that_need_a_leader_and_a_forced_promotion_
     let mut strict = Watches::open(channel(cluster.node(survivor)), &[("hasleader", "true")]).await.unwrap();
     let mut patient = Watches::at(cluster.node(survivor)).await;
     patient.create(watch("key", 0)).await;
-    cluster.nodes.iter_mut().filter(|node| node.id != survivor).for_each(Node::kill);
+    cluster.nodes.iter_mut().filter(|node| node.id != survivor).for_each(TestNode::kill);
     let ended = strict.try_next().await.unwrap_err();
     assert_eq!((ended.code(), ended.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
     assert!(!idle.create(watch("key", 0)).await.canceled, "a cluster without writes still has its primary");

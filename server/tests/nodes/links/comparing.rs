@@ -140,7 +140,7 @@ async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
     us.client.increment("count", 4).await.unwrap();
     let mut expected = data(&[("changed", "new"), ("created", "new"), ("same", "old"), ("count", "7")]);
     us.has(&expected).await;
-    // No marker is left that could keep the deleted key away.
+    // No tombstone is left that could keep the deleted key away.
     settle(&[&eu, &us]).await;
     eu.client.wait_archived().await.unwrap();
     cut(&[&eu, &us]).await;
@@ -201,13 +201,13 @@ async fn atomic_writes_arrive_as_a_whole_while_an_operator_compares() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_copy_beside_its_original_neither_disturbs_the_link_nor_counts() {
+async fn a_restored_clone_beside_its_original_neither_disturbs_the_link_nor_counts() {
     let (eu, mut us) = (Region::single("eu").await, with_repository("us", BINARY).await);
     link(&eu, &us).await;
     us.client.wait_archived().await.unwrap();
-    let copy = Region::start("copy", |scratch| restored(scratch, &us, &["--to-latest"])).await;
+    let clone = Region::start("clone", |scratch| restored(scratch, &us, &["--to-latest"])).await;
     eu.client.put("first", "1").await.unwrap();
-    for region in [&copy, &us] {
+    for region in [&clone, &us] {
         region.has(&data(&[("first", "1")])).await;
     }
     settle(&[&eu, &us]).await;
@@ -215,7 +215,7 @@ async fn a_restored_copy_beside_its_original_neither_disturbs_the_link_nor_count
 
     us.node().kill();
     eu.client.put("last", "1").await.unwrap();
-    copy.has(&data(&[("first", "1"), ("last", "1")])).await;
+    clone.has(&data(&[("first", "1"), ("last", "1")])).await;
     let list = until("the end of the call", || eu.list(), |list| !list.links[0].is_read).await;
     assert_eq!(list.links[0].rpo_records, Some(1));
 }

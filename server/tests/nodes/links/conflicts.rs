@@ -30,8 +30,8 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
     eu.client.write(earlier.increment("sum", 1).increment("reset", 5)).await.unwrap();
     let later = Write::new().put("put", "us").delete("deleted").put("created", "us").put("reset", "100");
     us.client.write(later.increment("sum", 2).increment("text", 3)).await.unwrap();
-    // The marker must wait for the write that it does not know.
-    until("the marker", || us.list(), |list| list.markers == 2).await;
+    // The tombstone must wait for the write that it does not know.
+    until("the tombstone", || us.list(), |list| list.markers == 2).await;
     reconnect(&[&eu, &us]);
 
     let mut expected = data(&[("put", "us"), ("created", "us"), ("sum", "3"), ("reset", "100"), ("text", "eu")]);

@@ -54,7 +54,7 @@ async fn clusters_with_tls_follow_each_other_through_failovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_way_of_writing_is_copied() {
+async fn every_way_of_writing_is_pulled() {
     let with_etcd = |scratch: &_| {
         let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
         cluster.nodes.iter_mut().for_each(etcd::enable);
@@ -117,13 +117,13 @@ async fn a_cluster_joins_without_its_data_also_after_it_has_left() {
     assert!(us.join(&invitation, true).await.unwrap_err().contains("was used or has expired"));
     settle(&[&eu, &us]).await;
 
-    // The marker of a delete waits for the other cluster, until the link is removed.
+    // The tombstone of a delete waits for the other cluster, until the link is removed.
     cut(&[&eu]).await;
     eu.client.delete("deleted").await.unwrap();
-    let list = until("a marker", || eu.list(), |list| list.markers == 1).await;
+    let list = until("a tombstone", || eu.list(), |list| list.markers == 1).await;
     assert_eq!(list.links[0].rpo_records, Some(1));
     eu.call(async |mut links| links.remove_link(v1::RemoveLinkRequest { name: "us".into() }).await).await.unwrap();
-    until("no marker", || eu.list(), |list| list.markers == 0 && list.links.is_empty()).await;
+    until("no tombstone", || eu.list(), |list| list.markers == 0 && list.links.is_empty()).await;
     reconnect(&[&eu]);
     until("the refusal", || us.list(), |list| list.links[0].last_error.contains("does not have this link")).await;
     us.client.put("later", "us").await.unwrap();

@@ -12,7 +12,7 @@ use mainstay_proto::v1::follow_request::Request;
 use super::comparing::with_repository;
 use super::{Region, cut, data, link, reconnect, settle};
 use crate::releases::binary;
-use crate::support::{BINARY, Cluster, Node, mainstay, until, wrong_clock};
+use crate::support::{BINARY, Cluster, TestNode, mainstay, until, wrong_clock};
 
 impl Region {
     async fn running(name: &'static str, binary: &Path) -> Self {
@@ -164,12 +164,12 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
     let is_ahead = |list: &v1::ListLinksResponse| list.links[0].clock_difference_ms.is_some_and(|ms| ms > 3_000_000);
     until("the difference", || eu.list(), is_ahead).await;
 
-    // A new primary looks at all expired values. Then it has neither the value nor its marker.
+    // A new primary looks at all expired values. Then it has neither the value nor its tombstone.
     us.upgrade();
     let deletes = || async { us.client.history("session", "t", 0, 0).await.map(|history| history.changes.len()).ok() };
     until("the end of the value", deletes, |changes| *changes == Some(2)).await;
     us.client.delete("plain").await.unwrap();
-    until("the marker", || eu.client.get("plain"), |found| matches!(found, Ok(None))).await.unwrap();
+    until("the tombstone", || eu.client.get("plain"), |found| matches!(found, Ok(None))).await.unwrap();
     settle(&[&eu, &us]).await;
     assert_eq!(eu.compare(&us).await, 0);
     settle(&[&eu, &us]).await;
@@ -181,7 +181,7 @@ async fn writes_of_a_promoted_standby_that_knows_no_stamps_reach_the_linked_clus
     let Some(old) = binary("3da5262") else { return };
     let (mut eu, us) = (with_repository("eu", &old).await, Region::single("us").await);
     eu.client.put("before", "old").await.unwrap();
-    let mut standby = Node::new(&eu.scratch, 2, &["--repository", &eu.scratch.bucket(), "--standby"]);
+    let mut standby = TestNode::new(&eu.scratch, 2, &["--repository", &eu.scratch.bucket(), "--standby"]);
     standby.binary = old;
     standby.start();
     let address = standby.client.clone();

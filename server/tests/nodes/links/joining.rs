@@ -6,25 +6,18 @@ use mainstay_client::{Client, Condition, Metadata, Write};
 use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::{DeleteRangeRequest, RequestOp, TxnRequest};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::{Region, data, link};
 use crate::etcd;
+use crate::support::proxy::Proxy;
 use crate::support::web::{http, request};
 use crate::support::{Cluster, succeed};
 
-/// Returns an address that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
-async fn only_for_the_join(node: String) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        for _ in 0..2 {
-            let (mut near, _) = listener.accept().await.unwrap();
-            let mut far = TcpStream::connect(&node).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
-        }
-    });
-    address
+/// Returns a proxy that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
+fn only_for_the_join(node: &str) -> Proxy {
+    let (proxy, mut calls) = (Proxy::before(node), 0..2);
+    proxy.admit(move |_| calls.next().is_some());
+    proxy
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,7 +35,8 @@ async fn a_joining_cluster_answers_no_write_from_its_old_data() {
     let first = increment();
     assert_eq!(first.0, 200, "{first:?}");
     let mut invitation = eu.invite().await;
-    invitation.contact.as_mut().unwrap().addresses = vec![only_for_the_join(eu.cluster.nodes[0].client.clone()).await];
+    let proxy = only_for_the_join(&eu.cluster.nodes[0].client);
+    invitation.contact.as_mut().unwrap().addresses = vec![proxy.addr.clone()];
     us.join(&invitation, true).await.unwrap();
     assert!(us.list().await.joining);
 

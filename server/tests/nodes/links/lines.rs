@@ -1,11 +1,7 @@
 //! A link finds the other cluster, and stays up as long as data arrives.
 
-use std::time::Duration;
-
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-
 use super::{Region, data, link, settle};
+use crate::support::proxy::{Fault, Proxy};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,34 +22,14 @@ async fn a_link_finds_a_primary_that_was_added_later() {
     us.has(&data(&[("after", "1")])).await;
 }
 
-/// Returns an address at which the answers of a node arrive with at most 200 kB a second.
-async fn slow_line(node: String) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        while let Ok((near, _)) = listener.accept().await {
-            let (mut requests, mut near) = near.into_split();
-            let (mut answers, mut far) = TcpStream::connect(&node).await.unwrap().into_split();
-            tokio::spawn(async move { tokio::io::copy(&mut requests, &mut far).await });
-            tokio::spawn(async move {
-                let mut piece = [0; 4000];
-                while let Ok(n @ 1..) = answers.read(&mut piece).await
-                    && near.write_all(&piece[..n]).await.is_ok()
-                {
-                    tokio::time::sleep(Duration::from_micros(5 * n as u64)).await;
-                }
-            });
-        }
-    });
-    address
-}
-
 /// The value takes longer than a node waits for the answer to a ping.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_value_passes_a_slow_line() {
     let (eu, us) = (Region::single("eu").await, Region::single("us").await);
     let mut invitation = eu.invite().await;
-    invitation.contact.as_mut().unwrap().addresses = vec![slow_line(eu.cluster.nodes[0].client.clone()).await];
+    let line = Proxy::before(&eu.cluster.nodes[0].client);
+    line.set(Fault::Slow(200_000));
+    invitation.contact.as_mut().unwrap().addresses = vec![line.addr.clone()];
     us.join(&invitation, false).await.unwrap();
     settle(&[&eu, &us]).await;
     let lsn = eu.client.put("large", vec![b'x'; 1_500_000]).await.unwrap().lsn;

@@ -1,5 +1,6 @@
 //! Tests of linked clusters.
 
+mod commands;
 mod comparing;
 mod conflicts;
 mod following;
@@ -17,7 +18,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Response, Status};
 
 use crate::support::proxy::{Fault, Proxy};
-use crate::support::{Cluster, Node, Scratch, until};
+use crate::support::{Cluster, Scratch, TestNode, until};
 
 type Data = BTreeMap<String, String>;
 
@@ -40,12 +41,12 @@ impl Region {
         let scratch = Scratch::new();
         let mut cluster = create(&scratch);
         cluster.start();
-        let proxies = futures::future::join_all(cluster.nodes.iter().map(|node| Proxy::start(&node.client))).await;
+        let proxies = cluster.nodes.iter().map(|node| Proxy::start(&node.client)).collect();
         Self { name, client: cluster.client(), cluster, proxies, scratch }
     }
 
     /// The first node.
-    fn node(&mut self) -> &mut Node {
+    fn node(&mut self) -> &mut TestNode {
         &mut self.cluster.nodes[0]
     }
 
@@ -165,7 +166,7 @@ async fn link(inviter: &Region, joiner: &Region) {
     settle(&[inviter, joiner]).await;
 }
 
-/// Waits until each cluster knows that the others have all its changes, and has removed its markers.
+/// Waits until each cluster knows that the others have all its changes, and has removed its tombstones.
 async fn settle(regions: &[&Region]) {
     let has_all = |link: &v1::LinkStatus| link.state == "following" && link.rpo_records == Some(0);
     let ask = || futures::future::join_all(regions.iter().map(|region| region.list()));

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::data::{check_records, unpack};
 use super::{at, restored, until_copied};
 use crate::support::web::{get, request};
-use crate::support::{Cluster, Node, Scratch, assert_same, read_jsonl, succeed, until};
+use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
 
 const RELEASE: &str = "bd2be677";
 /// The stored settings, apart from the URLs.
@@ -59,7 +59,7 @@ async fn data_directories_of_bd2be677_open_with_their_settings_and_continue_both
         "changed archive.repository from \"file:///var/backups/mainstay\" to \"{bucket}\", \
          copy.repository from \"file:///var/backups/copy\" to \"{copy}\" "
     );
-    let logs = async || cluster.nodes.iter().map(Node::log).collect::<String>();
+    let logs = async || cluster.nodes.iter().map(TestNode::log).collect::<String>();
     until("an event that names only the URLs", logs, |logs| logs.contains(&moved)).await;
     for (url, args) in [(&bucket, &[][..]), (&copy, &["--key-file", &key])] {
         succeed(&[&["backup", "verify", "--repository", url], args].concat());
@@ -88,7 +88,7 @@ fn both_repositories_of_bd2be677_are_restored_to_their_restore_point_and_their_l
 async fn a_restore_names_the_settings_that_bd2be677_has_stored() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let mut node = Node::new(&sample, 4, &[]);
+    let mut node = TestNode::new(&sample, 4, &[]);
     let data = node.data.display().to_string();
     let said = succeed(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data]);
     for setting in SETTINGS {
@@ -110,7 +110,7 @@ async fn a_password_of_bd2be677_keeps_its_rights() {
     let users = ["--set", "access.users=true", "--set", &token];
     let args = [&["--moved", "--repository", &bucket, "--copy-to", "none"][..], &users].concat();
     let mut cluster = Cluster::new(&sample, 3, "quorum", &args);
-    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.nodes.iter_mut().for_each(TestNode::start);
     let put = |login: &str, key: &str| {
         let header = format!("authorization: Basic {}", BASE64_STANDARD.encode(login));
         request(&cluster.nodes[0].http, "PUT", &format!("/v1/kv/{key}"), &[&header], "1").0
@@ -124,7 +124,7 @@ async fn a_password_of_bd2be677_keeps_its_rights() {
 async fn damage_that_bd2be677_has_found_is_not_forgotten() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let mut node = Node::new(&sample, 1, &["--moved", "--set", "storage.scrub_rate=0"]);
+    let mut node = TestNode::new(&sample, 1, &["--moved", "--set", "storage.scrub_rate=0"]);
     node.data = sample.join("damaged");
     node.start();
     node.attention(&["damaged"]).await;

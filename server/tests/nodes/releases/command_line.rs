@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::{Arg, Command, CommandFactory};
-use mainstay::cli::Cli;
+use mainstay_cli::Cli;
 
 const LIST: &str = "command-line.txt";
 /// The end of a line about an argument without which the command fails.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, Node, Scratch, assert_same, read_jsonl, succeed};
+use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed};
 
 /// Unpacks a sample. Returns the exported records.
 pub(super) fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
@@ -55,7 +55,7 @@ async fn check_directories(release: &str, users: &[&str]) {
 fn check_repository(release: &str) {
     let scratch = Scratch::new();
     let expected = unpack(&scratch, release);
-    let mut node = Node::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[]);
     node.data = scratch.join("restored");
     let bucket = scratch.bucket();
     succeed(&["backup", "verify", "--repository", &bucket]);

@@ -9,7 +9,7 @@ use super::documents::{describe, describe_metrics, run};
 use super::{at, until_has};
 use crate::etcd;
 use crate::support::web::{get, http, request, secure};
-use crate::support::{Cluster, Node, PATIENCE, Scratch, json, succeed};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, succeed};
 
 /// The console shows a caller only after its next look at the metrics.
 const CALLER: &str = "GET /v1/cluster.members[].callers.127.0.0.1.requests";
@@ -32,7 +32,7 @@ impl Seen {
     }
 
     /// Adds what monitoring reads from a node: its metrics, and the status of its cluster.
-    fn monitor(&mut self, node: &Node) {
+    fn monitor(&mut self, node: &TestNode) {
         describe_metrics(&get(node, "/metrics").1, &mut self.0);
         self.request(&http(node), "GET /v1/cluster", "");
         self.run(&node.client, "status", "");
@@ -54,8 +54,8 @@ impl Seen {
     }
 }
 
-fn started(scratch: &Scratch, id: u64, args: &[&str]) -> Node {
-    let mut node = Node::new(scratch, id, args);
+fn started(scratch: &Scratch, id: u64, args: &[&str]) -> TestNode {
+    let mut node = TestNode::new(scratch, id, args);
     node.start();
     node
 }
@@ -75,7 +75,7 @@ async fn links_keep_their_fields_and_metrics() {
         .map(|list| measured.map(|field| format!("{list}[].{field}")));
     let metrics = ["mainstay_link_rpo_seconds", "mainstay_link_behind_seconds", "mainstay_link_clock_difference"];
     let measured: Vec<_> = measured.iter().flatten().map(String::as_str).chain(metrics).collect();
-    let look = |seen: &mut Seen, node: &Node| {
+    let look = |seen: &mut Seen, node: &TestNode| {
         seen.monitor(node);
         seen.run(&node.client, "link list", "");
     };
@@ -184,7 +184,7 @@ async fn users_http_and_objectives_keep_their_fields_and_metrics() {
     let scratch = Scratch::new();
     let bucket = scratch.bucket();
     let settings = ["recovery.rpo=1h", "recovery.rto=1h"];
-    let mut node = Node::new(&scratch, 1, &["--repository", &bucket]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
     node.args.extend(settings.iter().flat_map(|setting| ["--set", setting]).map(str::to_owned));
     etcd::enable(&mut node);
     node.start();

@@ -9,7 +9,7 @@
 //! | `cart` | a conflict that both clusters list: `us` has won against `eu` |
 //! | `disputed` | a conflict that is not found yet: `eu` has written it at the end, and then `us` |
 //! | `counter` | both have added to it before and after the backup, and lack the other's last increment |
-//! | `deleted-in-eu`, `deleted-in-us` | a marker in one cluster, and still a value in the other |
+//! | `deleted-in-eu`, `deleted-in-us` | a tombstone in one cluster, and still a value in the other |
 //! | `etcd/…` | written to `eu` through its etcd port: one key three times, and two keys with a lease |
 //!
 //! A conflict is listed for only 30 days, so the clocks of the nodes were set to the year 2100. The time of a cluster never goes
@@ -28,7 +28,7 @@ use super::data::{check_records, unpack};
 use super::{at, check_link, until_has};
 use crate::etcd::{self, channel, prefix};
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, Node, PATIENCE, Scratch, assert_same, json, read_jsonl, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, succeed, until};
 
 const RELEASE: &str = "582d390";
 /// The ports for clients, which the links have stored. They are below those that other tests get.
@@ -52,14 +52,14 @@ async fn lock_ports() -> TcpListener {
 }
 
 /// Gives a node the address that the other cluster knows, and an etcd port.
-fn place(node: &mut Node, port: u16) {
+fn place(node: &mut TestNode, port: u16) {
     node.client = format!("127.0.0.1:{port}");
     etcd::enable(node);
 }
 
 /// Starts `us`, which logs into `scratch`.
-fn start_us(sample: &Scratch, scratch: &Scratch) -> Node {
-    let mut us = Node::new(scratch, 1, &["--moved"]);
+fn start_us(sample: &Scratch, scratch: &Scratch) -> TestNode {
+    let mut us = TestNode::new(scratch, 1, &["--moved"]);
     us.data = sample.join("us");
     place(&mut us, US_PORT);
     us.start();
@@ -81,7 +81,7 @@ fn conflicts(endpoints: &str) -> Vec<String> {
 }
 
 /// Checks what a client of etcd sees in `eu`.
-async fn check_etcd(node: &Node) {
+async fn check_etcd(node: &TestNode) {
     let read = || async { KvClient::new(channel(node)).range(prefix("etcd/")).await };
     let keys = until("the keys of etcd", read, Result::is_ok).await.unwrap().into_inner().kvs;
     let found: Vec<_> = keys.iter().map(|kv| (kv.create_revision, kv.mod_revision, kv.version, kv.lease)).collect();
@@ -93,18 +93,18 @@ async fn check_etcd(node: &Node) {
 }
 
 /// Checks everything that `eu` knew when it lost its power.
-async fn check_eu(endpoints: &str, node: &Node, expected: &BTreeMap<String, String>) {
+async fn check_eu(endpoints: &str, node: &TestNode, expected: &BTreeMap<String, String>) {
     check_records(endpoints, expected);
     check_etcd(node).await;
     assert_eq!(conflicts(endpoints), ["cart: 3 pcs from eu"]);
     let list = || async { json(&at(endpoints, "link list"), &[0, 3]) };
-    until("the link and the marker", list, |list| list["links"][0]["name"] == "us" && list["markers"] == 1).await;
+    until("the link and the tombstone", list, |list| list["links"][0]["name"] == "us" && list["markers"] == 1).await;
     let ada = &json(&at(endpoints, "user list"), &[0])["users"][0];
     assert_eq!([&ada["name"], &ada["role"], &ada["prefixes"][0]], ["ada", "read-write", "ada/"]);
     assert_eq!(ada["quota"]["requests_per_second"], 500, "{ada}");
 }
 
-/// Checks that the clusters merge their last writes, and copy new ones.
+/// Checks that the clusters merge their last writes, and pull new ones.
 async fn check_merge(eu: &str, us: &str, mut expected: BTreeMap<String, String>) {
     check_link(eu, us, "1").await;
     expected.remove("deleted-in-us").unwrap();
@@ -112,14 +112,14 @@ async fn check_merge(eu: &str, us: &str, mut expected: BTreeMap<String, String>)
     expected.extend(changed.map(|(key, value)| (key.to_owned(), value.to_owned())));
     until_has(eu, "counter", "1112").await;
     assert_same(&expected, &export(eu));
-    // Keys with a lease are not copied.
+    // Keys with a lease are not pulled.
     expected.retain(|key, _| !key.starts_with("etcd/leased/"));
     assert_same(&expected, &export(us));
     for endpoints in [eu, us] {
         let both = ["cart: 3 pcs from eu", "disputed: eu from eu"];
         until("both conflicts", || async { conflicts(endpoints) }, |found| *found == both).await;
         let list = || async { json(&at(endpoints, "link list"), &[0, 3]) };
-        until("the removal of the markers", list, |list| list["markers"] == 0).await;
+        until("the removal of the tombstones", list, |list| list["markers"] == 0).await;
     }
 }
 
@@ -161,7 +161,7 @@ async fn a_repository_of_582d390_is_restored_with_its_link_and_its_lease() {
     let _lock = lock_ports().await;
     let (sample, scratch) = (Scratch::new(), Scratch::new());
     let expected = unpack(&sample, RELEASE);
-    let mut eu = Node::new(&sample, 1, &[]);
+    let mut eu = TestNode::new(&sample, 1, &[]);
     eu.data = sample.join("restored");
     place(&mut eu, EU_PORTS[0]);
     let bucket = sample.bucket();

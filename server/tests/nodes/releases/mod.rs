@@ -72,7 +72,7 @@ async fn until_has(endpoints: &str, key: &str, value: &str) {
     until(&format!("{key} to be {value} at {endpoints}"), get, |found| found == value).await;
 }
 
-/// Asserts that two linked clusters copy a new write in each direction.
+/// Asserts that two linked clusters pull a new write in each direction.
 async fn check_link(eu: &str, us: &str, value: &str) {
     for (from, to, key) in [(eu, us, "new/eu"), (us, eu, "new/us")] {
         succeed(&at(from, &format!("put {key} {value}")));

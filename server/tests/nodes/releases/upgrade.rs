@@ -10,7 +10,7 @@ use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
 use crate::support::web::get;
-use crate::support::{BINARY, Cluster, Node, Scratch, json, mainstay, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, json, mainstay, succeed, until};
 
 /// Replaces the binary of a node while the others run, and waits until the cluster can lose a node again.
 async fn replace(cluster: &mut Cluster, id: u64, binary: impl Into<PathBuf>) {
@@ -103,7 +103,7 @@ async fn put_leased(cluster: &Cluster, primary: u64) {
 }
 
 /// Returns the lease of each key that `put_leased` has written.
-async fn leases(node: &Node) -> Vec<i64> {
+async fn leases(node: &TestNode) -> Vec<i64> {
     let read = || async { KvClient::new(channel(node)).range(prefix("leased/")).await };
     until("the keys", read, Result::is_ok).await.unwrap().get_ref().kvs.iter().map(|kv| kv.lease).collect()
 }

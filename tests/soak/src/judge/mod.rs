@@ -1,4 +1,4 @@
-//! The judge knows the promises of the manual, and nothing of the implementation. `docs/internals/soak.md` lists them.
+//! The judge knows the promises of the manual, and nothing of the implementation. `tests/soak/README.md` lists them.
 
 mod conflicts;
 mod data;

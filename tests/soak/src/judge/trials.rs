@@ -11,7 +11,7 @@ use super::{broken, data};
 use crate::cluster::Cluster;
 use crate::ledger::Attempt;
 use crate::load::{Data, PREFIX};
-use crate::node::{Node, Side};
+use crate::node::{Side, SoakNode};
 use crate::until;
 
 /// Time in which `status` must notice a failed node.
@@ -33,7 +33,7 @@ impl Cluster {
 
     /// Returns a founder that has been dead for so long that `status` must not be fine. A spare may take its place.
     pub(crate) fn must_miss(&self) -> Option<u32> {
-        let is_missed = |node: &&Node| {
+        let is_missed = |node: &&SoakNode| {
             let is_member =
                 node.side == Side::Member && !node.may_be_removed && node.flags.iter().any(|f| f == "--peers");
             is_member && node.killed_at.is_some_and(|at| at.elapsed() > NODE_DETECTION)
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_times_that_the_judge_allows() {
-        let page = include_str!("../../../../docs/internals/soak.md");
+        let page = include_str!("../../README.md");
         for (event, time) in [
             ("| a node fails", NODE_DETECTION),
             ("| a repository loses", REPOSITORY_DETECTION),

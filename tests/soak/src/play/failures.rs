@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay::drill::network::{Cut, Direction};
+use mainstay_drill::network::{Cut, Direction};
 use tokio::time::Instant;
 
 use super::{SETTLE_TIMEOUT, World};
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// Whether nothing has happened but that nodes are down.
     pub(crate) fn has_only_dead_nodes(&self) -> bool {
-        let is_plain = |node: &crate::node::Node| node.side != Side::Member || !node.is_odd && !node.is_spoiled;
+        let is_plain = |node: &crate::node::SoakNode| node.side != Side::Member || !node.is_odd && !node.is_spoiled;
         let bucket_fails = self.repository.as_ref().is_some_and(|store| store.fails);
         self.cuts.is_empty() && self.hampers.is_empty() && !bucket_fails && self.nodes.iter().all(is_plain)
     }
@@ -267,7 +267,7 @@ impl World {
         if ids.is_empty() || !(is_left || is_set_back || can_restore) {
             return Ok(false);
         }
-        let is_whole = |node: &mut crate::node::Node| ids.contains(&node.id) && !node.is_spoiled;
+        let is_whole = |node: &mut crate::node::SoakNode| ids.contains(&node.id) && !node.is_spoiled;
         let saved_at = cluster.saved_at.filter(|_| is_set_back && cluster.on(Side::Member).all(is_whole));
         cluster.wait_for_detection().await;
         let members = cluster.on(Side::Member).filter(|node| ids.contains(&node.id) || node.is_spoiled).count();

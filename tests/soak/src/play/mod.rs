@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay::drill::network::{Cut, Network};
+use mainstay_drill::network::{Cut, Network};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -209,7 +209,7 @@ impl Cluster {
     pub(crate) async fn select(&mut self, part: &str) -> anyhow::Result<Vec<u32>> {
         let needs_primary = matches!(part, "primary" | "replica" | "replicas" | "majority");
         let primary = if needs_primary { self.primary().await?.map(|(id, _)| id) } else { None };
-        let mut ids = |side, which: &dyn Fn(&crate::node::Node) -> bool| {
+        let mut ids = |side, which: &dyn Fn(&crate::node::SoakNode) -> bool| {
             let mut found: Vec<_> =
                 self.on(side).filter(|node| which(node)).map(|node| (!node.is_running(), node.id)).collect();
             found.sort_unstable();

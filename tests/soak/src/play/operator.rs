@@ -287,7 +287,7 @@ impl Cluster {
         if !matches!(self.shell().run(&words).await?.code, 0 | 3) {
             return Ok(false);
         }
-        let users = self.nodes.iter().filter(|node| node.side != Side::Rival).map(crate::node::Node::key_file);
+        let users = self.nodes.iter().filter(|node| node.side != Side::Rival).map(crate::node::SoakNode::key_file);
         users.chain([self.key_file()]).try_for_each(|file| fs::copy(&new, file).map(drop))?;
         Ok(true)
     }
@@ -311,7 +311,7 @@ impl Cluster {
 
     /// Whether every node that answers knows the present state.
     fn is_undisturbed(&self) -> bool {
-        let is_apart = |node: &crate::node::Node| node.is_paused || node.side == Side::Rival;
+        let is_apart = |node: &crate::node::SoakNode| node.is_paused || node.side == Side::Rival;
         self.has_only_dead_nodes() && !self.nodes.iter().any(is_apart)
     }
 

@@ -2,8 +2,8 @@
 
 use mainstay_engine::Epoch;
 
-use super::{Input, Node, Record, World};
-use crate::rule::{DiskId, Member, MemberKind};
+use super::{Input, Record, SimNode, World};
+use crate::rule::{DiskId, Member, Part};
 
 /// A replica asks its primary for records, and says what it has.
 #[derive(Clone)]
@@ -33,8 +33,8 @@ pub(super) struct Batch {
 
 impl World {
     pub(super) fn pull(&mut self, i: usize) {
-        let Node { disk, process: Some(process), start, life, .. } = &mut self.nodes[i] else { return };
-        if start.kind == MemberKind::Witness || process.is_paused || process.saving.is_some() {
+        let SimNode { disk, process: Some(process), start, life, .. } = &mut self.nodes[i] else { return };
+        if start.part == Part::Witness || process.is_paused || process.saving.is_some() {
             return;
         }
         let Some((_, Member { addr, .. })) = process.core.follows() else { return };
@@ -53,7 +53,7 @@ impl World {
     }
 
     pub(super) fn answer_pulls(&mut self, i: usize) {
-        let Node { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
+        let SimNode { disk, process: Some(process), .. } = &mut self.nodes[i] else { return };
         let (Some(epoch), Some(log)) = (process.core.leads(), &disk.log) else { return process.pulls.clear() };
         let has_news = |p: &Pull| p.matched.is_none_or(|(len, _)| log.len() > len || disk.commit.min(len) > p.commit);
         let primary = disk.promise.disk;
@@ -74,7 +74,7 @@ impl World {
         // Sometimes only a part arrives.
         let part = if self.chance(50) { 1 + usize::try_from(self.below(3)).unwrap() } else { 100 };
         let most = self.batch.unwrap_or(part);
-        let Node { disk, process: Some(process), life, .. } = &mut self.nodes[i] else { return };
+        let SimNode { disk, process: Some(process), life, .. } = &mut self.nodes[i] else { return };
         if *life != batch.starts || !process.core.accepts(batch.epoch, batch.primary) {
             return;
         }

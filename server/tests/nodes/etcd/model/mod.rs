@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::watch::{Watches, watch};
 use super::{RealEtcd, channel, cluster, prefix};
-use crate::support::{Node, PATIENCE, Scratch, until};
+use crate::support::{PATIENCE, Scratch, TestNode, until};
 use random::{LEASE, NAME_KEY, Random};
 use store::{Model, remove_headers};
 
@@ -198,7 +198,7 @@ async fn transactions_and_watches_agree_with_the_model_across_failovers() {
     let mut cluster = cluster(&scratch, 3);
     run(cluster.nodes.iter().map(channel).collect(), async |load| {
         load.work().await;
-        for end in [Node::kill, Node::stop, Node::kill] {
+        for end in [TestNode::kill, TestNode::stop, TestNode::kill] {
             let primary = cluster.whole().await.node_id;
             end(cluster.node(primary));
             load.work().await;

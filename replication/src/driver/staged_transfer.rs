@@ -1,0 +1,215 @@
+//! The data of a complete transfer, which takes the place of this node's own.
+//!
+//! The new data is staged beside the old. Installing it moves the old data out and the new in, in steps that continue
+//! after a crash.
+
+use std::path::{Path, PathBuf};
+
+use mainstay_engine::codec::Cursor;
+use mainstay_engine::fs::write_atomic;
+use mainstay_engine::store::{Store, final_if_sync};
+use mainstay_engine::{CommitTs, Env, Error, Lsn, Result};
+
+/// Directory in which a transfer is received.
+pub(super) const INCOMING: &str = "incoming";
+/// Written when the old data has been moved out.
+const CLEARED: &str = "CLEARED";
+/// Directory for old data that is deleted.
+const OLD: &str = "old";
+/// Written last: the transfer is complete. Contains the catch-up LSN, and whether the old data must be kept.
+const COMPLETE: &str = "COMPLETE";
+/// Begins the name of a directory of old data that is kept. The time in microseconds follows.
+pub(super) const REPLACED: &str = "replaced-";
+/// What makes up a store.
+const PARTS: [&str; 5] = ["IDENTITY", "EVIDENCE", "log", "tables", "manifest"];
+
+/// A complete transfer that waits to take the place of the node's data.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StagedTransfer {
+    /// The LSN that the log must reach before the node can vouch for it. To be stored before [`StagedTransfer::install`].
+    pub(super) catch_up_to: Lsn,
+    /// Whether the old data must be kept.
+    keep: bool,
+    /// When the transfer was made.
+    at: CommitTs,
+}
+
+impl StagedTransfer {
+    pub(super) const fn new(catch_up_to: Lsn, keep: bool, at: CommitTs) -> Self {
+        Self { catch_up_to, keep, at }
+    }
+
+    /// Declares the transfer complete. From now on it takes the place of the node's data at the next start.
+    ///
+    /// # Errors
+    /// The operating system's. The old data stays in use then.
+    pub(super) fn declare_complete(self, env: &Env, dir: &Path) -> Result<()> {
+        write_atomic(&*env.fs, &dir.join(INCOMING), COMPLETE, &self.encode()).map_err(Error::from)
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let mut out = self.catch_up_to.0.to_le_bytes().to_vec();
+        out.push(self.keep.into());
+        out.extend(self.at.0.to_le_bytes());
+        out
+    }
+
+    /// Looks for a complete transfer.
+    ///
+    /// # Errors
+    /// The operating system's.
+    pub(super) fn find(env: &Env, dir: &Path) -> Result<Option<Self>> {
+        let path = dir.join(INCOMING).join(COMPLETE);
+        let bytes = match mainstay_engine::fs::read_file(&*env.fs, &path, 64) {
+            Ok(bytes) => bytes,
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(e) => return Err(Error::io("read", &path, e)),
+        };
+        let mut c = Cursor::new(&bytes);
+        Ok(Some(Self { catch_up_to: Lsn(c.u64()?), keep: c.u8()? == 1, at: CommitTs(c.u64()?) }))
+    }
+
+    /// Puts the new data in the place of the node's data. After a crash it continues where it stopped.
+    ///
+    /// # Errors
+    /// The operating system's; `Stopped` after a failed sync, which ends the process.
+    pub(super) fn install(self, env: &Env, dir: &Path) -> Result<()> {
+        self.move_in(env, dir).map_err(|e| final_if_sync(env, e))
+    }
+
+    fn move_in(self, env: &Env, dir: &Path) -> Result<()> {
+        let incoming = &dir.join(INCOMING);
+        let keep = self.keep;
+        let old = dir.join(if keep { format!("{REPLACED}{}", self.at.0) } else { OLD.to_owned() });
+        let exists = |path: &Path| env.fs.exists(path).map_err(|e| Error::io("look for", path, e));
+        let rename = |from: &Path, to: &Path| env.fs.rename(from, to).map_err(|e| Error::io("move", from, e));
+        let sync = |dir: &Path| env.fs.sync_dir(dir).map_err(|e| Error::failed_sync(dir, e));
+        // The marker says that all old parts were moved out. From then on what is there is new.
+        let is_cleared = incoming.join(CLEARED);
+        if !exists(&is_cleared)? {
+            for part in PARTS {
+                let current = dir.join(part);
+                if exists(&current)? {
+                    env.fs.create_dir_all(&old).map_err(|e| Error::io("create", &old, e))?;
+                    // Otherwise a power failure could undo this, but not the next step.
+                    sync(dir)?;
+                    rename(&current, &old.join(part))?;
+                    sync(&old)?;
+                }
+            }
+            sync(dir)?;
+            write_atomic(&*env.fs, incoming, CLEARED, b"").map_err(Error::from)?;
+        }
+        for part in PARTS {
+            let new = incoming.join(part);
+            if exists(&new)? {
+                rename(&new, &dir.join(part))?;
+                sync(dir)?;
+            }
+        }
+        // Remove this marker first. If the other one disappeared before it, the next start would move the new data out.
+        let marker = incoming.join(COMPLETE);
+        env.fs.remove_file(&marker).map_err(|e| Error::io("remove", &marker, e))?;
+        sync(incoming)?;
+        if keep {
+            tracing::warn!(to = %old.display(), "the old data may contain records that exist nowhere else; it is kept");
+        }
+        clean(env, dir)
+    }
+}
+
+/// Removes what an interrupted transfer, or its installation, left.
+///
+/// # Errors
+/// The operating system's.
+pub(super) fn clean(env: &Env, dir: &Path) -> Result<()> {
+    remove_dir(env, &dir.join(INCOMING))?;
+    remove_dir(env, &dir.join(OLD))
+}
+
+/// Returns the directories with old data that was kept when a transfer took its place, and when that was.
+///
+/// # Errors
+/// The operating system's.
+pub fn kept_data(store: &Store) -> Result<Vec<(PathBuf, CommitTs)>> {
+    let dir = store.dir();
+    let names = store.env().fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
+    let time = |name: &str| name.strip_prefix(REPLACED)?.parse().ok().map(CommitTs);
+    Ok(names.iter().filter_map(|name| Some((dir.join(name), time(name)?))).collect())
+}
+
+pub(super) fn remove_dir(env: &Env, dir: &Path) -> Result<()> {
+    if env.fs.exists(dir).map_err(|e| Error::io("look for", dir, e))? {
+        env.fs.remove_dir_all(dir).map_err(|e| Error::io("remove", dir, e))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use mainstay_engine::clock::SimClock;
+    use mainstay_engine::fs::read_file;
+    use mainstay_engine::fs::sim::{FaultKind, SimFs};
+
+    use super::*;
+
+    const DIR: &str = "/data";
+
+    fn env(fs: &Arc<SimFs>) -> Env {
+        Env::sim(Arc::clone(fs), SimClock::new(CommitTs(1)), 1).0
+    }
+
+    /// What a node does with its directory when it starts.
+    fn start(env: &Env) -> Result<()> {
+        if let Some(transfer) = StagedTransfer::find(env, Path::new(DIR))? {
+            transfer.install(env, Path::new(DIR))?;
+        }
+        clean(env, Path::new(DIR))
+    }
+
+    /// A disk with old data, and with a complete transfer that takes its place.
+    fn disk(seed: u64, keep: bool) -> Arc<SimFs> {
+        let fs = SimFs::new(seed);
+        let incoming = Path::new(DIR).join(INCOMING);
+        for (dir, content) in [(Path::new(DIR), b"old"), (&incoming, b"new")] {
+            for part in PARTS {
+                fs.prepare_dir(&dir.join(part)).unwrap();
+                write_atomic(&*fs, &dir.join(part), "file", content).unwrap();
+            }
+        }
+        StagedTransfer::new(Lsn(1), keep, CommitTs(7)).declare_complete(&env(&fs), Path::new(DIR)).unwrap();
+        fs
+    }
+
+    /// Ends the process, or cuts the power, at every access to the disk and after the last one.
+    #[test]
+    fn a_transfer_takes_the_place_of_the_old_data_although_the_node_is_killed() {
+        for (keep, seed) in (0..20).flat_map(|seed| [(false, seed), (true, seed)]) {
+            for step in 1.. {
+                let fs = disk(1000 * seed + step, keep);
+                fs.fail_at_io(fs.io_count() + step, FaultKind::CrashBefore);
+                let is_done = start(&env(&fs)).is_ok();
+                if step % 2 == 0 && !is_done {
+                    fs.kill();
+                } else {
+                    fs.crash();
+                }
+                fs.clear_faults();
+                let what = format!("keep {keep}, seed {seed}, step {step}");
+                start(&env(&fs)).unwrap_or_else(|e| panic!("{what}: {e}"));
+                let read = |path: &Path| read_file(&*fs, &path.join("file"), 10).ok();
+                for part in PARTS {
+                    assert_eq!(read(&Path::new(DIR).join(part)).as_deref(), Some(&b"new"[..]), "{what}: {part}");
+                    let kept = read(&Path::new(DIR).join("replaced-7").join(part));
+                    assert_eq!(kept.as_deref(), keep.then_some(&b"old"[..]), "{what}: {part}");
+                }
+                if is_done {
+                    assert!(step > 20);
+                    break;
+                }
+            }
+        }
+    }
+}

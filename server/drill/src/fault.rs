@@ -1,0 +1,101 @@
+//! Faults, and ways to make a drill fail on purpose. Faults come from outside: signals, files and
+//! ordinary client calls. They must only touch paths that the drill created.
+
+#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer; damage is its task")]
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use mainstay_client::Client;
+
+use super::scratch::Cluster;
+
+/// Ways to make a drill fail, which show that it can detect a loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Sabotage {
+    SkipLedgerWrites,
+    DropArchiveObject,
+    LoseAcked,
+}
+
+/// Kills all nodes at once, then deletes their data directories.
+pub(super) async fn lose_region(cluster: &mut Cluster) -> anyhow::Result<()> {
+    futures::future::try_join_all(cluster.nodes.iter_mut().map(super::scratch::ScratchNode::kill)).await?;
+    for node in &cluster.nodes {
+        std::fs::remove_dir_all(&node.data).with_context(|| format!("cannot remove {}", node.data.display()))?;
+    }
+    Ok(())
+}
+
+/// Deletes the bucket in one step, as far as the nodes can see.
+pub(super) fn lose_bucket(bucket: &Path) -> anyhow::Result<()> {
+    let away = bucket.with_extension("deleted");
+    std::fs::rename(bucket, &away).with_context(|| format!("cannot remove {}", bucket.display()))?;
+    // An upload may still be writing there. What is left is deleted with the scratch directory.
+    let _ = std::fs::remove_dir_all(&away);
+    Ok(())
+}
+
+/// Deletes the first log object that starts after LSN `above`. Returns its name.
+pub(super) fn drop_archive_object(bucket: &Path, above: u64) -> anyhow::Result<String> {
+    let mut objects = Vec::new();
+    log_objects(&bucket.join("wal"), &mut objects)?;
+    objects.sort();
+    let (_, path) =
+        objects.into_iter().find(|(first, _)| *first > above).context("there is no log object to remove")?;
+    std::fs::remove_file(&path)?;
+    Ok(path.strip_prefix(bucket).unwrap_or(&path).display().to_string())
+}
+
+fn log_objects(dir: &Path, out: &mut Vec<(u64, PathBuf)>) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            log_objects(&entry.path(), out)?;
+            continue;
+        }
+        let name = entry.file_name();
+        let range = name.to_str().and_then(|n| n.strip_suffix(".wal")).and_then(|n| n.split_once('-'));
+        if let Some(first) = range.and_then(|(_, first)| u64::from_str_radix(first, 16).ok()) {
+            out.push((first, entry.path()));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number and total size of the log objects in the bucket.
+pub(super) fn archive_size(bucket: &Path) -> (u64, u64) {
+    let mut objects = Vec::new();
+    if log_objects(&bucket.join("wal"), &mut objects).is_err() {
+        return (0, 0);
+    }
+    let bytes = objects.iter().filter_map(|(_, p)| std::fs::metadata(p).ok()).map(|m| m.len()).sum();
+    (objects.len() as u64, bytes)
+}
+
+/// Deletes a key without recording it in the ledger.
+pub(super) async fn lose_acked(client: &Client, key: &str) -> anyhow::Result<()> {
+    client.delete(key).await.map(drop).context("the sabotage itself failed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_object_after_the_base_is_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let epoch = dir.path().join("wal/t/0000000000000001");
+        std::fs::create_dir_all(&epoch).unwrap();
+        for (first, last) in [(1, 9), (10, 19), (20, 29)] {
+            std::fs::write(epoch.join(format!("{last:016x}-{first:016x}.wal")), b"xy").unwrap();
+        }
+        std::fs::write(epoch.join("other.json"), b"").unwrap();
+        assert_eq!(archive_size(dir.path()), (3, 6));
+        let gone = drop_archive_object(dir.path(), 5).unwrap();
+        assert!(gone.ends_with("0000000000000013-000000000000000a.wal"), "{gone}");
+        assert_eq!(archive_size(dir.path()), (2, 4));
+        assert!(drop_archive_object(dir.path(), 20).is_err());
+    }
+}

@@ -1,0 +1,36 @@
+//! Drills: breaks a cluster, lets it recover, and measures what was lost and how long recovery took.
+//!
+//! A drill observes the cluster only from outside: through the client library, signals and the command line. It trusts
+//! only its own ledger, and only `live` touches a live cluster. `restore` reads its backups.
+
+#![allow(missing_docs, reason = "options and reports are public only for the commands, whose help explains them")]
+
+mod busy;
+mod catalog;
+mod checker;
+pub mod comparison;
+mod fault;
+mod ledger;
+pub mod linked;
+pub mod live;
+pub mod measure;
+pub mod network;
+pub mod page;
+pub mod ports;
+pub mod process;
+pub mod report;
+pub mod restore;
+mod runner;
+pub mod scenario;
+mod scratch;
+pub mod store;
+pub(crate) mod strategies;
+mod verdict;
+mod volume;
+mod workload;
+
+pub use catalog::{Choice, Scenario};
+pub use fault::Sabotage;
+pub use network::CAN_CUT;
+pub use runner::{Options, Progress, Running, run_scenarios};
+pub use verdict::{Allowed, Verdict};

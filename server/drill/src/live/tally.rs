@@ -1,0 +1,314 @@
+//! Adds up the rounds of a long load in constant memory: throughput, latency, interruptions and lost writes.
+
+use std::collections::BTreeMap;
+
+use hdrhistogram::Histogram;
+use mainstay_status::format::time;
+use serde::Serialize;
+
+use crate::checker::{Comparison, Counts};
+use crate::ledger::Reply;
+use crate::measure::{Sample, SampleKind};
+
+/// A time without an acknowledged write counts as an interruption from this length on. At a low rate, it must also be as
+/// long as [`INTERRUPTION_WRITES`] writes take.
+const INTERRUPTION_US: u64 = 200_000;
+const INTERRUPTION_WRITES: u64 = 3;
+/// Maximum lengths of the lists in the result.
+const INTERRUPTIONS_MAX: usize = 100;
+const FINDINGS_MAX: usize = 20;
+const CODES_MAX: usize = 50;
+/// The histograms count longer times as this one.
+const LATENCY_MAX_US: u64 = 3_600_000_000;
+/// Minimum time between two lines of progress.
+const PROGRESS_EVERY_US: u64 = 9_000_000;
+
+/// Latency of successful calls since they were due, without the time for the ledger.
+#[derive(Debug, Serialize)]
+pub struct Latency {
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    pub p999_ms: f64,
+    pub max_ms: f64,
+}
+
+impl Latency {
+    fn of(us: &Histogram<u64>) -> Option<Self> {
+        let at = |share| us.value_at_quantile(share) as f64 / 1e3;
+        (!us.is_empty()).then(|| Self { p50_ms: at(0.5), p99_ms: at(0.99), p999_ms: at(0.999), max_ms: at(1.0) })
+    }
+}
+
+/// A time without an acknowledged write.
+#[derive(Debug, PartialEq, Serialize)]
+pub struct Interruption {
+    /// Its start in UTC.
+    pub at: String,
+    pub seconds: f64,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Interruptions {
+    /// Shorter times without an acknowledged write do not count.
+    pub threshold_s: f64,
+    pub count: u64,
+    pub total_s: f64,
+    /// The longest ones, in descending order.
+    pub longest: Vec<Interruption>,
+}
+
+/// What a load has measured.
+#[derive(Debug, Default, Serialize)]
+pub struct Measurements {
+    prefix: String,
+    pub(crate) begun: String,
+    pub seconds: f64,
+    clients: u32,
+    pub writes_per_second: u32,
+    pub acked: u64,
+    pub acked_per_second: f64,
+    /// Writes that were refused, or whose outcome is unknown.
+    pub failed: u64,
+    /// Their number for each error code.
+    pub errors: BTreeMap<String, u64>,
+    /// Writes that were not sent, because too many were in flight.
+    pub shed: u64,
+    pub write_latency: Option<Latency>,
+    /// Longest time that a write waited for the ledger. It can look like an interruption.
+    pub ledger_max_ms: f64,
+    pub reads: u64,
+    pub reads_failed: u64,
+    pub stale_reads: u64,
+    pub read_latency: Option<Latency>,
+    /// Longest time without an acknowledged write.
+    pub(crate) longest_gap_s: f64,
+    pub interruptions: Interruptions,
+    /// How often writes were acknowledged in a new epoch.
+    pub new_epochs: u64,
+    pub counts: Counts,
+    pub findings: Vec<String>,
+}
+
+/// The sums so far. Times are microseconds since the load began.
+pub(super) struct Tally {
+    sum: Measurements,
+    writes_us: Histogram<u64>,
+    reads_us: Histogram<u64>,
+    /// The wall clock when the load began.
+    begun_us: u64,
+    /// End of the last round.
+    end_us: u64,
+    last_ack_us: u64,
+    /// Acknowledgements that arrived after the end of their round. Those of the next round may lie between them.
+    late_acks_us: Vec<u64>,
+    recent_gap_us: u64,
+    epoch: u64,
+    progress_us: u64,
+}
+
+impl Tally {
+    pub(super) fn new(prefix: &str, clients: u32, writes_per_second: u32) -> anyhow::Result<Self> {
+        let threshold_us = INTERRUPTION_US.max(INTERRUPTION_WRITES * 1_000_000 / u64::from(writes_per_second));
+        let interruptions = Interruptions { threshold_s: threshold_us as f64 / 1e6, ..Interruptions::default() };
+        let prefix = prefix.to_owned();
+        Ok(Self {
+            sum: Measurements { prefix, clients, writes_per_second, interruptions, ..Measurements::default() },
+            writes_us: Histogram::new_with_max(LATENCY_MAX_US, 3)?,
+            reads_us: Histogram::new_with_max(LATENCY_MAX_US, 3)?,
+            begun_us: 0,
+            end_us: 0,
+            last_ack_us: 0,
+            late_acks_us: Vec::new(),
+            recent_gap_us: 0,
+            epoch: 0,
+            progress_us: 0,
+        })
+    }
+
+    /// Notes that the load begins now.
+    pub(super) fn begin(&mut self) {
+        self.begun_us = time::now_us();
+        self.sum.begun = time::utc_seconds(self.begun_us);
+    }
+
+    /// Adds the calls of a round, which sent its last one before `end_us`.
+    pub(super) fn add_calls(&mut self, samples: &[Sample], stale_reads: &[String], end_us: u64) {
+        let mut acks_us = std::mem::take(&mut self.late_acks_us);
+        for s in samples {
+            let us = s.done_us.saturating_sub(s.intended_us + s.ledger_us);
+            self.sum.ledger_max_ms = self.sum.ledger_max_ms.max(s.ledger_us as f64 / 1e3);
+            match (s.kind, s.epoch) {
+                (SampleKind::Write, Some(epoch)) => {
+                    self.sum.acked += 1;
+                    self.sum.new_epochs += u64::from(self.epoch > 0 && epoch > self.epoch);
+                    self.epoch = self.epoch.max(epoch);
+                    self.writes_us.saturating_record(us);
+                    acks_us.push(s.done_us);
+                }
+                (SampleKind::Write, None) => self.sum.failed += 1,
+                (SampleKind::Read, Some(_)) => {
+                    self.sum.reads += 1;
+                    self.reads_us.saturating_record(us);
+                }
+                (SampleKind::Read, None) => self.sum.reads_failed += 1,
+                (SampleKind::Shed, _) => self.sum.shed += 1,
+            }
+        }
+        acks_us.sort_unstable();
+        self.late_acks_us = acks_us.split_off(acks_us.partition_point(|us| *us < end_us));
+        acks_us.into_iter().for_each(|us| self.add_gap(us));
+        self.end_us = end_us;
+        self.sum.stale_reads += stale_reads.len() as u64;
+        self.add_findings(stale_reads.iter().take(1).cloned());
+    }
+
+    /// Adds the time from the last acknowledgement to `until_us`.
+    fn add_gap(&mut self, until_us: u64) {
+        let from_us = std::mem::replace(&mut self.last_ack_us, until_us);
+        let gap_us = until_us.saturating_sub(from_us);
+        let seconds = gap_us as f64 / 1e6;
+        self.recent_gap_us = self.recent_gap_us.max(gap_us);
+        self.sum.longest_gap_s = self.sum.longest_gap_s.max(seconds);
+        let all = &mut self.sum.interruptions;
+        if seconds >= all.threshold_s {
+            all.count += 1;
+            all.total_s += seconds;
+            let place = all.longest.partition_point(|other| other.seconds >= seconds);
+            all.longest.insert(place, Interruption { at: time::utc_seconds(self.begun_us + from_us), seconds });
+            all.longest.truncate(INTERRUPTIONS_MAX);
+        }
+    }
+
+    fn add_findings(&mut self, findings: impl Iterator<Item = String>) {
+        let room = FINDINGS_MAX.saturating_sub(self.sum.findings.len());
+        self.sum.findings.extend(findings.take(room));
+    }
+
+    /// Adds the last comparison of the keys under `prefix` with their ledger.
+    pub(super) fn add_comparison(&mut self, prefix: &str, compared: &Comparison) {
+        let Counts { present, superseded, lost, resurrected, phantom, torn, wrong, unknown_landed, unknown_absent } =
+            compared.counts;
+        let sum = &mut self.sum.counts;
+        sum.present += present;
+        sum.superseded += superseded;
+        sum.lost += lost;
+        sum.resurrected += resurrected;
+        sum.phantom += phantom;
+        sum.torn += torn;
+        sum.wrong += wrong;
+        sum.unknown_landed += unknown_landed;
+        sum.unknown_absent += unknown_absent;
+        self.add_findings(compared.findings.iter().map(|finding| format!("under {prefix}: {finding}")));
+    }
+
+    /// Counts the error codes of writes.
+    pub(super) fn add_failures(&mut self, replies: &[Reply]) {
+        for reply in replies {
+            if let Reply::Refused { code } | Reply::Unknown { code } = reply
+                && (self.sum.errors.len() < CODES_MAX || self.sum.errors.contains_key(code))
+            {
+                *self.sum.errors.entry(code.clone()).or_default() += 1;
+            }
+        }
+    }
+
+    /// Returns the longest time without an acknowledged write since the last call, including one that has not ended.
+    pub(super) fn take_longest_gap_s(&mut self) -> f64 {
+        std::mem::take(&mut self.recent_gap_us).max(self.end_us.saturating_sub(self.last_ack_us)) as f64 / 1e6
+    }
+
+    pub(super) const fn lost(&self) -> u64 {
+        self.sum.counts.lost
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        !self.failures().is_empty()
+    }
+
+    /// Describes the checks that have failed.
+    pub(super) fn failures(&self) -> Vec<String> {
+        let Counts { lost, resurrected, phantom, torn, wrong, .. } = self.sum.counts;
+        let all = [
+            (lost, "acknowledged writes are lost"),
+            (resurrected, "deleted keys reappeared"),
+            (phantom, "keys exist that nobody wrote, or whose write was refused"),
+            (torn, "writes are incomplete"),
+            (wrong, "values differ from what was written"),
+            (self.sum.stale_reads, "reads were stale"),
+        ];
+        all.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect()
+    }
+
+    /// Returns a line of progress, if one is due.
+    pub(super) fn progress(&mut self) -> Option<String> {
+        (self.end_us >= self.progress_us + PROGRESS_EVERY_US).then(|| {
+            self.progress_us = self.end_us;
+            let Measurements { acked, failed, .. } = self.sum;
+            let seconds = self.end_us / 1_000_000;
+            format!("{seconds:>5} s  {acked} writes acknowledged, {failed} failed, {} lost", self.lost())
+        })
+    }
+
+    pub(super) fn end(mut self) -> Measurements {
+        let late_acks_us = std::mem::take(&mut self.late_acks_us);
+        // Writes that were in flight at the end count, so their time counts, too.
+        let end_us = late_acks_us.last().map_or(self.end_us, |last| *last);
+        late_acks_us.into_iter().chain([end_us]).for_each(|us| self.add_gap(us));
+        let seconds = end_us.max(1) as f64 / 1e6;
+        Measurements {
+            seconds,
+            acked_per_second: self.sum.acked as f64 / seconds,
+            write_latency: Latency::of(&self.writes_us),
+            read_latency: Latency::of(&self.reads_us),
+            ..self.sum
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes that take 1 ms in the cluster and 3 ms in the ledger.
+    fn acked(ms: impl Iterator<Item = u64>, epoch: u64) -> Vec<Sample> {
+        let write = |ms| {
+            let (intended_us, done_us) = (ms * 1000 - 4000, ms * 1000);
+            Sample {
+                kind: SampleKind::Write,
+                intended_us,
+                sent_us: intended_us,
+                done_us,
+                ledger_us: 3000,
+                epoch: Some(epoch),
+            }
+        };
+        ms.map(write).collect()
+    }
+
+    #[test]
+    fn an_interruption_across_two_rounds_counts_once() {
+        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        // One write of the first round is acknowledged long after the second round has its first answers.
+        tally.add_calls(&acked((10..=700).step_by(10).chain([1900]), 1), &[], 1_000_000);
+        tally.add_calls(&acked((1500..2000).step_by(10), 2), &[], 2_000_000);
+        assert_eq!(tally.take_longest_gap_s(), 0.8);
+        let measured = tally.end();
+        assert_eq!((measured.interruptions.count, measured.longest_gap_s, measured.new_epochs), (1, 0.8, 1));
+        assert_eq!((measured.acked, measured.write_latency.unwrap().max_ms), (121, 1.0));
+    }
+
+    #[test]
+    fn an_interruption_that_never_ends_counts() {
+        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        tally.add_calls(&acked((10..=500).step_by(10), 1), &[], 3_000_000);
+        assert_eq!(tally.end().interruptions.longest[0].seconds, 2.5);
+    }
+
+    #[test]
+    fn a_long_run_keeps_only_the_longest_interruptions() {
+        let mut tally = Tally::new("p/", 1, 100).unwrap();
+        tally.add_calls(&acked((1..=1000).map(|n| n * 1000).chain([1_005_000]), 1), &[], 1_005_001_000);
+        let all = tally.end().interruptions;
+        assert_eq!((all.count, all.longest.len(), all.longest[0].seconds), (1001, INTERRUPTIONS_MAX, 5.0));
+    }
+}

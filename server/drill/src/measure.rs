@@ -1,0 +1,252 @@
+//! Computes recovery times, rates and latencies from samples. All times are from the drill's own
+//! clock. Only durations are comparable with other processes.
+
+use serde::Serialize;
+use tokio::time::Instant;
+
+/// Number of consecutive successful reads and writes for service to count as sustained.
+const STREAK: usize = 10;
+/// Minimum rate of sustained service, as a share of the rate before the fault.
+const SUSTAINED_SHARE: f64 = 0.9;
+/// Time for which the rate must hold.
+const SUSTAINED_WINDOW_US: u64 = 1_000_000;
+/// Length of one step of the series in the report.
+pub(crate) const SERIES_STEP_US: u64 = 250_000;
+
+/// The drill's clock: microseconds since the drill began, monotonic.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock(Instant);
+
+impl Clock {
+    pub(super) fn start() -> Self {
+        Self(Instant::now())
+    }
+
+    pub fn us(self) -> u64 {
+        self.us_at(Instant::now())
+    }
+
+    pub(super) fn us_at(self, at: Instant) -> u64 {
+        u64::try_from(at.saturating_duration_since(self.0).as_micros()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The kind of a sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SampleKind {
+    Read,
+    Write,
+    /// A write that was skipped, because too many were in flight.
+    Shed,
+}
+
+/// A call, as its client saw it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sample {
+    pub kind: SampleKind,
+    /// When the call was due. Latency is measured from here.
+    pub intended_us: u64,
+    pub sent_us: u64,
+    pub done_us: u64,
+    /// The part of the time that the call waited for the ledger.
+    pub ledger_us: u64,
+    /// Epoch of a successful write, or 0 for a successful read; `None` if the call failed.
+    pub epoch: Option<u64>,
+}
+
+impl Sample {
+    const fn ok(&self) -> bool {
+        self.epoch.is_some()
+    }
+}
+
+/// Returns the acknowledged writes per second between two times.
+pub fn rate(samples: &[Sample], from_us: u64, to_us: u64) -> f64 {
+    let acked =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
+    acked.count() as f64 / (to_us.saturating_sub(from_us).max(1) as f64 / 1e6)
+}
+
+/// Returns the end of the first successful call that was sent after `since_us`.
+pub(super) fn first(samples: &[Sample], kind: SampleKind, since_us: u64) -> Option<u64> {
+    samples.iter().filter(|s| s.kind == kind && s.ok() && s.sent_us >= since_us).map(|s| s.done_us).min()
+}
+
+/// Returns the end of the first write acknowledged in an epoch after `epoch`.
+pub(super) fn first_write_of_epoch_after(samples: &[Sample], epoch: u64) -> Option<u64> {
+    samples
+        .iter()
+        .filter(|s| s.kind == SampleKind::Write && s.epoch.is_some_and(|e| e > epoch))
+        .map(|s| s.done_us)
+        .min()
+}
+
+/// Returns the end of the first call that failed after `since_us`.
+pub(super) fn first_failure(samples: &[Sample], since_us: u64) -> Option<u64> {
+    samples.iter().filter(|s| !s.ok() && s.done_us >= since_us).map(|s| s.done_us).min()
+}
+
+/// Returns when service was back to stay. By then, ten writes and ten reads in a row had succeeded.
+/// The write rate was at least 90 % of `baseline` for a second from the first of these writes,
+/// without a failed call.
+pub(super) fn sustained(samples: &[Sample], since_us: u64, baseline: f64) -> Option<u64> {
+    let of = |kind| {
+        let mut s: Vec<&Sample> = samples.iter().filter(|s| s.kind == kind && s.sent_us >= since_us).collect();
+        s.sort_by_key(|s| s.done_us);
+        s
+    };
+    let writes = of(SampleKind::Write);
+    let reads = of(SampleKind::Read);
+    let mut from = since_us;
+    loop {
+        let (write_first, write_tenth) = consecutive_successes(&writes, from)?;
+        let (_, read_tenth) = consecutive_successes(&reads, from)?;
+        let end = write_first + SUSTAINED_WINDOW_US;
+        if writes.last().is_none_or(|s| s.done_us < end) {
+            return None;
+        }
+        let failed = writes.iter().chain(&reads).find(|s| !s.ok() && (write_first..end).contains(&s.done_us));
+        if failed.is_none() && rate(samples, write_first, end) >= SUSTAINED_SHARE * baseline {
+            return Some(write_tenth.max(read_tenth));
+        }
+        from = failed.map_or(write_first, |f| f.done_us) + 1;
+    }
+}
+
+/// Returns the longest time without an acknowledged write between `from_us` and `to_us`, in microseconds.
+pub(super) fn longest_gap(samples: &[Sample], from_us: u64, to_us: u64) -> u64 {
+    let acked =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.done_us));
+    let mut ends: Vec<u64> = acked.map(|s| s.done_us).chain([from_us, to_us]).collect();
+    ends.sort_unstable();
+    ends.windows(2).filter_map(|w| Some(w.last()? - w.first()?)).max().unwrap_or(0)
+}
+
+/// Returns the first and last end of the first ten consecutive successes that ended at or after `from`.
+fn consecutive_successes(calls: &[&Sample], from: u64) -> Option<(u64, u64)> {
+    let start = calls.partition_point(|s| s.done_us < from);
+    let ten = calls.get(start..)?.windows(STREAK).find(|w| w.iter().all(|s| s.ok()))?;
+    Some((ten.first()?.done_us, ten.last()?.done_us))
+}
+
+/// Latency of acknowledged writes, in milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Latency {
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    pub max_ms: f64,
+}
+
+/// Returns the latency of acknowledged writes that were due between two times, from the moment when they were due.
+pub fn latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+    percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.intended_us))
+}
+
+/// The same as [`latency`], but only the time in the client library: without the drill's timer and its ledger.
+pub(super) fn call_latency(samples: &[Sample], from_us: u64, to_us: u64) -> Option<Latency> {
+    percentiles(samples, from_us, to_us, |s| s.done_us.saturating_sub(s.sent_us + s.ledger_us))
+}
+
+fn percentiles(samples: &[Sample], from_us: u64, to_us: u64, time_us: fn(&Sample) -> u64) -> Option<Latency> {
+    let due =
+        samples.iter().filter(|s| s.kind == SampleKind::Write && s.ok() && (from_us..to_us).contains(&s.intended_us));
+    let mut us: Vec<u64> = due.map(time_us).collect();
+    us.sort_unstable();
+    let at = |share: f64| {
+        let i = ((us.len() as f64 * share).ceil() as usize).clamp(1, us.len()) - 1;
+        us.get(i).map(|us| *us as f64 / 1e3)
+    };
+    if us.is_empty() {
+        return None;
+    }
+    Some(Latency { p50_ms: at(0.5)?, p99_ms: at(0.99)?, max_ms: at(1.0)? })
+}
+
+/// One step of the series.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub(crate) struct Step {
+    /// Start of the step in seconds after the drill began.
+    pub(crate) at_s: f64,
+    pub(crate) acked: u64,
+    pub(super) failed: u64,
+    pub(super) reads_ok: u64,
+    pub(super) reads_failed: u64,
+    pub(super) p99_ms: Option<f64>,
+}
+
+/// Returns the whole run in steps of a quarter second.
+pub(super) fn series(samples: &[Sample]) -> Vec<Step> {
+    let steps = samples.iter().map(|s| s.done_us / SERIES_STEP_US + 1).max().unwrap_or(0);
+    let mut out: Vec<Step> =
+        (0..steps).map(|i| Step { at_s: (i * SERIES_STEP_US) as f64 / 1e6, ..Step::default() }).collect();
+    let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); out.len()];
+    for s in samples {
+        let i = usize::try_from(s.done_us / SERIES_STEP_US).unwrap_or(usize::MAX);
+        let Some(step) = out.get_mut(i) else { continue };
+        match (s.kind, s.ok()) {
+            (SampleKind::Write, true) => {
+                step.acked += 1;
+                latencies.iter_mut().skip(i).take(1).for_each(|l| l.push(s.done_us.saturating_sub(s.intended_us)));
+            }
+            (SampleKind::Write | SampleKind::Shed, _) => step.failed += 1,
+            (SampleKind::Read, true) => step.reads_ok += 1,
+            (SampleKind::Read, false) => step.reads_failed += 1,
+        }
+    }
+    for (step, mut us) in out.iter_mut().zip(latencies) {
+        us.sort_unstable();
+        step.p99_ms = us.get((us.len() * 99 / 100).min(us.len().saturating_sub(1))).map(|us| *us as f64 / 1e3);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(kind: SampleKind, done_ms: u64, epoch: Option<u64>) -> Sample {
+        let done_us = done_ms * 1000;
+        Sample { kind, intended_us: done_us - 2000, sent_us: done_us - 1000, done_us, ledger_us: 0, epoch }
+    }
+
+    /// 100 writes and 100 reads per second, which all fail between 1000 and 2000 ms.
+    fn outage() -> Vec<Sample> {
+        let mut out = Vec::new();
+        for ms in (10..5000).step_by(10) {
+            let good = !(1000..2000).contains(&ms);
+            let epoch = if ms < 1000 { 1 } else { 2 };
+            out.push(at(SampleKind::Write, ms, good.then_some(epoch)));
+            out.push(at(SampleKind::Read, ms + 5, good.then_some(0)));
+        }
+        out
+    }
+
+    #[test]
+    fn an_outage_is_measured() {
+        let s = outage();
+        let fault = 998_000;
+        assert_eq!(first_failure(&s, fault), Some(1_000_000));
+        assert_eq!(first(&s, SampleKind::Read, fault), Some(2_005_000));
+        assert_eq!(first(&s, SampleKind::Write, fault), Some(2_000_000));
+        assert_eq!(first_write_of_epoch_after(&s, 1), Some(2_000_000));
+        assert!((rate(&s, 0, 1_000_000) - 99.0).abs() < 1.0);
+        assert_eq!(sustained(&s, fault, 100.0), Some(2_095_000), "the tenth read");
+        assert_eq!(series(&s).iter().map(|s| s.failed).sum::<u64>(), 100);
+        assert_eq!(latency(&s, 0, 1_000_000).unwrap().p50_ms, 2.0);
+        assert_eq!(latency(&s, 1_000_000, 1_500_000), None);
+        assert_eq!(longest_gap(&s, 500_000, 3_000_000), 1_010_000);
+        assert_eq!(longest_gap(&s, 2_000_000, 3_000_000), 10_000);
+        assert_eq!(longest_gap(&[], 5, 25), 20, "no samples are one long gap");
+    }
+
+    #[test]
+    fn a_late_failure_or_a_low_rate_is_not_sustained() {
+        let mut s = outage();
+        s.push(at(SampleKind::Write, 2501, None));
+        assert_eq!(sustained(&s, 998_000, 100.0), Some(2_600_000), "ten more after the failure");
+        assert_eq!(sustained(&outage(), 998_000, 150.0), None, "the rate is too low");
+        let short: Vec<_> = outage().into_iter().filter(|s| s.done_us < 2_500_000).collect();
+        assert_eq!(sustained(&short, 998_000, 100.0), None, "the samples must cover a whole second");
+        assert_eq!(sustained(&[], 0, 0.0), None);
+    }
+}

@@ -1,0 +1,273 @@
+//! `report.html`: the result of a drill for people. It must not call an objective met that the drill has not checked.
+
+mod charts;
+
+use maud::{Markup, html};
+
+use super::table::{self, seconds, to_the_second};
+use crate::linked::report::{LinkedReport, Tail};
+use crate::live::chaos::ChaosReport;
+use crate::page::chart::{BLUE, RED, legend};
+use crate::page::{Table, card, met, page};
+use crate::report::{DrillReport, RecoveryStep, RunReport};
+use crate::restore::{Basis, Check, RestoreReport};
+use crate::{Allowed, Scenario, Verdict, linked};
+
+const TITLE: &str = "Mainstay recovery drill";
+const RPO: &str = "RPO: how much was lost?";
+const RTO: &str = "RTO: how long until service was back?";
+/// Maximum number of events that are listed for a run. `report.json` has all.
+const EVENTS_MAX: usize = 60;
+
+/// Returns the page of a drill on scratch clusters, or of a restore.
+pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
+    let host = &report.host;
+    let build = if host.debug_build { ", without optimization" } else { "" };
+    let about = format!(
+        "Begun at {} with Mainstay {}{build}, on {} ({}, {} processors): {}.",
+        to_the_second(&report.begun),
+        report.version,
+        host.os,
+        host.architecture,
+        host.cpus,
+        host.note
+    );
+    let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
+    let body = html! {
+        @if let Some(restore) = &report.restore { (restored(restore)) }
+        @if !report.runs.is_empty() { (objectives(&report.runs)) }
+        @if !report.linked_runs.is_empty() { (linked_objectives(&report.linked_runs)) }
+        @if let Some(comparison) = &report.comparison {
+            h2 { "Changes since the earlier drill" }
+            (table::changes(comparison).html())
+        }
+        @if !modes.is_empty() {
+            section {
+                h2 { "Replication modes: latency against loss" }
+                (charts::modes(&report.runs)?)
+                (modes.html())
+            }
+        }
+        @if !scenarios.is_empty() { h2 { "Scenarios" } (scenarios.html()) }
+        @if !report.runs.is_empty() || !report.linked_runs.is_empty() {
+            h2 { "Timelines" }
+            (legend([("acknowledged writes, up to twice the load", BLUE), ("fault", RED)].into_iter().chain(charts::PHASES)))
+        }
+        @for run in &report.runs { (timeline(run)?) }
+        @for run in &report.linked_runs { (linked_timeline(run)?) }
+    };
+    Ok(page(TITLE, report.verdict.as_str(), &about, &body))
+}
+
+/// Returns the page of `chaos`.
+pub fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> String {
+    let (lost, gap) = (report.measured.counts.lost, report.measured.longest_gap_s);
+    let judge = |is_kept: bool| if is_kept { (report.verdict == Verdict::Pass).then_some(true) } else { Some(false) };
+    let body = html! {
+        .objectives {
+            (card(RPO, &format!("{lost} writes"), "no loss", judge(lost == 0), "Acknowledged writes that were missing."))
+            (card(RTO, &seconds(Some(gap)), &format!("{rto_seconds} s"), judge(gap <= rto_seconds), "The longest time without an acknowledged write."))
+        }
+        h2 { "Faults" }
+        (faults.html())
+    };
+    let about = format!(
+        "Begun at {} on the cluster {}, in mode {}.",
+        to_the_second(&report.measured.begun),
+        report.cluster,
+        report.mode
+    );
+    page(TITLE, report.verdict.as_str(), &about, &body)
+}
+
+fn restored(report: &RestoreReport) -> Markup {
+    let card = |title, check: Check, note| {
+        // The stored objectives are in the backups, so a failed restore does not know them.
+        let has_failed = report.lsn.is_none();
+        let objective = check
+            .objective_s
+            .map_or_else(|| if has_failed { "not known" } else { "none" }.to_owned(), |s| format!("{s} s"));
+        let measured = if has_failed { "the restore failed".to_owned() } else { seconds(check.measured_s) };
+        card(title, &measured, &objective, if has_failed { Some(false) } else { check.is_met }, note)
+    };
+    let (title, note) = match report.rpo_basis {
+        Basis::Cluster => {
+            ("RPO: how much would be lost?", "The age of the oldest write that the cluster has and the restore lacks.")
+        }
+        Basis::FailedAt => {
+            ("RPO: how much would be lost?", "The age of the newest restorable write when the cluster failed.")
+        }
+        Basis::Age => (
+            "How old is the newest write?",
+            "No running cluster has said what is missing, so this is compared with the RPO.",
+        ),
+    };
+    html! {
+        .objectives {
+            (card(title, report.rpo, note))
+            (card(RTO, report.rto, "From the start of the restore until its node had served a read and a write."))
+        }
+        h2 { "Restore from the repository" }
+        (table::restore(report).html())
+        (steps(&report.steps))
+    }
+}
+
+/// A run that could not measure everything proves no objective, but it can miss one.
+fn judge(run: &RunReport, is_kept: bool) -> Option<bool> {
+    if is_kept { (run.verdict != Verdict::Partial).then_some(true) } else { Some(false) }
+}
+
+fn meets_rpo(run: &RunReport) -> Option<bool> {
+    let is_within = run.rpo.seconds <= run.objectives.rpo_seconds && run.rpo.after_fault == 0;
+    let may_lose = run.objectives.allowed_loss == Allowed::Tail && run.prefix_rule_holds && run.keeps_bound;
+    judge(run, run.rpo.writes == 0 || (may_lose && is_within))
+}
+
+fn meets_rto(run: &RunReport) -> Option<bool> {
+    let is_within = |s: f64| s <= run.objectives.rto_seconds;
+    judge(run, run.recovery_s.is_some_and(is_within) && run.rto.longest_gap_after_s.is_none_or(is_within))
+}
+
+/// Returns the objectives beside the measurements: first the worst of all runs, then each run.
+fn objectives(runs: &[RunReport]) -> Markup {
+    let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
+        Allowed::Nothing if r.later_writes.is_some() => "no loss before the mistake".to_owned(),
+        Allowed::Nothing => "no loss".to_owned(),
+        Allowed::Tail => {
+            let bound = r.max_lag.as_ref().map(|bound| format!(", bound {bound}")).unwrap_or_default();
+            format!("{} s{bound}", r.objectives.rpo_seconds)
+        }
+    };
+    let loss = |r: &RunReport| match r.rpo.writes {
+        0 => r.later_writes.map_or_else(|| "nothing".to_owned(), |n| format!("only the {n} writes after the mistake")),
+        1 => "1 write".to_owned(),
+        writes => format!("{:.2} s ({writes} writes)", r.rpo.seconds),
+    };
+    let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
+    let outage = |r: &RunReport| r.recovery_s.map(|s| s.max(r.rto.longest_gap_after_s.unwrap_or(0.0)));
+    let time = |r: &RunReport| outage(r).map_or_else(|| "not in time".to_owned(), |s| seconds(Some(s)));
+    let worst = |meets: fn(&RunReport) -> Option<bool>, figure: &dyn Fn(&RunReport) -> f64| {
+        let rank = |r: &RunReport| [Some(true), None, Some(false)].iter().position(|is_met| *is_met == meets(r));
+        runs.iter().max_by(|a, b| rank(a).cmp(&rank(b)).then(figure(a).total_cmp(&figure(b))))
+    };
+    let note = |r: &RunReport| format!("The worst run: {}, {}.", r.scenario, r.mode);
+    let row = |r: &RunReport| {
+        let judged = [met(meets_rpo(r)), met(meets_rto(r)), r.verdict.as_str()].map(str::to_owned);
+        let [rpo, rto, verdict] = judged;
+        vec![
+            r.scenario.to_owned(),
+            r.mode.clone(),
+            rpo_objective(r),
+            loss(r),
+            rpo,
+            rto_objective(r),
+            time(r),
+            rto,
+            verdict,
+        ]
+    };
+    let table = Table {
+        head: &["scenario", "mode", "RPO objective", "lost", "result", "RTO objective", "back after", "result", "verdict"],
+        rows: runs.iter().map(row).collect(),
+        remarks: vec![
+            "The drill records each write in a ledger outside the cluster, and compares all keys with it after the recovery. \
+             Service is back when reads and writes succeed again at 90 % of the earlier rate; after a mistaken delete, at the \
+             first write of the restored node. A run also fails on a wrong value, a stale read, or a node that does not return."
+                .to_owned(),
+        ],
+    };
+    html! {
+        .objectives {
+            @if let Some(r) = worst(meets_rpo, &|r| r.rpo.seconds + r.later_writes.map_or(0.0, |_| f64::EPSILON)) {
+                (card(RPO, &loss(r), &rpo_objective(r), meets_rpo(r), &note(r)))
+            }
+            @if let Some(r) = worst(meets_rto, &|r| outage(r).unwrap_or(f64::INFINITY)) {
+                (card(RTO, &time(r), &rto_objective(r), meets_rto(r), &note(r)))
+            }
+        }
+        (table.html())
+    }
+}
+
+/// Lists the steps of a recovery. They are rounded so that the printed times add up.
+fn steps(steps: &[RecoveryStep]) -> Markup {
+    let (mut total_s, mut shown) = (0.0, 0.0);
+    let text = |step: &RecoveryStep| {
+        total_s += step.seconds;
+        let hundredths = (total_s * 100.0).round();
+        format!("{} {:.2} s", step.name, (hundredths - std::mem::replace(&mut shown, hundredths)) / 100.0)
+    };
+    let texts: Vec<_> = steps.iter().map(text).collect();
+    html! { @if !texts.is_empty() { p.note { "Back after " (seconds(Some(shown / 100.0))) ": " (texts.join(", ")) "." } } }
+}
+
+fn explained(fault: &str, must_hold: &str) -> Markup {
+    html! { p { "The fault: " (fault) "; what must hold: " (must_hold) "." } }
+}
+
+fn heading(scenario: &str, mode: &str, seed: u64, verdict: Verdict) -> Markup {
+    html! { h3 { (scenario) ", " (mode) ", seed " (seed) ": " span class=(verdict.as_str()) { (verdict.as_str()) } } }
+}
+
+/// Returns the objectives of linked clusters. Their RPO is what `status` has promised.
+fn linked_objectives(runs: &[LinkedReport]) -> Markup {
+    let tail =
+        |t: Option<Tail>| t.map_or_else(|| "-".to_owned(), |t| format!("{:.2} s ({} writes)", t.seconds, t.writes));
+    let worst = |figure: fn(&LinkedReport) -> f64| {
+        runs.iter().max_by(|a, b| a.verdict.cmp(&b.verdict).then(figure(a).total_cmp(&figure(b))))
+    };
+    // The reasons of a failed run say what it has missed.
+    let is_met = |r: &LinkedReport| (r.verdict == Verdict::Pass).then_some(true);
+    html! {
+        .objectives {
+            @if let Some(r) = worst(|r| r.missed.map_or(0.0, |t| t.seconds)) {
+                @let note = format!("The worst run: {}. The objective is what status had promised.", r.scenario);
+                (card("RPO: how much did the other region miss?", &tail(r.missed), &tail(r.promised), is_met(r), &note))
+            }
+            @if let Some(r) = worst(|r| r.first_write_s.unwrap_or(0.0)).filter(|r| r.first_write_s.is_some()) {
+                @let note = format!("The worst run: {}. Until a client of the lost region had written to the other one.", r.scenario);
+                @let is_met = is_met(r).and(r.first_write_s.map(|s| s <= r.rto_seconds));
+                (card(RTO, &seconds(r.first_write_s), &format!("{} s", r.rto_seconds), is_met, &note))
+            }
+        }
+    }
+}
+
+fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
+    let fault = run.fault_at_s.map(|at| (at, [run.first_write_s, None, run.converged_at_s.map(|end| end - at)]));
+    let end = run.series.last().map_or(0.0, |step| step.at_s).max(run.converged_at_s.or(run.fault_at_s).unwrap_or(0.0))
+        + 0.25;
+    Ok(html! {
+        section {
+            (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            @for [_, fault, must_hold] in linked::LIST.iter().filter(|[name, ..]| *name == run.scenario) { (explained(fault, must_hold)) }
+            p.note { "The writes of both regions together." }
+            (charts::timeline(&run.series, end, run.writes_per_second, fault.as_slice())?)
+        }
+    })
+}
+
+fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
+    let lengths = run.clocks().into_iter().map(|rto| [rto.first_write_s, rto.sustained_s, rto.reprotected_s]);
+    let faults: Vec<_> = run.faults_at_s.iter().copied().zip(lengths).collect();
+    let end = run.timeline.last().map_or(1.0, |event| event.at_s);
+    Ok(html! {
+        section {
+            (heading(run.scenario, &run.mode, run.seed, run.verdict))
+            @if let Some(about) = Scenario::named(run.scenario).map(Scenario::about) { (explained(about.fault, about.must_hold)) }
+            p.note {
+                (run.nodes) " nodes, " (run.dataset.records) " records, " (run.load.clients) " clients, "
+                (run.load.writes_per_second) " writes per second."
+                @if !run.rto.basis.is_empty() { " Times count " (run.rto.basis) "." }
+            }
+            @for reason in &run.reasons { p.fail { (reason) } }
+            (charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?)
+            (steps(&run.steps))
+            ul.events {
+                @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
+                @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
+            }
+        }
+    })
+}

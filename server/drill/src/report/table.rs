@@ -1,0 +1,309 @@
+//! The tables and remarks of a drill. The terminal and `report.html` show the same ones.
+
+use mainstay_status::format::size;
+
+use crate::Scenario;
+use crate::comparison::Comparison;
+use crate::linked::report::{LinkedReport, Tail};
+use crate::measure::Latency;
+use crate::page::{Table, met};
+use crate::report::{Copies, DrillReport, ModeCosts, RunReport};
+use crate::restore::{Basis, Check, RestoreReport};
+use crate::strategies::Strategy;
+
+/// The table shows a second interruption if it lasts at least this many seconds.
+const NOTABLE_GAP_S: f64 = 1.0;
+
+/// Formats a time, which may not have been measured.
+pub fn seconds(s: Option<f64>) -> String {
+    s.map_or_else(|| "-".to_owned(), |s| format!("{s:.2} s"))
+}
+
+pub(crate) fn to_the_second(time: &str) -> String {
+    time.split_once('.').map_or_else(|| time.to_owned(), |(whole, _)| format!("{whole}Z"))
+}
+
+/// Returns all tables of a report.
+pub fn text(report: &DrillReport) -> String {
+    let restore = report.restore.as_ref().map(|r| {
+        let mut table = restore(r);
+        table.remarks.push(format!("verdict: {}", report.verdict.as_str()));
+        table
+    });
+    let tables = [Some(scenarios(report)), Some(modes(&report.runs)), restore, report.comparison.as_ref().map(changes)];
+    tables.iter().flatten().filter(|table| !table.is_empty()).map(Table::text).collect::<Vec<_>>().join("\n\n")
+}
+
+/// Returns the table of all scenarios but `modes` and `restore`.
+pub(crate) fn scenarios(report: &DrillReport) -> Table {
+    let faults: Vec<&RunReport> = report.runs.iter().filter(|r| r.costs.is_none()).collect();
+    let mut table = if !report.linked_runs.is_empty() {
+        linked_runs(&report.linked_runs)
+    } else if !report.strategies.is_empty() {
+        strategies(&report.strategies)
+    } else {
+        runs(&faults)
+    };
+    let out = &mut table.remarks;
+    out.extend(report.skipped.iter().map(|s| format!("{} is skipped: {}", s.scenario, s.why)));
+    out.extend(faults.iter().flat_map(|r| remarks(r)));
+    if let Some(store) = &report.store {
+        let mut users: Vec<_> = faults.iter().filter(|r| r.uses_store).map(|r| r.scenario).collect();
+        users.dedup();
+        let endpoint = store.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
+        let (users, url, lookup, upload) = (users.join(" and "), &store.url, store.latency_ms, store.upload_latency_ms);
+        out.push(format!(
+            "{users} archived to {url}{endpoint}, where a lookup takes {lookup:.1} ms and a small upload {upload:.1} ms"
+        ));
+        out.extend(store.left_behind.iter().map(|left| format!("warning: {left}")));
+    } else if faults.iter().any(|r| r.scenario == Scenario::RegionLoss.as_str()) && report.strategies.is_empty() {
+        out.push(
+            "the bucket was a directory on this machine; --scratch-repository URL measures your object storage"
+                .to_owned(),
+        );
+    }
+    for s in report.summary.iter().filter(|s| s.faults > 1 && faults.iter().any(|r| r.scenario == s.scenario)) {
+        let (name, mode, faults) = (s.scenario, &s.mode, s.faults);
+        if let (Some(median), Some(max)) = (s.first_write_median_s, s.first_write_max_s) {
+            out.push(format!(
+                "{name} {mode}: {faults} faults, first write after {median:.2} s (median), {max:.2} s (maximum)"
+            ));
+        }
+        if let Some(most) = s.loss_rate_at_most.filter(|most| *most < 1.0) {
+            let share = most * 100.0;
+            out.push(format!(
+                "{name} {mode}: no loss in {faults} faults, so at most {share:.0} % of such faults lose data (95 % confidence)"
+            ));
+        }
+    }
+    table
+}
+
+/// Returns what is unusual about a run, and why it has not passed.
+fn remarks(r: &RunReport) -> Vec<String> {
+    let gap = r.rto.longest_gap_after_s.filter(|s| *s >= NOTABLE_GAP_S);
+    let gap =
+        gap.map(|s| format!("no write was acknowledged for {s:.2} s after service was back, while nodes returned"));
+    let sabotage = r.sabotage.map(|s| format!("sabotage was on ({s:?})"));
+    let later = r.later_writes.map(|n| {
+        format!("the restored node lacks the {n} writes after the mistake; `mainstay undo --write` would keep them")
+    });
+    let all = gap.into_iter().chain(later).chain(r.results.iter().chain(&r.reasons).cloned()).chain(sabotage);
+    all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
+}
+
+fn runs(runs: &[&RunReport]) -> Table {
+    let head = &[
+        "scenario",
+        "mode",
+        "seed",
+        "acked",
+        "lost",
+        "lost s",
+        "first read",
+        "first write",
+        "sustained",
+        "re-protected",
+        "verdict",
+    ];
+    let row = |r: &&RunReport| {
+        vec![
+            r.scenario.to_owned(),
+            r.mode.clone(),
+            r.seed.to_string(),
+            r.acked.to_string(),
+            r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
+            format!("{:.2}", r.rpo.seconds),
+            seconds(r.rto.first_read_s),
+            seconds(r.rto.first_write_s),
+            seconds(r.rto.sustained_s),
+            seconds(r.rto.reprotected_s),
+            r.verdict.as_str().to_owned(),
+        ]
+    };
+    Table { head, rows: runs.iter().map(row).collect(), remarks: Vec::new() }
+}
+
+/// Returns the comparison of the replication modes, with a row for each run.
+pub(crate) fn modes(runs: &[RunReport]) -> Table {
+    let runs: Vec<(&RunReport, &ModeCosts)> = runs.iter().filter_map(|r| Some((r, r.costs.as_ref()?))).collect();
+    let Some((_, ModeCosts { near_ms, far_ms, slow_ms, held_back_ms, .. })) = runs.first() else {
+        return Table::default();
+    };
+    let head = &["mode", "median", "p99", "slow replica", "lost", "lost s", "next write", "failover", "verdict"];
+    let ms = |latency: &Option<Latency>, of: fn(&Latency) -> f64| {
+        latency.as_ref().map_or_else(|| "-".to_owned(), |l| format!("{:.1} ms", of(l)))
+    };
+    let row = |(r, costs): &(&RunReport, &ModeCosts)| {
+        vec![
+            r.mode.clone(),
+            ms(&costs.latency, |l| l.p50_ms),
+            ms(&costs.latency, |l| l.p99_ms),
+            ms(&costs.latency_with_slow_replica, |l| l.p50_ms),
+            r.rpo.writes.to_string(),
+            format!("{:.2}", r.rpo.seconds),
+            seconds(r.rto.first_write_s),
+            if costs.needs_operator { "manual" } else { "automatic" }.to_owned(),
+            r.verdict.as_str().to_owned(),
+        ]
+    };
+    let mut notes = vec![
+        format!("Write latency with one replica {near_ms} ms away (round trip), and the rest {far_ms} ms."),
+        format!("SLOW REPLICA is the median while the near one is {slow_ms} ms away."),
+        format!(
+            "In every mode, the network holds back the primary's data for {held_back_ms} ms; then it is destroyed with its disk."
+        ),
+        format!(
+            "NEXT WRITE includes these {held_back_ms} ms. For a manual failover, add the time that a person needs."
+        ),
+    ];
+    let busy: Vec<_> =
+        runs.iter().filter_map(|(r, costs)| Some(format!("{}: {}", r.mode, costs.too_busy.as_ref()?))).collect();
+    if !busy.is_empty() {
+        notes.insert(0, format!("This machine was too busy to compare the latencies ({}).", busy.join("; ")));
+    }
+    notes.extend(runs.iter().flat_map(|(r, _)| remarks(r)));
+    Table { head, rows: runs.iter().map(row).collect(), remarks: notes }
+}
+
+/// Returns the measurements of a restore of real backups.
+pub(crate) fn restore(r: &RestoreReport) -> Table {
+    let checked = |name: &str, c: Check| {
+        let objective = c.objective_s.map_or_else(|| "none".to_owned(), |s| format!("{s} s"));
+        vec![name.to_owned(), seconds(c.measured_s), objective, met(c.is_met).to_owned()]
+    };
+    let time = |name: &str, s| vec![name.to_owned(), seconds(s), String::new(), String::new()];
+    let remarks = vec![format!("repository: {}", r.repository)];
+    let mut table = Table { head: &["measure", "measured", "objective", "result"], rows: Vec::new(), remarks };
+    if let (Some(timeline), Some(lsn), Some(at)) = (&r.timeline, r.lsn, &r.commit_time) {
+        let age = "age of the newest write";
+        table.rows = match r.rpo_basis {
+            Basis::Cluster => vec![checked("oldest missing write (RPO)", r.rpo), time(age, r.age_s)],
+            Basis::FailedAt => vec![checked("its age at the failure (RPO)", r.rpo), time(age, r.age_s)],
+            Basis::Age => vec![checked(age, r.rpo)],
+        };
+        table.rows.reverse();
+        table.rows.extend([
+            time("files restored", r.restored_s),
+            time("first read", r.first_read_s),
+            checked("first write (RTO)", r.rto),
+            time("all keys read", r.all_read_s),
+        ]);
+        let keys = r.keys.map(|n| format!("keys: {n}, ")).unwrap_or_default();
+        let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
+        table.remarks.push(format!("restored timeline {timeline} to LSN {lsn} ({at})"));
+        table.remarks.push(format!("{keys}fetched: {bytes}, replayed records: {records}"));
+    }
+    let ahead =
+        |s| format!("the cluster's time was {s:.1} s ahead of the repository's clock, so the age includes that");
+    table.remarks.extend(r.time_ahead_s.map(ahead));
+    if r.rpo_basis == Basis::Age && r.lsn.is_some() {
+        table.remarks.push(
+            "no running cluster at --endpoints has said what is missing, so the age stands in for the RPO".to_owned(),
+        );
+    } else if r.rpo_basis == Basis::Cluster && !r.is_recorded {
+        table
+            .remarks
+            .push("the cluster has not recorded this drill, which takes release 0.5.0 and the role backup".to_owned());
+    }
+    table.remarks.extend(r.kept.iter().map(|dir| format!("kept: {}", dir.display())));
+    table.remarks.extend(r.reasons.iter().cloned());
+    table
+}
+
+/// Returns what has become better or worse.
+pub(crate) fn changes(c: &Comparison) -> Table {
+    let rows = c.changes.iter().map(|c| {
+        let change = if c.is_better { "better" } else { "worse" };
+        [c.scenario.as_str(), c.measure, &c.old, &c.new, change].map(str::to_owned).to_vec()
+    });
+    let better = c.changes.iter().filter(|c| c.is_better).count();
+    let mut remarks = vec![format!(
+        "compared with {} of {}: {better} better, {} worse, {} about the same",
+        c.old_version,
+        to_the_second(&c.old_begun),
+        c.changes.len() - better,
+        c.unchanged
+    )];
+    if !c.unmatched.is_empty() {
+        remarks.push(format!("in only one of the reports: {}", c.unmatched.join("; ")));
+    }
+    if !c.other_conditions.is_empty() {
+        remarks.push(format!("the drills ran under different conditions: {}", c.other_conditions.join(", ")));
+    }
+    Table { head: &["scenario", "measure", "before", "now", "change"], rows: rows.collect(), remarks }
+}
+
+fn linked_runs(runs: &[LinkedReport]) -> Table {
+    let dash = || "-".to_owned();
+    let tail = |t: Option<Tail>| t.map_or_else(dash, |t| format!("{:.2} s, {}", t.seconds, t.writes));
+    let row = |r: &LinkedReport| {
+        vec![
+            r.scenario.to_owned(),
+            r.mode.clone(),
+            r.seed.to_string(),
+            r.acked.to_string(),
+            tail(r.promised),
+            format!("{} (+{})", tail(r.missed), r.missed_after_status),
+            r.lost.map_or_else(dash, |n| n.to_string()),
+            r.conflicts.to_string(),
+            seconds(r.first_write_s),
+            seconds(r.converged_s),
+            r.verdict.as_str().to_owned(),
+        ]
+    };
+    let head = &[
+        "scenario",
+        "mode",
+        "seed",
+        "acked",
+        "promised",
+        "missed",
+        "lost",
+        "conflicts",
+        "first write",
+        "converged",
+        "verdict",
+    ];
+    let reasons = runs
+        .iter()
+        .flat_map(|r| r.reasons.iter().map(move |why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)));
+    let meaning = "PROMISED is what status said that the other cluster would miss, in seconds and writes. MISSED is what it did miss, \
+                   and in parentheses the writes after that status. LOST counts the writes that neither cluster has at the end.";
+    Table { head, rows: runs.iter().map(row).collect(), remarks: reasons.chain([meaning.to_owned()]).collect() }
+}
+
+fn strategies(strategies: &[Strategy]) -> Table {
+    let head = &[
+        "strategy",
+        "runs",
+        "lost",
+        "lost s",
+        "first write",
+        "sustained",
+        "copies",
+        "elsewhere",
+        "running",
+        "verdict",
+    ];
+    let row = |s: &Strategy| {
+        let copies = |count: fn(Copies) -> usize| s.copies.map_or_else(|| "-".to_owned(), |c| count(c).to_string());
+        vec![
+            s.strategy.to_owned(),
+            s.runs.to_string(),
+            s.lost_writes.to_string(),
+            format!("{:.2}", s.lost_s),
+            seconds(s.first_write_s),
+            seconds(s.sustained_s),
+            copies(|c| c.all),
+            copies(|c| c.elsewhere),
+            copies(|c| c.running_elsewhere),
+            s.verdict.as_str().to_owned(),
+        ]
+    };
+    let remarks = [
+        "The worst run of each. COPIES counts disks and the bucket, ELSEWHERE those outside the lost region, RUNNING the nodes there.",
+        "All regions are on this machine. Add the time to decide, to get machines, and to cross your network.",
+    ];
+    Table { head, rows: strategies.iter().map(row).collect(), remarks: remarks.map(str::to_owned).to_vec() }
+}

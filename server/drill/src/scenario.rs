@@ -1,0 +1,703 @@
+//! A run of a scenario: the steps that all scenarios share, and the final check. An error before
+//! the fault ends the drill. An error after it fails the run. Nodes are observed only from outside.
+
+mod bounded_loss;
+mod bucket_loss;
+pub mod demo;
+mod disk;
+mod failover;
+mod fat_finger;
+pub mod modes;
+mod region_loss;
+mod standby;
+mod zone_loss;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use mainstay_client::{Client, Consistency, ReadOptions, Scan};
+use serde_json::Value;
+
+use super::checker::{Comparison, Contents, Expected, Found, compare, rpo};
+use super::fault::{Sabotage, archive_size, lose_acked};
+use super::ledger::{self, Entry, Ledger, Recorded, Reply};
+use super::measure::{Clock, SampleKind, latency, longest_gap, rate, series, sustained};
+use super::report::{
+    Copies, Dataset, Event, LedgerReport, LoadReport, ModeCosts, PointInTimeRestore, Recovery, Rto, RunReport,
+    restore_ends, steps,
+};
+use super::scratch::{Cluster, ClusterOptions, POLL_EVERY, ScratchDir, ScratchNode, wait_for};
+use super::store::ScratchStore;
+use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
+use super::workload::{Load, Workload, connect, preload_key};
+use super::{Options, Progress, Scenario};
+
+/// Timeout of a step that is not a recovery.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The load is never lowered below this many writes per second.
+const RATE_MIN: u32 = 20;
+
+/// The state of a run.
+struct ScenarioRun<'a> {
+    options: &'a Options,
+    scenario: Scenario,
+    mode: String,
+    scratch: ScratchDir,
+    repository: String,
+    /// Set if that is in the user's store: its name there.
+    in_store: Option<(&'a ScratchStore, String)>,
+    clock: Clock,
+    work: Arc<Workload>,
+    progress: Progress<'a>,
+    timeline: Vec<Event>,
+    notes: Vec<String>,
+    /// Measurements that only this scenario has.
+    results: Vec<String>,
+    copies: Option<Copies>,
+    costs: Option<ModeCosts>,
+    /// When the primary was gone, if that was later than the start of the fault. It could acknowledge writes until then.
+    destroyed_us: Option<u64>,
+    keeps_bound: bool,
+    broken: Vec<String>,
+    skipped: Vec<String>,
+    /// Time of each fault.
+    faults_us: Vec<u64>,
+    /// The rate of the load. It is lower than planned if the machine cannot keep that up.
+    writes_per_second: u32,
+    baseline: f64,
+    /// Recovery times of the last fault.
+    rto: Rto,
+    /// Recovery times of each fault, if a run has several.
+    recoveries: Vec<Recovery>,
+    pitr: Option<PointInTimeRestore>,
+    replicas_agree: Option<bool>,
+    /// Archived LSN at the last check before the fault.
+    archived_before: u64,
+    /// Last epoch before the first fault.
+    epoch_before: u64,
+}
+
+/// What a scenario read back.
+struct ReadBack {
+    found: Contents,
+    upto: Option<u64>,
+}
+
+/// Runs a scenario once.
+///
+/// # Errors
+/// Fails if something went wrong before the fault, or if the drill itself failed.
+pub(super) async fn run_once(
+    options: &Options,
+    scenario: Scenario,
+    mode: &str,
+    seed: u64,
+    progress: Progress<'_>,
+) -> anyhow::Result<RunReport> {
+    let mut run = ScenarioRun::new(options, scenario, mode, seed, progress)?;
+    if options.keep {
+        run.note(format!("kept: {}", run.scratch.path().display()));
+    }
+    let result = match scenario {
+        Scenario::PrimaryCrash if options.max_lag.is_some() => bounded_loss::execute(&mut run).await,
+        Scenario::PrimaryCrash | Scenario::PrimaryPause | Scenario::Partition | Scenario::RollingRestart => {
+            failover::execute(&mut run).await
+        }
+        Scenario::FatFinger => fat_finger::execute(&mut run).await,
+        Scenario::RegionLoss | Scenario::PilotLight | Scenario::WarmStandby | Scenario::AccountLoss => {
+            region_loss::execute(&mut run).await
+        }
+        Scenario::Modes => modes::execute(&mut run).await,
+        Scenario::ZoneLoss => zone_loss::execute(&mut run).await,
+        Scenario::BucketLoss => bucket_loss::execute(&mut run).await,
+        Scenario::DiskFull => disk::full(&mut run).await,
+        Scenario::SlowDisk => disk::slow(&mut run).await,
+    };
+    run.work.check()?;
+    let read_back = match result {
+        Ok(read_back) => read_back,
+        Err(e) if !run.faults_us.is_empty() => {
+            run.broken.push(format!("{e:#}"));
+            run.notes.push("the data could not be read back, so every acknowledged write counts as lost".to_owned());
+            ReadBack { found: Contents::new(), upto: None }
+        }
+        Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
+    };
+    let archive_size = match &run.in_store {
+        Some((store, name)) => store.prefix.log_size(name).await.unwrap_or_default(),
+        None => archive_size(&run.scratch.bucket()),
+    };
+    run.evaluate(seed, &read_back, archive_size)
+}
+
+impl<'a> ScenarioRun<'a> {
+    /// Creates the scratch directory and the ledger.
+    fn new(
+        options: &'a Options,
+        scenario: Scenario,
+        mode: &str,
+        seed: u64,
+        progress: Progress<'a>,
+    ) -> anyhow::Result<Self> {
+        let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
+        let scratch = ScratchDir::new(&parent, options.keep)?;
+        let ledger = Ledger::create(&scratch.join("ledger"))?;
+        let clock = Clock::start();
+        let store = options.scratch_repository.as_deref().filter(|_| ScratchStore::SCENARIOS.contains(&scenario));
+        let in_store = store.map(|store| (store, store.next_name()));
+        Ok(Self {
+            options,
+            scenario,
+            mode: mode.to_owned(),
+            repository: in_store
+                .as_ref()
+                .map_or_else(|| scratch.repository(), |(store, name)| Ok(store.prefix.repository(name)))?,
+            in_store,
+            scratch,
+            clock,
+            work: Workload::new(clock, ledger, seed, options.records),
+            progress,
+            timeline: Vec::new(),
+            notes: Vec::new(),
+            results: Vec::new(),
+            copies: None,
+            costs: None,
+            destroyed_us: None,
+            keeps_bound: true,
+            broken: Vec::new(),
+            skipped: Vec::new(),
+            faults_us: Vec::new(),
+            writes_per_second: options.writes_per_second,
+            baseline: 0.0,
+            rto: Rto::default(),
+            recoveries: Vec::new(),
+            pitr: None,
+            replicas_agree: None,
+            archived_before: 0,
+            epoch_before: 0,
+        })
+    }
+}
+
+impl ScenarioRun<'_> {
+    /// Returns the mode as reports name it. `modes` runs `async` twice, so it names the bound.
+    fn mode_name(&self) -> String {
+        match self.options.max_lag.filter(|_| self.scenario == Scenario::Modes) {
+            Some(max_lag) => format!("async, max-lag {max_lag}"),
+            None => self.mode.clone(),
+        }
+    }
+
+    /// `modes` has no repository, so that a promotion can take nothing from the archive.
+    fn archives(&self) -> bool {
+        self.scenario != Scenario::Modes
+    }
+
+    fn mark(&mut self, text: impl Into<String>) -> u64 {
+        self.mark_at(self.clock.us(), text.into())
+    }
+
+    /// Adds an event that is only known afterward.
+    fn mark_at(&mut self, at_us: u64, event: String) -> u64 {
+        let at_s = at_us as f64 / 1e6;
+        (self.progress)(format!("{} {}: {at_s:>6.2} s  {event}", self.scenario.as_str(), self.mode_name()));
+        self.timeline.insert(self.timeline.partition_point(|earlier| earlier.at_s <= at_s), Event { at_s, event });
+        at_us
+    }
+
+    /// Notes that a step of the recovery has ended.
+    fn end_step(&mut self, name: &'static str, at_us: u64) {
+        self.rto.step_ends.push((name, self.since_fault(at_us)));
+    }
+
+    /// Notes when another node was found to be the primary.
+    fn elected(&mut self, at_us: u64) {
+        self.rto.phases.insert("elect", self.since_fault(at_us));
+        self.end_step("elect a primary", at_us);
+    }
+
+    /// Notes the first write as a step, when it is known. Service can only be sustained after it.
+    fn end_first_write(&mut self) {
+        let end = self.rto.first_write_s.filter(|_| self.rto.sustained_s.is_some());
+        // The drill may have noticed an earlier step only after a client had profited from it.
+        self.rto.step_ends.iter_mut().for_each(|(_, at)| *at = at.min(end.unwrap_or(*at)));
+        self.rto.step_ends.extend(end.map(|end| ("first write", end)));
+    }
+
+    fn note(&mut self, text: String) {
+        (self.progress)(format!("{} {}: {text}", self.scenario.as_str(), self.mode_name()));
+        self.notes.push(text);
+    }
+
+    fn result(&mut self, text: String) {
+        self.mark(text.clone());
+        self.results.push(text);
+    }
+
+    /// Counts the copies of the data right before a fault: those of all nodes, and of those that the fault will spare.
+    fn count_copies<'n>(
+        &mut self,
+        all: impl Iterator<Item = &'n ScratchNode>,
+        spared: impl Iterator<Item = &'n ScratchNode>,
+    ) {
+        let has_data = |node: &&ScratchNode| node.data.join("IDENTITY").exists();
+        let spared: Vec<&ScratchNode> = spared.filter(has_data).collect();
+        let bucket = usize::from(self.in_store.is_some() || self.scratch.bucket().exists());
+        self.copies = Some(Copies {
+            all: all.filter(has_data).count() + bucket,
+            elsewhere: spared.len() + bucket,
+            running_elsewhere: spared.iter().filter(|node| node.is_running()).count(),
+        });
+    }
+
+    /// Records the fault, which the caller injects right after.
+    async fn fault(&mut self, text: impl Into<String>) -> anyhow::Result<u64> {
+        let what = text.into();
+        let at_us = self.clock.us();
+        self.work.ledger.record(&Entry::Mark { at_us, what: what.clone() }).await?;
+        let at_us = self.mark(what);
+        self.faults_us.push(at_us);
+        Ok(at_us)
+    }
+
+    /// Returns the seconds from the last fault to `at_us`.
+    fn since_fault(&self, at_us: u64) -> f64 {
+        at_us.saturating_sub(self.faults_us.last().copied().unwrap_or(0)) as f64 / 1e6
+    }
+
+    /// Stores the recovery times of a fault, so that the next fault can follow.
+    fn end_recovery(&mut self, fault: String) {
+        self.check_gap(self.clock.us());
+        self.end_first_write();
+        self.recoveries.push(Recovery { fault, rto: std::mem::take(&mut self.rto) });
+    }
+
+    fn cluster_options(&self, name: &str) -> ClusterOptions {
+        ClusterOptions {
+            name: name.to_owned(),
+            nodes: self.options.nodes,
+            mode: Some(self.mode.clone()),
+            repository: self.archives().then(|| self.repository.clone()),
+            archive_interval_ms: self.options.archive_interval_ms,
+            can_cut: self.scenario.needs_proxies() || self.options.max_lag.is_some() && super::CAN_CUT,
+        }
+    }
+
+    /// Starts a cluster, and loads the data set.
+    async fn create_cluster(&mut self) -> anyhow::Result<(Cluster, Client)> {
+        let mut cluster = Cluster::new(&self.scratch, &self.cluster_options("node"), None)?;
+        let client = self.start_and_preload(&mut cluster).await?;
+        Ok((cluster, client))
+    }
+
+    /// The same as [`ScenarioRun::create_cluster`], for a cluster that the scenario has prepared.
+    async fn start_and_preload(&mut self, cluster: &mut Cluster) -> anyhow::Result<Client> {
+        cluster.start().await?;
+        let client = connect(&cluster.endpoints())?;
+        super::scratch::wait_for_full_recovery(&client, self.options.nodes, self.archives(), STEP_TIMEOUT).await?;
+        self.mark(format!("{} nodes are up in mode {}", self.options.nodes, self.mode));
+        self.work.preload(&client).await?;
+        self.mark(format!("{} records are loaded", self.options.records));
+        if self.options.sabotage == Some(Sabotage::SkipLedgerWrites) {
+            self.work.skip_ledger();
+        }
+        Ok(client)
+    }
+
+    fn start_load(&self, endpoints: &[String]) -> anyhow::Result<Load> {
+        Load::start(&self.work, endpoints, self.options.clients, self.writes_per_second)
+    }
+
+    /// Starts the load and measures its rate as the baseline.
+    async fn measure_baseline(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+        let load = self.measure_rate(endpoints, how_long).await?;
+        if self.baseline >= 0.5 * f64::from(self.writes_per_second) {
+            return Ok(load);
+        }
+        // A growing backlog would keep the cluster from recovering.
+        load.stop().await;
+        self.writes_per_second = ((self.baseline / 4.0) as u32).max(RATE_MIN).min(self.writes_per_second);
+        self.skipped.push(format!(
+            "only {:.0} writes/s were acknowledged, less than half of the planned load, so the drill went on with {}",
+            self.baseline, self.writes_per_second
+        ));
+        self.measure_rate(endpoints, how_long).await
+    }
+
+    async fn measure_rate(&mut self, endpoints: &[String], how_long: Duration) -> anyhow::Result<Load> {
+        let load = self.start_load(endpoints)?;
+        let begun = self.mark(format!("load: {} clients, {} writes/s", self.options.clients, self.writes_per_second));
+        tokio::time::sleep(how_long).await;
+        self.work.check()?;
+        let now = self.clock.us();
+        // Ignore the first quarter as warm-up.
+        let measured = rate(&self.work.samples_since(begun), begun + (now - begun) / 4, now);
+        // A higher rate than planned only works off a backlog.
+        self.baseline = measured.min(f64::from(self.writes_per_second));
+        self.mark(format!("{:.0} writes/s are acknowledged", self.baseline));
+        Ok(load)
+    }
+
+    /// Finds the primary before a fault. Returns its address, ID and epoch.
+    async fn find_primary(&mut self, client: &Client) -> anyhow::Result<(String, u64, u64)> {
+        let (addr, status) = wait_for("a primary", STEP_TIMEOUT, || super::scratch::primary(client)).await?;
+        if self.faults_us.is_empty() {
+            self.epoch_before = status.epoch;
+            self.archived_before = status.archived_lsn;
+        }
+        Ok((addr, status.node_id, status.epoch))
+    }
+
+    /// Switches over to a node, unless it is the primary. Returns its epoch.
+    async fn make_primary(&mut self, client: &Client, node: u32) -> anyhow::Result<u64> {
+        let leads = || async {
+            let (_, status) = super::scratch::primary(client).await?;
+            if status.node_id != u64::from(node) {
+                // The next look shows whether it has worked.
+                let _ = client.switch_over(node.into()).await;
+                return None;
+            }
+            status.peers.iter().all(|p| p.state == "streaming").then_some(status.epoch)
+        };
+        let epoch = wait_for(&format!("node {node} to become the primary"), STEP_TIMEOUT, leads).await?;
+        if self.faults_us.is_empty() {
+            self.epoch_before = epoch;
+        }
+        Ok(epoch)
+    }
+
+    /// Waits until all nodes and the archive have caught up, and records when.
+    async fn await_reprotected(&mut self, client: &Client) {
+        match super::scratch::wait_for_full_recovery(client, self.options.nodes, true, STEP_TIMEOUT).await {
+            Ok(()) => {
+                let at = self.mark("all nodes and the archive have caught up");
+                self.rto.reprotected_s = Some(self.since_fault(at));
+            }
+            Err(e) => self.broken.push(format!("the cluster did not recover completely: {e:#}")),
+        }
+    }
+
+    /// Waits for sustained service, and records when it began.
+    async fn await_sustained(&mut self, since_us: u64) -> Option<u64> {
+        // Allow extra time to see that service lasts.
+        let timeout = Duration::from_secs_f64(self.options.rto_seconds) + Duration::from_secs(5);
+        let looked = wait_for("sustained service", timeout, || async {
+            sustained(&self.work.samples_since(since_us), since_us, self.baseline)
+        });
+        let at = looked.await.ok()?;
+        self.rto.sustained_s = Some(self.since_fault(at));
+        self.mark_at(at, format!("service is sustained, {:.2} s after the fault", self.since_fault(at)));
+        Some(at)
+    }
+
+    /// Ends the load, and checks for interruptions after service was sustained.
+    async fn end_load(&mut self, load: Load) {
+        let end_us = self.clock.us();
+        load.stop().await;
+        self.mark("load has ended");
+        self.check_gap(end_us);
+    }
+
+    /// Ends the load of a cluster that must have lost nothing. Checks its reads and its nodes, and reads all keys.
+    async fn conclude(&mut self, cluster: &mut Cluster, client: &Client, load: Load) -> anyhow::Result<ReadBack> {
+        self.end_load(load).await;
+        let stale = self.work.stale_reads();
+        if let Some(first) = stale.first() {
+            self.broken.push(format!("{} reads are stale; {first}", stale.len()));
+        }
+        if self.options.sabotage == Some(Sabotage::LoseAcked) {
+            lose_acked(client, &preload_key(0)).await?;
+        }
+        let (found, lsn) = self.read_back(client).await?;
+        self.compare_replicas(cluster, &found, lsn).await?;
+        self.check_processes(cluster);
+        Ok(ReadBack { found, upto: None })
+    }
+
+    /// Checks for interruptions between sustained service and `end_us`.
+    fn check_gap(&mut self, end_us: u64) {
+        let (Some(sustained_s), Some(fault_us)) = (self.rto.sustained_s, self.faults_us.last()) else { return };
+        let from_us = fault_us + (sustained_s * 1e6) as u64;
+        let gap_s = longest_gap(&self.work.samples_since(from_us), from_us, end_us.max(from_us)) as f64 / 1e6;
+        self.rto.longest_gap_after_s = Some(gap_s);
+        if gap_s > self.options.rto_seconds {
+            self.broken.push(format!("service was back, but stopped again for {gap_s:.2} s"));
+        }
+    }
+
+    /// Reads all keys from the primary.
+    async fn read_back(&mut self, client: &Client) -> anyhow::Result<(Contents, u64)> {
+        let begun = self.mark("reading everything back");
+        let (found, lsn) = read_all(client, ReadOptions::default()).await.context("reading everything back")?;
+        self.rto.phases.insert("verify", (self.clock.us() - begun) as f64 / 1e6);
+        Ok((found, lsn))
+    }
+
+    /// Checks that every other node has the same data as the primary.
+    async fn compare_replicas(&mut self, cluster: &Cluster, found: &Contents, lsn: u64) -> anyhow::Result<()> {
+        let stale = ReadOptions { consistency: Consistency::Stale, at_lsn: 0 };
+        let mut agree = true;
+        for node in &cluster.nodes {
+            let client = connect(std::slice::from_ref(&node.client))?;
+            let applied =
+                || async { client.status(&node.client).await.ok().filter(|s| s.applied_lsn >= lsn).map(drop) };
+            wait_for(&format!("node {} to apply LSN {lsn}", node.id), STEP_TIMEOUT, applied).await?;
+            let (theirs, _) = read_all(&client, stale).await?;
+            if theirs != *found {
+                agree = false;
+                let differ = found.iter().filter(|(k, v)| theirs.get(*k) != Some(*v)).count();
+                let id = node.id;
+                let has = theirs.len();
+                let more = found.len();
+                self.broken
+                    .push(format!("node {id} has {has} keys, and the primary has {more}; {differ} of these differ"));
+            }
+        }
+        self.replicas_agree = Some(agree);
+        Ok(())
+    }
+
+    /// Fails the run if a node exited by itself.
+    fn check_processes(&mut self, cluster: &mut Cluster) {
+        for id in cluster.crashed_nodes() {
+            self.broken.push(format!("node {id} exited by itself"));
+        }
+    }
+
+    /// Runs `mainstay restore`, and records its phases and result.
+    async fn restore(
+        &mut self,
+        target: &[&str],
+        asked: Option<u64>,
+        exact_only: bool,
+    ) -> anyhow::Result<std::path::PathBuf> {
+        let data = self.scratch.join("restored");
+        let data_text = data.display().to_string();
+        let mut args = vec!["restore", "--repository", &self.repository, "--data", &data_text];
+        args.extend(target);
+        let begun = self.clock.us();
+        let (printed, warned) = super::scratch::run_json(&args).await?;
+        let total = (self.clock.us() - begun) as f64 / 1e6;
+        let number = |name: &str| printed.get(name).and_then(Value::as_u64);
+        let landed = number("lsn").context("`mainstay restore` printed no LSN")?;
+        let length = |phase: &str| printed.get("phases")?.get(phase)?.as_f64();
+        // In `bucket-loss`, the restore is only a check.
+        if self.rto.sustained_s.is_none() {
+            self.rto.step_ends.extend(restore_ends(self.since_fault(begun), self.since_fault(begun) + total, length));
+        }
+        let mut inside = 0.0;
+        for phase in ["locate", "fetch", "replay", "open"] {
+            if let Some(s) = length(phase) {
+                self.rto.phases.insert(phase, s);
+                inside += s;
+            }
+        }
+        self.rto.phases.insert("restore_process", (total - inside).max(0.0));
+        let problems: Vec<String> = printed
+            .get("plan")
+            .and_then(|p| p.get("problems"))
+            .and_then(Value::as_array)
+            .map_or_else(Vec::new, |all| {
+                all.iter().map(|p| p.as_str().map_or_else(|| p.to_string(), str::to_owned)).collect()
+            });
+        self.mark(format!("restored to LSN {landed} in {total:.2} s"));
+        if warned || !problems.is_empty() {
+            self.broken.push(format!("the restore warned: {}", problems.join("; ")));
+        }
+        if let Some(asked) = asked.filter(|a| exact_only && *a != landed) {
+            self.broken.push(format!("LSN {asked} was requested, but the restore ended at {landed}"));
+        }
+        let landed_time = printed.get("commit_time").and_then(Value::as_str).unwrap_or_default().to_owned();
+        let archived_before_lsn = self.archived_before;
+        self.pitr = Some(PointInTimeRestore {
+            asked_lsn: asked,
+            landed_lsn: landed,
+            landed_time,
+            exact: None,
+            archived_before_lsn,
+            problems,
+        });
+        Ok(data)
+    }
+
+    fn allowed(&self) -> Allowed {
+        match self.scenario {
+            scenario if scenario.loses_region() => Allowed::Tail,
+            Scenario::PrimaryCrash if self.options.max_lag.is_some() => Allowed::Tail,
+            Scenario::Modes if self.mode == "async" => Allowed::Tail,
+            _ => Allowed::Nothing,
+        }
+    }
+
+    /// A standby may lose only writes that were not archived.
+    fn check_standby(&mut self, first_lost_lsn: Option<u64>) {
+        if matches!(self.scenario, Scenario::PilotLight | Scenario::WarmStandby)
+            && let Some(lsn) = first_lost_lsn.filter(|lsn| *lsn <= self.archived_before)
+        {
+            self.broken.push(format!("LSN {lsn} was archived before the fault, but the standby has lost it"));
+        }
+    }
+
+    /// Compares what was read back with the ledger.
+    fn judge(
+        &mut self,
+        seed: u64,
+        ReadBack { found, upto }: &ReadBack,
+    ) -> anyhow::Result<(Recorded, Comparison, Facts)> {
+        let recorded = ledger::read(self.work.ledger.path())?;
+        if self.recoveries.is_empty() {
+            self.end_first_write();
+        } else {
+            self.rto = Rto::worst(&self.recoveries);
+        }
+        let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
+        let compared =
+            compare(&recorded.attempts, found, Expected { seed, upto: *upto, epoch_before: self.epoch_before });
+        self.check_standby(compared.first_lost_lsn);
+        let bounded = bounded_loss::judge(self, &recorded.attempts, found, &compared);
+        let ends_us = self.destroyed_us.map_or_else(|| self.faults_us.clone(), |us| vec![us]);
+        let rpo = bounded.unwrap_or_else(|| rpo(&recorded.attempts, &compared, &ends_us));
+        if let Some(pitr) = &mut self.pitr {
+            let c = &compared.counts;
+            pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
+        }
+        let acked_before_fault =
+            recorded.attempts.iter().filter(|a| a.acked().is_some() && a.replied_us <= fault_us).count() as u64;
+        let facts = Facts {
+            acked_before_fault,
+            counts: compared.counts.clone(),
+            rpo,
+            prefix_rule_holds: compared.prefix_rule_holds(),
+            // With load after the recovery, service is back when it is sustained.
+            rto_s: match self.scenario {
+                Scenario::FatFinger => self.rto.first_write_s,
+                _ => self.rto.sustained_s,
+            },
+            broken: std::mem::take(&mut self.broken),
+            skipped: std::mem::take(&mut self.skipped),
+        };
+        Ok((recorded, compared, facts))
+    }
+
+    fn evaluate(mut self, seed: u64, read_back: &ReadBack, archive_size: (u64, u64)) -> anyhow::Result<RunReport> {
+        let (recorded, compared, facts) = self.judge(seed, read_back)?;
+        let objectives = Objectives {
+            allowed_loss: self.allowed(),
+            rpo_seconds: self.options.rpo_seconds,
+            rto_seconds: self.options.rto_seconds,
+        };
+        let (verdict, reasons) = evaluate(&objectives, &facts);
+        self.mark(format!("verdict: {}", verdict.as_str()));
+        self.keep_evidence(verdict, seed);
+        let (attempted, acked, refused, unknown) = tally(&recorded);
+        // The first write after the target is the mistake itself.
+        let later = |upto| {
+            recorded.attempts.iter().filter(move |a| matches!(a.reply, Reply::Acked { lsn, .. } if lsn > upto)).skip(1)
+        };
+        let last_step = if self.scenario == Scenario::FatFinger { "first write" } else { "reach the full rate" };
+        Ok(RunReport {
+            scenario: self.scenario.as_str(),
+            nodes: self.options.nodes,
+            seed,
+            verdict,
+            reasons,
+            sabotage: self.options.sabotage,
+            objectives,
+            attempted,
+            acked,
+            refused,
+            unknown,
+            rpo: facts.rpo,
+            recovery_s: facts.rto_s,
+            steps: steps(&self.rto.step_ends, (last_step, facts.rto_s)),
+            later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
+            uses_store: self.in_store.is_some(),
+            faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
+            counts: compared.counts.clone(),
+            prefix_rule_holds: compared.prefix_rule_holds(),
+            holes: compared.holes,
+            keeps_bound: self.keeps_bound,
+            replicas_agree: self.replicas_agree,
+            pitr: self.pitr.take(),
+            load: self.load_report(),
+            dataset: self.dataset(&read_back.found, archive_size),
+            ledger: LedgerReport { entries: recorded.entries, digest: format!("{:016x}", recorded.digest) },
+            findings: compared.findings,
+            series: series(&self.work.samples()),
+            mode: self.mode_name(),
+            max_lag: self.options.max_lag.map(|bound| bound.to_string()),
+            rto: self.rto,
+            recoveries: self.recoveries,
+            timeline: self.timeline,
+            notes: self.notes,
+            results: self.results,
+            copies: self.copies,
+            costs: self.costs,
+        })
+    }
+
+    /// Saves ledger and logs beside the report, unless the run passed.
+    fn keep_evidence(&mut self, verdict: Verdict, seed: u64) {
+        let Some(report) = self.options.report.as_ref().filter(|_| verdict != Verdict::Pass) else { return };
+        let mode = self.mode_name().replace(", ", "-").replace([':', ' '], "-");
+        let to = report.join(format!("evidence-{}-{mode}-seed{seed}", self.scenario.as_str()));
+        match self.scratch.save_evidence(&to) {
+            Ok(()) => self.note(format!("ledger and logs: {}", to.display())),
+            Err(e) => self.note(format!("ledger and logs could not be saved: {e:#}")),
+        }
+    }
+
+    fn load_report(&self) -> LoadReport {
+        let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
+        let samples = self.work.samples();
+        LoadReport {
+            clients: self.options.clients,
+            writes_per_second: self.options.writes_per_second,
+            acked_per_second_before: self.baseline,
+            shed: samples.iter().filter(|s| s.kind == SampleKind::Shed).count() as u64,
+            latency_before: latency(&samples, 0, fault_us.saturating_sub(1)),
+            latency_after: latency(&samples, fault_us, u64::MAX),
+        }
+    }
+
+    fn dataset(&self, found: &Contents, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
+        Dataset {
+            records: self.options.records,
+            keys_found: found.len() as u64,
+            bytes_found: found.iter().map(|(k, f)| (k.len() + f.value.len()) as u64).sum(),
+            archive_objects,
+            archive_bytes,
+        }
+    }
+}
+
+fn tally(recorded: &Recorded) -> (u64, u64, u64, u64) {
+    let count = |f: fn(&Reply) -> bool| recorded.attempts.iter().filter(|a| f(&a.reply)).count() as u64;
+    let acked = count(|t| matches!(t, Reply::Acked { .. }));
+    let refused = count(|t| matches!(t, Reply::Refused { .. }));
+    (recorded.attempts.len() as u64, acked, refused, count(|t| matches!(t, Reply::Unknown { .. })))
+}
+
+/// Reads all keys with one scan. Starts again if the scan fails.
+async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(Contents, u64)> {
+    let mut last = None;
+    for _ in 0..5 {
+        match try_read_all(client, options).await {
+            Ok(all) => return Ok(all),
+            Err(e) => last = Some(e),
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+    Err(last.map_or_else(|| anyhow::anyhow!("nothing was read"), anyhow::Error::new))
+}
+
+async fn try_read_all(client: &Client, options: ReadOptions) -> mainstay_client::Result<(Contents, u64)> {
+    let mut entries = client.scan(Scan::all().read(options)).await?;
+    let mut found = Contents::new();
+    while let Some(e) = entries.next().await? {
+        // Keys of the drill are ASCII. Keep other keys too: they count as phantoms.
+        found.insert(String::from_utf8_lossy(&e.key).into_owned(), Found { value: e.value, version: e.version });
+    }
+    Ok((found, entries.lsn()))
+}

@@ -1,0 +1,180 @@
+//! A cluster that stays up while a person breaks it. It uses the faults and measurements of the other scenarios. After
+//! each accident, all data is compared with the ledger while the load continues.
+
+use std::collections::HashSet;
+
+use anyhow::Context;
+use mainstay_client::{Client, ReadOptions, Scan};
+use serde::Serialize;
+
+use super::failover::{Fault, recover};
+use super::{ScenarioRun, read_all};
+use crate::checker::{Expected, compare, key_of};
+use crate::measure::{Clock, Sample};
+use crate::network::Direction;
+use crate::report::Rto;
+use crate::scratch::Cluster;
+use crate::workload::{Load, Plan, preload_key};
+use crate::{CAN_CUT, Options, Progress, Scenario, ledger};
+
+/// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
+const RECORDS_LEFT: u64 = 100;
+/// Records per write when old values are written back.
+const BATCH: usize = 100;
+
+/// What can happen to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Accident {
+    /// The primary is killed. It starts again after another node has taken over.
+    Kill,
+    /// The primary is disconnected from the other nodes until another node has taken over.
+    Cut,
+    /// Most records are deleted by mistake, and then written back as they were before.
+    Delete,
+}
+
+/// How the cluster survived an accident.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct AccidentReport {
+    pub accident: String,
+    /// Seconds until writes succeeded again, or until all deleted records were back.
+    pub back_after_s: Option<f64>,
+    /// Seconds until all nodes had all data again.
+    pub reprotected_after_s: Option<f64>,
+    /// Number of records that were deleted and written back.
+    pub(crate) restored_records: Option<u64>,
+    /// Writes that were acknowledged since the start.
+    pub acked_writes: u64,
+    /// Acknowledged writes that are missing now.
+    pub lost_writes: u64,
+    pub problems: Vec<String>,
+}
+
+/// A running cluster under load.
+pub struct DemoCluster<'a> {
+    // Fields are dropped in this order: the directory of the nodes, which belongs to the run, must be last.
+    _load: Load,
+    cluster: Cluster,
+    client: Client,
+    run: ScenarioRun<'a>,
+}
+
+impl<'a> DemoCluster<'a> {
+    /// Starts the nodes and the load.
+    ///
+    /// # Errors
+    /// Fails if the nodes do not start, or do not accept the load.
+    pub async fn start(options: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
+        // The network can be cut only in this scenario.
+        let scenario = if CAN_CUT { Scenario::Partition } else { Scenario::PrimaryCrash };
+        let mut run = ScenarioRun::new(options, scenario, "quorum", options.seed, progress)?;
+        let (cluster, client) = run.create_cluster().await?;
+        let load = run.measure_baseline(&cluster.endpoints(), options.duration).await?;
+        Ok(Self { _load: load, cluster, client, run })
+    }
+
+    /// Returns the client addresses of the nodes.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.cluster.endpoints()
+    }
+
+    /// Returns their addresses for clients of etcd.
+    pub fn etcd_endpoints(&self) -> Vec<String> {
+        self.cluster.nodes.iter().map(|n| n.etcd.clone()).collect()
+    }
+
+    /// Returns the address of a node's console.
+    pub fn console(&self) -> Option<String> {
+        self.cluster.nodes.first().and_then(|n| n.http.clone())
+    }
+
+    /// Returns a function that reads the newest samples of the load while an accident happens.
+    pub fn samples(&self) -> impl Fn(u64) -> Vec<Sample> + use<> {
+        let work = std::sync::Arc::clone(&self.run.work);
+        move |since_us| work.samples_since(since_us)
+    }
+
+    /// Returns the clock of the samples.
+    pub const fn clock(&self) -> Clock {
+        self.run.clock
+    }
+
+    /// Causes an accident, waits until the cluster has recovered, and compares all data with the ledger.
+    ///
+    /// # Errors
+    /// Fails if the cluster is not usable, or if the measurement itself failed.
+    pub async fn cause(&mut self, accident: Accident) -> anyhow::Result<AccidentReport> {
+        self.run.faults_us.clear();
+        let mut report = match accident {
+            Accident::Kill => self.fail(Fault::Kill).await?,
+            Accident::Cut => self.fail(Fault::Cut(Direction::Both)).await?,
+            Accident::Delete => self.delete().await?,
+        };
+        self.check(&mut report).await?;
+        Ok(report)
+    }
+
+    async fn fail(&mut self, fault: Fault) -> anyhow::Result<AccidentReport> {
+        recover(&mut self.run, &mut self.cluster, &self.client, fault).await?;
+        let recovery = self.run.recoveries.pop().context("the recovery was not measured")?;
+        let Rto { first_write_s, reprotected_s, .. } = recovery.rto;
+        Ok(AccidentReport {
+            accident: recovery.fault,
+            back_after_s: first_write_s,
+            reprotected_after_s: reprotected_s,
+            ..AccidentReport::default()
+        })
+    }
+
+    /// Deletes records, reads them as of the LSN before the delete, and writes them back.
+    async fn delete(&mut self) -> anyhow::Result<AccidentReport> {
+        let work = &self.run.work;
+        let client = &self.client;
+        let start = preload_key(0);
+        let end = preload_key(self.run.options.records.saturating_sub(RECORDS_LEFT));
+        let delete = Plan::DeleteRange(start.clone(), end.clone());
+        let deleted = work.once(client, &[delete]).await?.context("the delete was not acknowledged")?;
+        let begun_us = self.run.clock.us();
+        let before = ReadOptions { at_lsn: deleted.lsn - 1, ..ReadOptions::default() };
+        let mut old = client.scan(Scan::range(start, end).read(before)).await?;
+        let mut plan = Vec::new();
+        while let Some(e) = old.next().await? {
+            plan.push(Plan::PutBack(String::from_utf8_lossy(&e.key).into_owned(), e.value));
+        }
+        for batch in plan.chunks(BATCH) {
+            work.once(client, batch).await?.context("the old values were not written back")?;
+        }
+        let back_us = self.run.clock.us();
+        Ok(AccidentReport {
+            accident: format!("{} records are deleted by mistake", plan.len()),
+            back_after_s: Some((back_us - begun_us) as f64 / 1e6),
+            restored_records: Some(plan.len() as u64),
+            ..AccidentReport::default()
+        })
+    }
+
+    /// Compares all data with the ledger. Later writes do not matter, because the data is read as of one LSN.
+    async fn check(&mut self, report: &mut AccidentReport) -> anyhow::Result<()> {
+        self.run.work.check()?;
+        let (mut found, lsn) = read_all(&self.client, ReadOptions::default()).await.context("cannot read the data")?;
+        let path = self.run.work.ledger.path().to_owned();
+        let expected = Expected { seed: self.run.options.seed, upto: Some(lsn), epoch_before: u64::MAX };
+        let comparing = tokio::task::spawn_blocking(move || {
+            let recorded = ledger::read_so_far(&path)?;
+            // The user may have written other keys.
+            let keys: HashSet<&str> = recorded.attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
+            found.retain(|key, _| keys.contains(key.as_str()));
+            let acked = recorded.attempts.iter().filter(|a| a.acked().is_some()).count() as u64;
+            anyhow::Ok((acked, compare(&recorded.attempts, &found, expected)))
+        });
+        let (acked, compared) = comparing.await??;
+        report.acked_writes = acked;
+        report.lost_writes = compared.counts.lost;
+        report.problems.append(&mut self.run.broken);
+        report.problems.extend(compared.findings.into_iter().take(3));
+        report.problems.extend(self.run.work.stale_reads().into_iter().take(1));
+        self.run.check_processes(&mut self.cluster);
+        report.problems.append(&mut self.run.broken);
+        Ok(())
+    }
+}

@@ -1,0 +1,142 @@
+//! Measures what a replication mode costs and what it loses. Each mode gets a new cluster, the same lines and the same load.
+//!
+//! Node 1 is the primary, node 2 is near, and the others are far. First the near replica is slow for a while. Then the
+//! primary is destroyed with its disk. On one machine, it would have sent nearly all its records by then, so the lines hold
+//! back its data before that, in every mode.
+
+#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer; damage is its task")]
+
+use std::time::Duration;
+
+use anyhow::Context;
+use mainstay_client::Client;
+use mainstay_replication::policy::MaxLag;
+use rustix::process::Signal;
+
+use super::bounded_loss::set_bound;
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
+use crate::busy::{self, Ticks};
+use crate::fault::{Sabotage, lose_acked};
+use crate::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
+use crate::network::{Cut, Direction, Network};
+use crate::report::ModeCosts;
+use crate::scratch::{Cluster, wait_for};
+use crate::workload::{Load, preload_key};
+
+/// The default round-trip times to the near replica and to the far ones.
+pub const DELAY: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
+/// The longest round trip. Longer lines need zones, which lengthen the timeouts of a cluster.
+pub const DELAY_MAX: Duration = Duration::from_millis(100);
+/// How much longer than a far replica the near one takes while it is slow.
+const SLOWER_BY: Duration = Duration::from_millis(80);
+/// How long the data of the primary is held back before it is destroyed.
+const HOLD_TIME: Duration = Duration::from_millis(200);
+/// The bound of `async`, unless the user gives one.
+const MAX_LAG: MaxLag = MaxLag::Time(Duration::from_millis(100));
+const PRIMARY: u32 = 1;
+const NEAR: u32 = 2;
+
+/// Returns the modes to compare and their bounds, from the safest to the fastest.
+pub(crate) fn compared(max_lag: Option<MaxLag>) -> Vec<(&'static str, Option<MaxLag>)> {
+    let bound = max_lag.or(Some(MAX_LAG));
+    vec![("sync", None), ("semi-sync:1", None), ("quorum", None), ("async", bound), ("async", None)]
+}
+
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+    let (mut cluster, client) = run.create_cluster().await?;
+    let network = cluster.network.take().context("this cluster's network cannot be delayed")?;
+    if let Some(max_lag) = run.options.max_lag {
+        set_bound(run, &client, max_lag).await?;
+    }
+    let epoch = run.make_primary(&client, PRIMARY).await?;
+    let load = measure_latency(run, &cluster, &network).await?;
+
+    let held_us = run.fault("the network holds back the data of the primary").await?;
+    run.rto.basis = "from the moment when the network holds back the data";
+    network.cut(Some(Cut { site: PRIMARY, direction: Direction::From }));
+    tokio::time::sleep(HOLD_TIME).await;
+    let primary = cluster.node(PRIMARY)?;
+    primary.signal(Signal::KILL)?;
+    let destroyed_us = run.mark("SIGKILL to the primary; its directory is deleted");
+    run.destroyed_us = Some(destroyed_us);
+    run.end_step("hold back the data", destroyed_us);
+    primary.wait_for_exit().await?;
+    std::fs::remove_dir_all(&primary.data).with_context(|| format!("cannot remove {}", primary.data.display()))?;
+    cluster.nodes.retain(|node| node.id != PRIMARY);
+
+    if needs_operator(run) {
+        promote(run, &cluster, &client).await?;
+    }
+    run.await_sustained(destroyed_us).await;
+    let samples = run.work.samples_since(held_us);
+    run.rto.first_read_s = first(&samples, SampleKind::Read, destroyed_us).map(|at| run.since_fault(at));
+    run.rto.first_write_s = first_write_of_epoch_after(&samples, epoch).map(|at| run.since_fault(at));
+    if run.mode != "async" {
+        return run.conclude(&mut cluster, &client, load).await;
+    }
+    // After a loss, reads rightly show older versions than were acknowledged, so they are not checked.
+    run.end_load(load).await;
+    if run.options.sabotage == Some(Sabotage::LoseAcked) {
+        lose_acked(&client, &preload_key(0)).await?;
+    }
+    let (found, lsn) = run.read_back(&client).await?;
+    run.compare_replicas(&cluster, &found, lsn).await?;
+    run.check_processes(&mut cluster);
+    Ok(ReadBack { found, upto: None })
+}
+
+fn needs_operator(run: &ScenarioRun<'_>) -> bool {
+    run.mode == "async" && run.options.max_lag.is_none()
+}
+
+/// Starts the load, and measures its latency with all replicas healthy, and with a slow one.
+async fn measure_latency(run: &mut ScenarioRun<'_>, cluster: &Cluster, network: &Network) -> anyhow::Result<Load> {
+    let [near, far] = run.options.delay;
+    let slow = far + SLOWER_BY;
+    for node in cluster.nodes.iter().filter(|node| node.id != PRIMARY) {
+        network.set_round_trip(node.id, if node.id == NEAR { near } else { far });
+    }
+    let (begun_us, ticks) = (run.clock.us(), Ticks::now());
+    let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
+
+    let too_busy = busy::why(ticks.zip(Ticks::now()), &run.work.samples_since(begun_us));
+    let slow_us = run.mark(format!("the near replica is slow: {slow:?} away"));
+    network.set_round_trip(NEAR, slow);
+    tokio::time::sleep(run.options.duration / 4).await;
+    let healed_us = run.mark("the near replica is fast again");
+    network.set_round_trip(NEAR, near);
+    // Let the lines drain, so that the slow phase does not add to the loss.
+    tokio::time::sleep(3 * slow).await;
+
+    let samples = run.work.samples();
+    let ms = |time: Duration| time.as_secs_f64() * 1e3;
+    run.costs = Some(ModeCosts {
+        near_ms: ms(near),
+        far_ms: ms(far),
+        slow_ms: ms(slow),
+        held_back_ms: ms(HOLD_TIME),
+        // The first quarter is warm-up, as for the rate.
+        latency: call_latency(&samples, begun_us + (slow_us - begun_us) / 4, slow_us),
+        latency_with_slow_replica: call_latency(&samples, slow_us, healed_us),
+        needs_operator: needs_operator(run),
+        too_busy,
+    });
+    Ok(load)
+}
+
+/// Promotes a replica, like an operator who reacts at once.
+async fn promote(run: &mut ScenarioRun<'_>, cluster: &Cluster, client: &Client) -> anyhow::Result<()> {
+    let promoted = || async {
+        // A replica refuses if another one has a newer log.
+        for node in &cluster.nodes {
+            if client.promote(&node.client, true, &[PRIMARY.into()]).await.is_ok() {
+                return Some(node.id);
+            }
+        }
+        None
+    };
+    let id = wait_for("a replica to accept its promotion", STEP_TIMEOUT, promoted).await?;
+    let promoted_us = run.mark(format!("node {id} is promoted with --accept-loss"));
+    run.end_step("promote a replica", promoted_us);
+    Ok(())
+}

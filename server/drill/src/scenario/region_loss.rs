@@ -1,0 +1,125 @@
+//! All nodes and their disks are lost. A new cluster is restored from the bucket alone, or a standby takes over. In
+//! `account-loss`, the bucket is lost with them, and only its copy is left.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use mainstay_client::Client;
+
+use super::fat_finger::base_backup;
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, standby};
+use crate::catalog::Scenario;
+use crate::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
+use crate::measure::{SampleKind, first};
+use crate::scratch::{Cluster, primary, wait_for};
+use crate::workload::{connect, preload_key};
+
+pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBack> {
+    let (mut cluster, client) = create_cluster(run).await?;
+    let endpoints = cluster.endpoints();
+    let base = base_backup(run, &endpoints).await?;
+    let standby = standby::prepare(run).await?;
+    let half = run.options.duration / 2;
+    let load = run.measure_baseline(&endpoints, half).await?;
+    run.find_primary(&client).await?;
+    let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
+    run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
+    let fault_us = destroy(run, &mut cluster, &client).await?;
+    let killed_us = run.clock.us();
+    run.end_step("destroy the nodes", killed_us);
+    // Calls in flight fail by themselves. Do not wait for them now.
+    let ending = tokio::spawn(load.stop());
+    if run.options.sabotage == Some(Sabotage::DropArchiveObject) {
+        let gone = drop_archive_object(&run.scratch.bucket(), base)?;
+        run.note(format!("sabotage: removed {gone}"));
+    }
+    let is_restored = standby.is_none();
+    let (mut new_cluster, starting) = match standby {
+        Some(standby) => (standby::promote(run, standby).await?, killed_us),
+        None => restore(run).await?,
+    };
+    let endpoints = new_cluster.endpoints();
+    let client = connect(&endpoints)?;
+    let load = run.start_load(&endpoints)?;
+    let (_, status) = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?;
+    let led = run.mark(format!("node {} is primary of epoch {}", status.node_id, status.epoch));
+    run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
+    run.end_step(if is_restored { "start the nodes" } else { "promote the standby" }, led);
+
+    run.await_sustained(killed_us.max(starting)).await;
+    let samples = run.work.samples();
+    let stamp = |at: Option<u64>| at.map(|at| at.saturating_sub(fault_us) as f64 / 1e6);
+    run.rto.first_read_s = stamp(first(&samples, SampleKind::Read, killed_us));
+    run.rto.first_write_s = stamp(first(&samples, SampleKind::Write, killed_us));
+    // A standby stays a single node.
+    if is_restored {
+        run.await_reprotected(&client).await;
+    }
+    let rest = half.saturating_sub(Duration::from_micros(run.clock.us() - led));
+    tokio::time::sleep(rest).await;
+    run.end_load(load).await;
+    ending.await.context("the first load did not end")?;
+
+    if run.options.sabotage == Some(Sabotage::LoseAcked) {
+        lose_acked(&client, &preload_key(0)).await?;
+    }
+    let (found, lsn) = run.read_back(&client).await?;
+    run.compare_replicas(&new_cluster, &found, lsn).await?;
+    run.check_processes(&mut new_cluster);
+    Ok(ReadBack { found, upto: None })
+}
+
+async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, Client)> {
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("node"), None)?;
+    if run.scenario == Scenario::AccountLoss {
+        let copy = run.scratch.other_repository()?;
+        cluster.nodes.iter_mut().for_each(|node| node.set_flag("--copy-to", copy.clone()));
+    }
+    let client = run.start_and_preload(&mut cluster).await?;
+    if run.scenario == Scenario::AccountLoss {
+        // The reads that measure the recovery need the data set.
+        let loaded = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?.1.commit_lsn;
+        let has_data = || async { copied_lsn(&client).await.filter(|copied| *copied >= loaded) };
+        wait_for("the data set in the copy", STEP_TIMEOUT, has_data).await?;
+    }
+    Ok((cluster, client))
+}
+
+/// Returns the last record that the primary says can be restored from the copy.
+async fn copied_lsn(client: &Client) -> Option<u64> {
+    Some(primary(client).await?.1.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
+}
+
+/// Destroys what the scenario loses. Returns when that began.
+async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Client) -> anyhow::Result<u64> {
+    let loses_bucket = run.scenario == Scenario::AccountLoss;
+    if loses_bucket {
+        run.archived_before = wait_for("the status of the copy", STEP_TIMEOUT, || copied_lsn(client)).await?;
+    }
+    let bucket = if loses_bucket { " and the first bucket" } else { "" };
+    let fault_us = run.fault(&format!("SIGKILL to all nodes; their directories{bucket} are deleted")).await?;
+    run.rto.basis = "from SIGKILL; the drill starts the recovery immediately";
+    lose_region(cluster).await?;
+    if loses_bucket {
+        lose_bucket(&run.scratch.bucket())?;
+        run.scratch.replace_bucket();
+        run.repository = run.scratch.repository()?;
+    }
+    Ok(fault_us)
+}
+
+/// Restores a new cluster and starts it. Also returns when the start began.
+async fn restore(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, u64)> {
+    let data = run.restore(&["--to-latest"], None, false).await?;
+    if let Some(pitr) = &run.pitr
+        && pitr.landed_lsn < run.archived_before
+    {
+        let landed = pitr.landed_lsn;
+        let archived = run.archived_before;
+        run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
+    }
+    let starting = run.clock.us();
+    let mut cluster = Cluster::new(&run.scratch, &run.cluster_options("fresh"), Some(data))?;
+    cluster.start().await?;
+    Ok((cluster, starting))
+}

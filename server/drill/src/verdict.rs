@@ -1,0 +1,161 @@
+//! Decides whether a run passed, by comparing measurements with objectives. A check that was not
+//! made never counts as passed.
+
+use serde::Serialize;
+
+use super::checker::{Counts, Rpo};
+
+/// The result of a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// Everything was checked, and all checks passed.
+    Pass,
+    /// All checks passed, but something could not be checked.
+    Partial,
+    /// A check failed.
+    Fail,
+}
+
+impl Verdict {
+    /// Returns the name used in tables and JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Verdict::Pass => "pass",
+            Verdict::Partial => "partial",
+            Verdict::Fail => "fail",
+        }
+    }
+}
+
+/// The loss that a scenario allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Allowed {
+    /// No acknowledged write may be lost.
+    Nothing,
+    /// The newest writes may be lost, up to the RPO objective.
+    Tail,
+}
+
+/// The objectives of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub(crate) struct Objectives {
+    pub(crate) allowed_loss: Allowed,
+    pub(crate) rpo_seconds: f64,
+    pub(crate) rto_seconds: f64,
+}
+
+/// What was measured. Times are in seconds since the fault; `None` if the scenario has no such time.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Facts {
+    pub(super) acked_before_fault: u64,
+    pub(super) counts: Counts,
+    pub(super) rpo: Rpo,
+    pub(super) prefix_rule_holds: bool,
+    /// Recovery time to compare with the objective; `None` if service did not come back in time.
+    pub(super) rto_s: Option<f64>,
+    /// Other failures. Each one fails the run.
+    pub(super) broken: Vec<String>,
+    /// Checks that could not be made. Each one makes the result partial.
+    pub(super) skipped: Vec<String>,
+}
+
+/// Returns the verdict and its reasons. A pass has no reasons.
+pub(super) fn evaluate(objectives: &Objectives, facts: &Facts) -> (Verdict, Vec<String>) {
+    let Counts { phantom, torn, wrong, resurrected, .. } = facts.counts;
+    let mut fail = facts.broken.clone();
+    let mut must = |holds: bool, why: String| {
+        if !holds {
+            fail.push(why);
+        }
+    };
+    let rpo = &facts.rpo;
+    match objectives.allowed_loss {
+        Allowed::Nothing => {
+            must(rpo.writes == 0, format!("{} acknowledged writes are lost; none may be", rpo.writes));
+            must(resurrected == 0, format!("{resurrected} deleted keys reappeared"));
+        }
+        Allowed::Tail => {
+            let text =
+                format!("lost {:.3} s of acknowledged writes, objective {} s", rpo.seconds, objectives.rpo_seconds);
+            must(rpo.seconds <= objectives.rpo_seconds, text);
+            must(rpo.after_fault == 0, format!("{} writes acknowledged after the fault are lost", rpo.after_fault));
+        }
+    }
+    must(facts.prefix_rule_holds, "an earlier write is lost, but a later one is not".to_owned());
+    must(phantom == 0, format!("{phantom} keys exist that nobody wrote or that must not exist"));
+    must(torn == 0, format!("{torn} writes are incomplete"));
+    must(wrong == 0, format!("{wrong} values differ from what was written"));
+    match facts.rto_s {
+        Some(s) => {
+            let text = format!("service was back after {s:.3} s, objective {} s", objectives.rto_seconds);
+            must(s <= objectives.rto_seconds, text);
+        }
+        None => must(false, "service did not come back in time".to_owned()),
+    }
+    if !fail.is_empty() {
+        return (Verdict::Fail, fail);
+    }
+    let mut partial = facts.skipped.clone();
+    if facts.acked_before_fault == 0 {
+        partial.push("nothing was acknowledged before the fault, so nothing could be lost".to_owned());
+    }
+    if partial.is_empty() { (Verdict::Pass, partial) } else { (Verdict::Partial, partial) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn good() -> Facts {
+        Facts { acked_before_fault: 100, prefix_rule_holds: true, rto_s: Some(2.0), ..Facts::default() }
+    }
+
+    fn verdict(allowed_loss: Allowed, change: impl Fn(&mut Facts)) -> Verdict {
+        let mut facts = good();
+        change(&mut facts);
+        let (verdict, reasons) = evaluate(&Objectives { allowed_loss, rpo_seconds: 5.0, rto_seconds: 60.0 }, &facts);
+        assert_eq!(reasons.is_empty(), verdict == Verdict::Pass, "{reasons:?}");
+        verdict
+    }
+
+    #[test]
+    fn each_broken_objective_fails() {
+        for allowed in [Allowed::Nothing, Allowed::Tail] {
+            assert_eq!(verdict(allowed, |_| {}), Verdict::Pass);
+            assert_eq!(verdict(allowed, |f| f.counts.phantom = 1), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.counts.torn = 1), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.counts.wrong = 1), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.prefix_rule_holds = false), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.rto_s = None), Verdict::Fail);
+            assert_eq!(verdict(allowed, |f| f.rto_s = Some(60.1)), Verdict::Fail);
+            assert_eq!(
+                verdict(allowed, |f| f.rpo.after_fault = 1).max(verdict(allowed, |f| f.rpo.writes = 1)),
+                Verdict::Fail
+            );
+            assert_eq!(verdict(allowed, |f| f.broken.push("the node fell".into())), Verdict::Fail);
+        }
+    }
+
+    #[test]
+    fn the_scenario_decides_which_loss_is_allowed() {
+        let lose = |seconds: f64| move |f: &mut Facts| (f.rpo.writes, f.rpo.seconds) = (3, seconds);
+        assert_eq!(verdict(Allowed::Nothing, lose(0.0)), Verdict::Fail);
+        assert_eq!(verdict(Allowed::Tail, lose(4.9)), Verdict::Pass);
+        assert_eq!(verdict(Allowed::Tail, lose(5.1)), Verdict::Fail);
+        assert_eq!(verdict(Allowed::Nothing, |f| f.counts.resurrected = 1), Verdict::Fail);
+    }
+
+    #[test]
+    fn a_skipped_check_is_not_a_pass() {
+        assert_eq!(verdict(Allowed::Nothing, |f| f.skipped.push("no replicas".into())), Verdict::Partial);
+        assert_eq!(verdict(Allowed::Nothing, |f| f.acked_before_fault = 0), Verdict::Partial);
+        let both = |f: &mut Facts| {
+            f.skipped.push("no replicas".into());
+            f.counts.wrong = 1;
+        };
+        assert_eq!(verdict(Allowed::Nothing, both), Verdict::Fail, "a failure outranks what was skipped");
+    }
+}

@@ -1,0 +1,120 @@
+//! The gate that every request of every port passes. It knows no protocol.
+//!
+//! 1. **Authenticate**: [`Gate::authenticate`] returns the [`Caller`].
+//! 2. **Authorize**: [`Caller::authorize`] checks an action and its keys. [`Gate::enter`] does both steps before the keys are known.
+//! 3. **Apply the quota and count**: [`Caller::admit`] returns a [`Pass`] for one call. This comes after the decision to forward,
+//!    so that only the node that executes a call counts it.
+//!
+//! A connection or stream with many requests gets a [`PipelinePass`] instead, which does steps 2 and 3 for each of them.
+//!
+//! A node without `access.users` trusts every caller.
+
+mod audit;
+mod caller;
+mod lease;
+mod meter;
+mod pass;
+mod password;
+mod quota;
+mod rules;
+mod users;
+
+use std::sync::Arc;
+
+use crate::config::Config;
+use crate::net::{AdminToken, Connection};
+use crate::service::Failure;
+use audit::Audit;
+pub use caller::Caller;
+pub(crate) use caller::{hash, unauthenticated};
+use meter::Meters;
+pub use pass::{CallKind, Pass, PipelinePass};
+pub use rules::{Action, Keys, Permissions, Role};
+pub(crate) use users::secret;
+pub use users::{Accounts, SUSPENDED, Users, suspended_users};
+
+/// Checks the callers of a node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Gate(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    accounts: Accounts,
+    checks_users: bool,
+    /// The hash of the token that allows everything.
+    admin_token: Option<[u8; 32]>,
+    /// The role of a certificate without a user, and that of a caller who sends nothing.
+    certificate_role: Option<Role>,
+    anonymous_role: Option<Role>,
+    logins: password::Logins,
+    audit: Audit,
+    meters: Meters,
+}
+
+/// What a request contains to identify its caller, besides the certificate of its connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Login {
+    /// Nothing.
+    None,
+    /// A token.
+    Token(Vec<u8>),
+    /// Something that this node does not understand.
+    Malformed,
+}
+
+impl Gate {
+    /// Creates the gate of a node.
+    #[must_use]
+    pub fn new(
+        accounts: Accounts,
+        config: &Config,
+        admin_token: Option<&AdminToken>,
+        env: mainstay_engine::Env,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            checks_users: config.checks_users(),
+            admin_token: admin_token.map(|token| hash(token.as_bytes())),
+            certificate_role: config.certificate_role.as_deref().and_then(Role::parse),
+            anonymous_role: config.anonymous_role.as_deref().and_then(Role::parse),
+            logins: password::Logins::default(),
+            audit: Audit::new(env, &config.data),
+            meters: Meters::new(accounts.callers()),
+            accounts,
+        }))
+    }
+
+    /// Whether callers must identify themselves.
+    #[must_use]
+    pub fn checks_users(&self) -> bool {
+        self.0.checks_users
+    }
+
+    /// Returns the role of a certificate whose name is no user.
+    #[must_use]
+    pub fn certificate_role(&self) -> Option<Role> {
+        self.0.certificate_role
+    }
+
+    /// Returns the sender of a request, who may be unknown. `route` names the request for the audit log, and must not contain
+    /// anything that the caller can choose freely.
+    #[must_use]
+    pub fn authenticate(&self, login: Login, connection: Option<&Connection>, route: &'static str) -> Caller {
+        Caller::new(self, login, connection, route)
+    }
+
+    /// Returns the sender of a request if its role allows the action. The handler must also authorize the keys.
+    ///
+    /// # Errors
+    /// Those of [`Caller::authorize`].
+    pub fn enter(
+        &self,
+        login: Login,
+        connection: Option<&Connection>,
+        route: &'static str,
+        action: Action,
+    ) -> Result<Caller, Failure> {
+        let caller = self.authenticate(login, connection, route);
+        caller.authorize(action, [])?;
+        Ok(caller)
+    }
+}

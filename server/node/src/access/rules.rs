@@ -1,0 +1,200 @@
+//! Decides whether a user may do something. Everything here is a pure function.
+
+use mainstay_proto::v1::Quota;
+
+use crate::service::prefix_end;
+
+/// What a user may do in general.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Role {
+    /// Everything
+    Admin,
+    /// Read and write keys
+    ReadWrite,
+    /// Read keys
+    ReadOnly,
+    /// Take base backups
+    Backup,
+    /// See the status and the metrics
+    Monitor,
+    /// Read all keys, for a linked cluster
+    Link,
+}
+
+impl Role {
+    const ALL: [Role; 6] = [Role::Admin, Role::ReadWrite, Role::ReadOnly, Role::Backup, Role::Monitor, Role::Link];
+
+    /// The name on the command line and in the protocol.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Role::Admin => "admin",
+            Role::ReadWrite => "read-write",
+            Role::ReadOnly => "read-only",
+            Role::Backup => "backup",
+            Role::Monitor => "monitor",
+            Role::Link => "link",
+        }
+    }
+
+    /// Returns the role with this name.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.as_str() == name)
+    }
+
+    /// Whether users with this role can be limited to some keys.
+    #[must_use]
+    pub const fn has_keys(self) -> bool {
+        matches!(self, Role::ReadWrite | Role::ReadOnly)
+    }
+}
+
+/// The kinds of operations. Each request is one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// See the status and the metrics, which contain no keys and values.
+    Observe,
+    /// Read keys.
+    Read,
+    /// Write keys.
+    Write,
+    /// Take a base backup, or wait for the archive.
+    Backup,
+    /// Follow the changes as a linked cluster.
+    Follow,
+    /// Everything else.
+    Administer,
+}
+
+impl Action {
+    /// Whether the audit log records it if it changes something. It records the refusals of all actions.
+    #[must_use]
+    pub const fn is_audited(self) -> bool {
+        matches!(self, Self::Backup | Self::Administer)
+    }
+}
+
+/// The keys that an operation reads or writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keys<'a> {
+    /// One key, or all keys with this prefix.
+    Prefix(&'a [u8]),
+    /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
+    Range(&'a [u8], &'a [u8]),
+    /// The keys of a lease, for an operation that keeps it alive or adds a key to it. 0 is no lease.
+    Lease(u64),
+}
+
+/// The permissions of a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Permissions {
+    /// The role.
+    pub role: Role,
+    /// The user may only use keys with one of these prefixes. If there are none, the user may use all keys.
+    pub prefixes: Vec<Vec<u8>>,
+    /// The load that the user may cause.
+    pub quota: Quota,
+}
+
+impl Permissions {
+    /// The permissions of an administrator.
+    pub const ALL: Self = Self {
+        role: Role::Admin,
+        prefixes: Vec::new(),
+        quota: Quota { requests_per_second: 0, bytes_per_second: 0, in_flight: 0 },
+    };
+
+    /// Whether the role allows an action. Call [`Self::allow_keys`], too, if the action reads or writes keys.
+    #[must_use]
+    pub const fn allow(&self, action: Action) -> bool {
+        match self.role {
+            Role::Admin => true,
+            Role::ReadWrite => matches!(action, Action::Observe | Action::Read | Action::Write),
+            Role::ReadOnly => matches!(action, Action::Observe | Action::Read),
+            Role::Backup => matches!(action, Action::Observe | Action::Backup),
+            Role::Monitor => matches!(action, Action::Observe),
+            Role::Link => matches!(action, Action::Follow),
+        }
+    }
+
+    /// Whether the user may do all that a role allows on all keys.
+    #[must_use]
+    pub fn cover(&self, role: Role) -> bool {
+        let other = Self { role, ..Self::ALL };
+        let actions =
+            [Action::Observe, Action::Read, Action::Write, Action::Backup, Action::Follow, Action::Administer];
+        actions.into_iter().all(|action| self.allow(action) || !other.allow(action))
+            && (self.prefixes.is_empty() || !other.allow(Action::Read))
+    }
+
+    /// Whether the user may use all of these keys.
+    #[must_use]
+    pub fn allow_keys(&self, keys: Keys<'_>) -> bool {
+        let contains = |prefix: &Vec<u8>| match keys {
+            Keys::Prefix(key) => key.starts_with(prefix),
+            // Its keys are not known here.
+            Keys::Lease(id) => id == 0,
+            Keys::Range(start, end) => {
+                start.starts_with(prefix) && (end.starts_with(prefix) || end == prefix_end(prefix))
+            }
+        };
+        self.prefixes.is_empty() || self.prefixes.iter().any(contains)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_role_allows_only_its_actions() {
+        use Action::{Administer, Backup, Follow, Observe, Read, Write};
+        let actions = [Observe, Read, Write, Backup, Follow, Administer];
+        for (role, allowed) in [
+            (Role::Admin, &actions[..]),
+            (Role::ReadWrite, &[Observe, Read, Write]),
+            (Role::ReadOnly, &[Observe, Read]),
+            (Role::Backup, &[Observe, Backup]),
+            (Role::Monitor, &[Observe]),
+            (Role::Link, &[Follow]),
+        ] {
+            let permissions = Permissions { role, ..Permissions::ALL };
+            let found: Vec<_> = actions.into_iter().filter(|a| permissions.allow(*a)).collect();
+            assert_eq!(found, allowed, "{role:?}");
+            assert_eq!(Role::parse(role.as_str()), Some(role));
+        }
+        assert_eq!(Role::parse("root"), None);
+    }
+
+    #[test]
+    fn prefixes_limit_keys_and_ranges() {
+        let limited = |prefixes: &[&[u8]]| Permissions {
+            role: Role::ReadWrite,
+            prefixes: prefixes.iter().map(|p| p.to_vec()).collect(),
+            ..Permissions::ALL
+        };
+        let user = limited(&[b"app/", b"z\xff"]);
+        for (keys, allowed) in [
+            (Keys::Prefix(b"app/1"), true),
+            (Keys::Prefix(b"app/"), true),
+            (Keys::Prefix(b"app"), false),
+            (Keys::Prefix(b""), false),
+            (Keys::Prefix(b"b"), false),
+            (Keys::Prefix(b"z\xff\xff"), true),
+            (Keys::Range(b"app/", b"app0"), true),
+            (Keys::Range(b"app/1", b"app/2"), true),
+            (Keys::Range(b"app/", b""), false),
+            (Keys::Range(b"app/", b"app1"), false),
+            (Keys::Range(b"app", b"app/2"), false),
+            (Keys::Range(b"", b""), false),
+            (Keys::Range(b"z\xff", b"{"), true),
+            (Keys::Range(b"app/1", b"z\xff1"), false),
+        ] {
+            assert_eq!(user.allow_keys(keys), allowed, "{keys:?}");
+            assert!(limited(&[]).allow_keys(keys), "{keys:?}");
+        }
+        // All keys from 0xff to the end have this prefix.
+        assert!(limited(&[b"\xff"]).allow_keys(Keys::Range(b"\xff", b"")));
+    }
+}

@@ -1,0 +1,53 @@
+//! Says what a node that is not ready is doing, for its log, its supervisor and `/readyz`.
+//!
+//! `/readyz` needs no authentication, so these texts contain no addresses and no errors.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use mainstay_engine::Env;
+use mainstay_engine::fs::OpenMode;
+use mainstay_replication::driver::{LongStep, RoleName};
+use mainstay_status::format::size::bytes;
+
+use super::Node;
+
+impl Node {
+    /// Returns what the node is doing and how far it is, or `None` during normal operation.
+    #[must_use]
+    pub fn activity(&self) -> Option<String> {
+        match self.driver.long_step() {
+            Some(LongStep::Opening) => {
+                let read = bytes_read().map(|n| format!(": {} read", bytes(n))).unwrap_or_default();
+                return Some(format!("opening the data and replaying the log{read}"));
+            }
+            Some(LongStep::Transfer { done, total }) => {
+                return Some(format!("fetching the data of the primary: {} of {}", bytes(done), bytes(total)));
+            }
+            None => {}
+        }
+        let applied = self.driver.store().map(|store| store.applied().get());
+        if let Some(standby) = self.archive.standby() {
+            return applied.map_or_else(|| Some("starting".to_owned()), |applied| standby.activity(applied));
+        }
+        let role = self.driver.role().borrow().role;
+        if role == RoleName::Primary || self.has_caught_up.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(match applied.filter(|_| self.driver.cluster().has_live_primary) {
+            Some(applied) => format!("catching up with the primary: at LSN {applied}"),
+            None if self.archive.repository().is_some() => "waiting for the other nodes or the repository".to_owned(),
+            None => "waiting for the other nodes".to_owned(),
+        })
+    }
+}
+
+/// Returns how many bytes this process has read from files, in whole MiB, if the system counts them.
+fn bytes_read() -> Option<u64> {
+    let mut counters = [0; 64];
+    let file = Env::real().fs.open(Path::new("/proc/self/io"), OpenMode::Read).ok()?;
+    file.read_at(&mut counters, 0).ok()?;
+    let read: u64 = String::from_utf8_lossy(&counters).lines().next()?.strip_prefix("rchar: ")?.parse().ok()?;
+    // Reading the counter raises it, and that must not look like progress.
+    Some(read >> 20 << 20)
+}

@@ -1,0 +1,180 @@
+//! What the failovers in mode `async` have lost. The cluster stores that, so that later primaries know it.
+//!
+//! A new primary knows only the bound at first. The lost records are counted when the former primary says where its log ends
+//! \[I16\].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, Lsn};
+use mainstay_proto::v1;
+use mainstay_replication::core::{Failover, LogEnd};
+use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_replication::rule::DiskId;
+use mainstay_status::failover_loss_text;
+use mainstay_status::format::time::now_us;
+use mainstay_status::max_lag::max_lag_message;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::events::{Kind, emit};
+use crate::service::system_keys::{SystemKey, read_json, write_json};
+use crate::service::{Failure, RoleChecks, blocking};
+
+const KEY: &[u8] = &[SystemKey::FailoverLosses as u8];
+/// Maximum number of failovers that are kept. The event log has the older ones.
+const LOSSES_MAX: usize = 5;
+/// Time between two checks whether a former primary has returned.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// One failover.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Loss {
+    /// The epoch that began with it, its primary, and when that was.
+    epoch: u64,
+    to_node: u64,
+    time_us: u64,
+    /// The former primary, and how far its log was on its disk at least.
+    node: u64,
+    disk: u64,
+    durable: u64,
+    max_lag_ms: u64,
+    max_lag_bytes: u64,
+    records: Option<u64>,
+    is_set_back: bool,
+}
+
+impl Loss {
+    fn new(driver: &Driver, epoch: Epoch, Failover { from, max_lag, durable }: Failover) -> Self {
+        let v1::MaxLag { ms: max_lag_ms, bytes: max_lag_bytes } = max_lag_message(max_lag);
+        Self {
+            epoch: epoch.0,
+            to_node: driver.me().0,
+            time_us: now_us(),
+            node: from.node.0,
+            disk: from.disk.0,
+            durable: durable.0,
+            max_lag_ms,
+            max_lag_bytes,
+            ..Self::default()
+        }
+    }
+
+    fn message(&self) -> v1::FailoverLoss {
+        v1::FailoverLoss {
+            node_id: self.node,
+            max_lag: Some(v1::MaxLag { ms: self.max_lag_ms, bytes: self.max_lag_bytes }),
+            records: self.records,
+            set_back: self.is_set_back,
+            to_node_id: self.to_node,
+            time_us: self.time_us,
+        }
+    }
+
+    const fn is_open(&self) -> bool {
+        self.records.is_none() && !self.is_set_back
+    }
+
+    /// Counts the records that the former primary has beyond the history with these epochs.
+    fn measure(&mut self, end: LogEnd, epochs: &[(Epoch, Lsn)]) {
+        // Records that it no longer has were not counted, and prove nothing [I16].
+        self.is_set_back = end.lsn.0 < self.durable;
+        let next = epochs.iter().find(|(epoch, _)| *epoch > end.epoch).filter(|_| !self.is_set_back);
+        self.records = next.map(|(_, start)| end.lsn.0.saturating_sub(start.prev().0));
+    }
+}
+
+/// The failovers that this node knows while it is the primary, the newest one first. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Losses(Arc<Mutex<Vec<Loss>>>);
+
+impl Losses {
+    pub(super) fn add_to_status(&self, out: &mut v1::StatusResponse) {
+        let all = self.0.lock();
+        let mut messages = all.iter().map(Loss::message).filter(|_| out.role == "primary");
+        let last = messages.next();
+        let earlier = messages.filter(|loss| loss.records != Some(0)).collect();
+        (out.failover_loss, out.earlier_losses) = (last, earlier);
+    }
+
+    /// Records and measures failovers whenever this node is the primary.
+    pub async fn follow(&self, driver: &Driver) {
+        let mut role = driver.role();
+        loop {
+            let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
+            let (Ok((epoch, start)), Some(store)) = (led, driver.store()) else { return };
+            let work = async {
+                while let Err(error) = self.follow_epoch(driver, store, epoch, start).await {
+                    tracing::debug!(%error, "cannot record what a failover has lost");
+                    tokio::time::sleep(10 * INTERVAL).await;
+                }
+                std::future::pending().await
+            };
+            let own = driver.failover().filter(|(began, _)| *began == epoch).map(|(_, f)| Loss::new(driver, epoch, f));
+            own.iter().for_each(|loss| emit(Kind::FailedOverWithLoss, failover_loss_text(&loss.message())));
+            *self.0.lock() = Vec::from_iter(own);
+            tokio::select! {
+                () = work => {}
+                () = driver.until_role_ends(epoch) => {}
+            }
+        }
+    }
+
+    /// Returns when no loss can be measured any more.
+    async fn follow_epoch(&self, driver: &Driver, store: &Arc<Store>, epoch: Epoch, start: Lsn) -> Result<(), Failure> {
+        let _ = store.applied().reached(start).await;
+        let mut stored: Vec<Loss> = read_json(store, KEY).await?.unwrap_or_default();
+        let mut all = self.0.lock().clone();
+        let is_new = |loss: &&Loss| all.iter().all(|known| known.epoch != loss.epoch);
+        let earlier: Vec<_> = stored.iter().filter(is_new).cloned().collect();
+        all.extend(earlier);
+        // A failover without a loss must not push out one with a loss.
+        all = all
+            .into_iter()
+            .enumerate()
+            .filter(|(i, loss)| *i == 0 || loss.records != Some(0))
+            .map(|(_, l)| l)
+            .collect();
+        all.truncate(LOSSES_MAX);
+        loop {
+            for loss in all.iter_mut().filter(|loss| loss.is_open()) {
+                // With a later record, it has cut its log under another primary.
+                let end = driver.log_end_of(DiskId(loss.disk), epoch).filter(|end| end.epoch.0 < loss.epoch);
+                let Some(end) = end else { continue };
+                let from = Arc::clone(store);
+                loss.measure(end, &blocking(move || Ok(from.epochs()?)).await?);
+                if !loss.is_open() {
+                    emit(Kind::LossMeasured, failover_loss_text(&loss.message()));
+                }
+            }
+            self.0.lock().clone_from(&all);
+            if all != stored {
+                write_json(store, epoch, KEY, &all).await?;
+                stored.clone_from(&all);
+            }
+            if !all.iter().any(Loss::is_open) {
+                return Ok(());
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_primary_that_has_less_than_it_had_proves_nothing() {
+        let measured = |last| {
+            let mut loss = Loss { epoch: 2, durable: 18, ..Loss::default() };
+            loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[(Epoch(1), Lsn(1)), (Epoch(2), Lsn(21))]);
+            (loss.records, loss.is_set_back)
+        };
+        assert_eq!(measured(25), (Some(5), false));
+        assert_eq!(measured(19), (Some(0), false), "a replica can have records that the primary had not synced");
+        assert_eq!(measured(17), (None, true));
+    }
+}

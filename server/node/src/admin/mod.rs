@@ -1,0 +1,377 @@
+//! The operations of operators: status, changes of the cluster, repair, and lost writes.
+//!
+//! [`Node`] has all parts of a running node that protocols and the console use.
+
+mod activity;
+mod cluster;
+mod losses;
+mod lost;
+mod objectives;
+mod recoveries;
+mod repair;
+mod report;
+mod time;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_engine::Epoch;
+use mainstay_engine::store::Store;
+use mainstay_proto::v1;
+use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_status::format::size::millis_up;
+use mainstay_status::format::time::now_us;
+use tokio::sync::mpsc;
+
+use crate::access::suspended_users;
+use crate::archive::{Archive, leave_record};
+use crate::config::Config;
+use crate::events::{self, Details, Kind};
+use crate::links::Links;
+use crate::metrics::StorageFacts;
+use crate::net::{AddressBook, Addresses, AdminToken, Channels, Tls};
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
+pub use cluster::{Cluster, Forced};
+pub use losses::Losses;
+pub use lost::Lost;
+use objectives::Objectives;
+use recoveries::Recoveries;
+pub use repair::Repair;
+use report::{DiskQuery, bounded_loss};
+
+/// A replica has caught up when its data is provably at most this old.
+const CAUGHT_UP_AGE: Duration = Duration::from_secs(2);
+/// Maximum wait for the state of the links. A primary that has lost its quorum cannot read it.
+const LINKS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A running node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Node {
+    driver: Arc<Driver>,
+    /// Reads and writes of clients.
+    pub service: Service,
+    /// The links to other clusters.
+    pub links: Arc<Links>,
+    /// The node's archive.
+    pub archive: Archive,
+    /// Repair of the node's tables.
+    pub repair: Repair,
+    /// What the failovers in mode `async` have lost.
+    pub losses: Losses,
+    recoveries: Recoveries,
+    objectives: Objectives,
+    /// Limits how `status` reads from the disk.
+    disk_query: DiskQuery,
+    /// The same for repositories in directories, which may be on a network share.
+    repository_query: DiskQuery,
+    /// Whether the node has caught up once since its start. It stays ready if it falls behind later, so that a burst of
+    /// writes does not take all replicas out of service.
+    has_caught_up: Arc<AtomicBool>,
+    /// The objective `link.rpo`.
+    link_rpo: Duration,
+    /// Operations on the cluster.
+    pub cluster: Cluster,
+    /// The node's configuration, without secrets.
+    pub configuration: Arc<HashMap<String, String>>,
+    /// Where this node and the others serve HTTP and the etcd API.
+    pub addresses: Arc<AddressBook>,
+    /// The node's certificate, if it uses TLS.
+    pub tls: Option<Arc<Tls>>,
+    /// Whether the node checks users.
+    pub checks_users: bool,
+    /// The settings that give callers without a user a role.
+    default_roles: Arc<str>,
+    /// The token of `access.admin_token_file`.
+    pub admin_token: Option<AdminToken>,
+}
+
+/// A condition for a node to be ready, and what is wrong with it, if anything.
+pub type Check = (&'static str, Option<&'static str>);
+
+impl Node {
+    /// Connects the parts of a node.
+    #[must_use]
+    pub fn new(
+        config: &Config,
+        driver: Arc<Driver>,
+        service: Service,
+        archive: Archive,
+        addresses: Addresses,
+        tls: Option<Arc<Tls>>,
+        admin_token: Option<AdminToken>,
+    ) -> Self {
+        service.refuse_stale_reads(archive.standby().is_some());
+        Self {
+            links: Arc::new(Links::new(service.clone(), Arc::clone(&driver))),
+            service,
+            repair: Repair::new(Arc::clone(&driver), archive.clone()),
+            archive,
+            disk_query: DiskQuery::default(),
+            repository_query: DiskQuery::default(),
+            losses: Losses::default(),
+            recoveries: Recoveries::default(),
+            objectives: Objectives::default(),
+            has_caught_up: Arc::default(),
+            link_rpo: config.link_rpo,
+            cluster: Cluster(Arc::clone(&driver)),
+            configuration: Arc::new(config.values()),
+            addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
+            tls,
+            checks_users: config.checks_users(),
+            default_roles: config.default_roles().into(),
+            admin_token,
+            driver,
+        }
+    }
+
+    /// Returns new connections to the other nodes' ports for clients.
+    #[must_use]
+    pub fn channels(&self) -> Channels {
+        Channels::to_client_ports(self.tls.clone(), self.admin_token.clone())
+    }
+
+    /// Returns the status of this node.
+    pub async fn report(&self) -> v1::StatusResponse {
+        let mut status = report::report(self).await;
+        status.checks_users = Some(self.checks_users);
+        status.default_roles = self.default_roles.to_string();
+        if let Some(store) = self.driver.store().cloned().filter(|_| status.role == "primary" && self.checks_users) {
+            let suspended =
+                self.disk_query.query(move || suspended_users(&store.view(), store.identity().timeline).ok()).await;
+            status.users = Some(v1::UsersStatus { suspended });
+        }
+        if status.role == "primary" && self.links.has_had_links() {
+            let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
+            status.links = links.ok().and_then(Result::ok);
+            status.link_rpo_ms = u64::try_from(self.link_rpo.as_millis()).unwrap_or(u64::MAX);
+        }
+        if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
+            status.tolerated_failures = 0;
+            status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
+            status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
+        }
+        bounded_loss::add_to_status(&self.driver, &mut status);
+        self.losses.add_to_status(&mut status);
+        status
+    }
+
+    /// Returns all metrics of this node in the text format of Prometheus.
+    pub async fn metrics(&self) -> String {
+        self.diagnosis(u64::MAX).await.metrics
+    }
+
+    /// Returns everything that helps to judge this node, with the events since `since_us`.
+    pub async fn diagnosis(&self, since_us: u64) -> v1::DiagnoseResponse {
+        let status = self.report().await;
+        let storage = self.storage_facts().await;
+        let expires = self.tls.as_ref().map(|t| t.expires());
+        let mut configuration = HashMap::clone(&self.configuration);
+        configuration.extend(self.archive.shared_texts());
+        let waiting = (since_us != u64::MAX).then(|| self.objectives.waiting()).flatten();
+        v1::DiagnoseResponse {
+            recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
+            objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),
+            configuration,
+            events: events::since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
+            metrics: self.service.metrics().text(&status, storage.as_ref(), expires),
+            status: Some(status),
+        }
+    }
+
+    /// Returns the statistics of this node's storage, or `None` if it has no data or the disk does not answer.
+    pub async fn storage_facts(&self) -> Option<StorageFacts> {
+        let store = Arc::clone(self.driver.store()?);
+        self.disk_query.query(move || Some(StorageFacts::read(&store))).await
+    }
+
+    /// Returns the checks that decide whether this node can do its part in the cluster.
+    pub async fn checks(&self) -> [Check; 3] {
+        let refuses_writes = self.storage_facts().await.is_some_and(|s| s.refuses_writes());
+        let mut status = self.report().await;
+        if status.role != "primary" && !self.driver.cluster().has_live_primary {
+            // The status names a dead primary until another one is elected.
+            status.primary_id = 0;
+        }
+        if is_caught_up(&status, self.driver.data_age()) {
+            self.has_caught_up.store(true, Ordering::Relaxed);
+        }
+        checks(&status, self.has_caught_up.load(Ordering::Relaxed), refuses_writes)
+    }
+
+    /// Makes this node the primary. A standby stops following its repository, and starts a cluster.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::force`], or of the standby.
+    pub async fn promote(&self, request: v1::PromoteRequest) -> Result<Forced, Failure> {
+        let v1::PromoteRequest { accept_loss, destroyed, exercise, failed_at_us } = request;
+        let failed_us = Some(failed_at_us).filter(|us| *us > 0);
+        match self.archive.standby() {
+            Some(standby) => {
+                Ok(Forced { epoch: standby.promote(&self.driver, exercise, failed_us).await?, lossy: true })
+            }
+            None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
+            None => {
+                self.until_recovery_can_begin().await;
+                let store = self.driver.store();
+                // If the data opens only later, the promotion would leave no record. So it must not accept a loss then.
+                let recorded = store.filter(|_| accept_loss);
+                if let Some(store) = recorded {
+                    leave_record(store, self.begin_recovery(store, failed_us)).await;
+                }
+                let used =
+                    self.archive.prepare_promotion(store.map(|s| s.identity().timeline).unwrap_or_default()).await;
+                let forced = self.cluster.force(recorded.is_some(), &destroyed, used).await;
+                let may_be_lossy = forced.as_ref().map_or_else(|f| f.class == Class::Indeterminate, |done| done.lossy);
+                if let Some(store) = recorded.filter(|_| !may_be_lossy).cloned() {
+                    let _ =
+                        tokio::task::spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
+                }
+                forced
+            }
+        }
+    }
+
+    /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
+    fn begin_recovery(&self, store: &Store, failed_us: Option<u64>) -> Recovery {
+        let (began_us, time_us) = (now_us(), store.time().0);
+        let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
+        let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
+        Recovery {
+            method: Method::Promotion,
+            source: format!("node {}", self.driver.me()),
+            kept_until_us: followed_us,
+            last_sign_us: followed_us,
+            ahead_us: time_us.saturating_sub(began_us),
+            failed_us,
+            began_us,
+            ..Recovery::default()
+        }
+    }
+
+    /// Reports the result of a drill of the backups as an event.
+    pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
+        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms } = *drill;
+        let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
+        let (kind, text) = match failed {
+            true => (Kind::DrillFailed, format!("a drill could not restore {repository}")),
+            false => (
+                Kind::DrillFinished,
+                format!("a drill restored {repository}: RPO {}, RTO {}", figure(rpo_ms), figure(rto_ms)),
+            ),
+        };
+        events::emit_with(kind, text, Details { loss_ms: rpo_ms, took_ms: rto_ms, ..Details::default() });
+    }
+
+    /// Does `work` once in each epoch that this node leads, from the commit of its first record until at most its end.
+    async fn whenever_primary<F: Future<Output = ()>>(&self, work: impl Fn(Arc<Store>, Epoch) -> F) {
+        let mut role = self.driver.role();
+        loop {
+            let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
+            let (Ok((epoch, start)), Some(store)) = (led, self.driver.store()) else { return };
+            let working = async {
+                if store.applied().reached(start).await.is_ok() {
+                    work(Arc::clone(store), epoch).await;
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                () = self.driver.until_role_ends(epoch) => {}
+                () = working => {}
+            }
+        }
+    }
+
+    /// See [`Archive::turn_off`].
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn turn_off_backups(&self) -> Result<(), Failure> {
+        self.archive.turn_off(&self.driver, &self.service).await
+    }
+
+    /// Creates a base backup with every acknowledged write. See [`Archive::create_base`].
+    ///
+    /// # Errors
+    /// This node has no data, or the archive rejects the request.
+    pub async fn create_backup(
+        &self,
+        request: v1::CreateBackupRequest,
+    ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
+        let no_data = || Failure::new(Code::NotReady, Class::NotExecuted, "this node has no data yet");
+        let store = self.driver.store().cloned().ok_or_else(no_data)?;
+        self.service.until_acknowledged_is_applied().await?;
+        self.archive.create_base(&self.driver, store, request).await
+    }
+
+    /// Whether this node can do its part in the cluster.
+    pub async fn is_ready(&self) -> bool {
+        self.checks().await.iter().all(|(_, problem)| problem.is_none())
+    }
+}
+
+/// Whether the node has the data and the vote that the cluster needs if another node stops now.
+fn is_caught_up(s: &v1::StatusResponse, data_age: Option<Duration>) -> bool {
+    if let Some(standby) = &s.standby {
+        return standby.lag_ms.is_some();
+    }
+    let is_recent = data_age.is_some_and(|age| age <= CAUGHT_UP_AGE);
+    let counts = |m: &v1::Member| match m.part.as_str() {
+        "witness" => true,
+        "learner" | "spare" => is_recent,
+        "voter" => is_recent && (m.in_sync || s.mode != "sync"),
+        _ => false,
+    };
+    let mut own = s.members.iter().filter(|m| m.node_id == s.node_id).peekable();
+    s.role == "primary" || own.peek().is_some() && own.all(counts)
+}
+
+fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> [Check; 3] {
+    let problem = |is_bad: bool, what| is_bad.then_some(what);
+    let behind = problem(!has_caught_up, "this node has not caught up since its start");
+    let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role == "candidate");
+    [
+        ("data", problem(s.role == "joining", "this node has no data yet").or(behind)),
+        ("primary", problem(lacks_primary, "no primary is known, so writes wait")),
+        ("disk", problem(refuses_writes, "the disk is full, so this node rejects writes")),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::v1::StatusResponse;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_has_caught_up_when_its_data_is_recent_and_its_vote_counts() {
+        let caught_up = |part: &str, mode: &str, age: Option<u64>| {
+            let members = vec![v1::Member { part: part.into(), in_sync: false, ..v1::Member::default() }];
+            let s = StatusResponse { mode: mode.into(), members, ..StatusResponse::default() };
+            is_caught_up(&s, age.map(Duration::from_secs))
+        };
+        assert!(caught_up("voter", "quorum", Some(0)));
+        assert!(caught_up("learner", "sync", Some(0)));
+        assert!(caught_up("witness", "sync", None));
+        assert!(!caught_up("voter", "quorum", None));
+        assert!(!caught_up("voter", "quorum", Some(60)));
+        assert!(!caught_up("voter", "sync", Some(0)));
+        assert!(!caught_up("joining", "quorum", Some(0)));
+    }
+
+    #[test]
+    fn a_node_is_ready_when_it_has_data_and_knows_a_primary() {
+        let failing = |role: &str, primary_id, full| {
+            let s = StatusResponse { role: role.into(), primary_id, ..StatusResponse::default() };
+            checks(&s, true, full).into_iter().filter(|(_, p)| p.is_some()).map(|(name, _)| name).collect::<Vec<_>>()
+        };
+        assert_eq!(failing("primary", 1, false), [""; 0]);
+        assert_eq!(failing("witness", 1, false), [""; 0]);
+        assert_eq!(failing("replica", 0, false), ["primary"]);
+        assert_eq!(failing("candidate", 1, true), ["primary", "disk"]);
+        assert_eq!(failing("joining", 2, false), ["data"]);
+    }
+}

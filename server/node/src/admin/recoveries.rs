@@ -1,0 +1,254 @@
+//! Completes the record of each recovery, and keeps it in the cluster and in its repository.
+//!
+//! Every node knows the stored records, and adds the lost writes that it keeps aside. Only the primary stores them. Its tasks each
+//! add what they find to the list in memory, so a repository that does not answer delays none of the others.
+
+mod aside;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_backup::timers::scaled;
+use mainstay_engine::store::Store;
+use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_status::format::time::now_us;
+use mainstay_status::recovery::Described;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use crate::archive::unstored_record;
+use crate::events::{Kind, emit};
+use crate::service::system_keys::{SystemKey, read_json, write_json};
+use crate::service::{Failure, blocking, is_client_write};
+
+const KEY: &[u8] = &[SystemKey::Recoveries as u8];
+/// Maximum number of records in the cluster. The repository keeps all.
+const RECORDS_MAX: usize = 20;
+/// Time between two looks at what is stored, and between two attempts to store something.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks whether the cluster has become the successor, or has begun to archive.
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause after the repository has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// How long the first event waits for the number of lost writes.
+const COUNT_PATIENCE: Duration = Duration::from_secs(2);
+const COPY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a promotion waits until its record can be left.
+const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
+/// A write is taken to be acknowledged at most this long after its commit timestamp.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
+
+/// The records that this node knows, oldest first. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Recoveries(watch::Sender<Vec<Recovery>>);
+
+impl Recoveries {
+    pub(super) fn all(&self) -> Vec<Recovery> {
+        self.0.borrow().clone()
+    }
+
+    pub(super) fn learn(&self, recovery: Recovery) {
+        self.0.send_if_modified(|all| {
+            let before = all.clone();
+            recovery.merge_into(all);
+            all.drain(..all.len().saturating_sub(RECORDS_MAX));
+            *all != before
+        });
+    }
+
+    /// Learns the stored records, and returns them. Data with a new cluster ID also has those of another cluster.
+    async fn load(&self, store: &Arc<Store>) -> Result<Vec<Recovery>, Failure> {
+        let mut stored: Vec<Recovery> = read_json(store, KEY).await?.unwrap_or_default();
+        stored.retain(|recovery| recovery.cluster == store.identity().cluster);
+        stored.iter().cloned().for_each(|recovery| self.learn(recovery));
+        Ok(stored)
+    }
+
+    /// Finds the first write of a client after each recovery.
+    async fn find_first_writes(&self, store: &Arc<Store>) {
+        for recovery in self.all().into_iter().filter(|recovery| recovery.first_write_us.is_none()) {
+            let mut next = recovery.first_lsn;
+            let ts = loop {
+                let Ok(last) = store.applied().reached(next).await else { return };
+                let log = Arc::clone(store);
+                match blocking(move || Ok(first_write(&log, next, last)?)).await {
+                    Ok(Some(ts)) => break ts,
+                    Ok(None) => next = last.next(),
+                    Err(_) => sleep(INTERVAL).await,
+                }
+            };
+            let ago = u64::try_from(store.time_since(ts).saturating_sub(COMMIT_TIME).as_micros()).unwrap_or(0);
+            self.learn(Recovery { first_write_us: Some(now_us().saturating_sub(ago)), ..recovery });
+        }
+    }
+
+    /// Stores every change, and then reports it.
+    async fn store_changes(&self, store: &Arc<Store>, epoch: Epoch, mut stored: Vec<Recovery>) {
+        let mut known = self.0.subscribe();
+        while let Ok(all) = known.wait_for(|all| *all != stored).await.map(|all| all.clone()) {
+            let Ok(lsn) = write_json(store, epoch, KEY, &all).await else {
+                sleep(INTERVAL).await;
+                continue;
+            };
+            if store.applied().reached(lsn).await.is_err() {
+                return;
+            }
+            for recovery in all.iter().filter(|recovery| recovery.successor_us.is_some()) {
+                let text = |recovery: &Recovery| Described::new(recovery.clone()).text;
+                match stored.iter().find(|old| old.timeline == recovery.timeline && old.successor_us.is_some()) {
+                    None => emit(Kind::Recovered, text(recovery)),
+                    Some(old) if text(old) != text(recovery) => emit(Kind::RecoveryMeasured, text(recovery)),
+                    Some(_) => {}
+                }
+            }
+            stored = all;
+            if unstored_record(store).await.is_some() {
+                let own = Arc::clone(store);
+                let _ = tokio::task::spawn_blocking(move || Recovery::remove_from(&*own.env().fs, own.dir())).await;
+            }
+        }
+    }
+}
+
+/// Returns the commit timestamp of the first write of a client in a part of the log. A later one still gives an upper bound, if
+/// the log no longer has that part.
+fn first_write(store: &Store, from: Lsn, to: Lsn) -> Result<Option<CommitTs>, Error> {
+    let mut reader = store.log().reader(from.max(store.log().oldest()))?;
+    while let Some(chunk) = reader.next(to, 1 << 20)? {
+        for record in chunk.records() {
+            let record = record?;
+            if is_client_write(&record) {
+                return Ok(Some(record.header.ts));
+            }
+        }
+    }
+    Ok(None)
+}
+
+impl Node {
+    /// Keeps the records of recoveries until the future is dropped.
+    pub async fn record_recoveries(&self) {
+        tokio::join!(
+            self.follow_recoveries(),
+            self.whenever_primary(|store, epoch| self.complete_recoveries(store, epoch))
+        );
+    }
+
+    /// Waits until this node has opened its data, and has stored the record of an earlier recovery. It answers before that, so a
+    /// script that repeats a promotion would begin yet another timeline, and replace the record.
+    pub(super) async fn until_recovery_can_begin(&self) {
+        let waiting = async {
+            let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
+            while let Some(store) = self.driver.store()
+                && unstored_record(store).await.is_some()
+            {
+                sleep(SHORT_INTERVAL).await;
+            }
+        };
+        let _ = timeout(BEGIN_PATIENCE, waiting).await;
+    }
+
+    /// What every node does.
+    async fn follow_recoveries(&self) {
+        let _ = self.driver.ready().wait_for(|is_ready| *is_ready).await;
+        let Some(store) = self.driver.store() else { return };
+        let mut counted = aside::Counted::default();
+        loop {
+            let _ = self.recoveries.load(store).await;
+            if let Some(newest) = self.recoveries.all().pop() {
+                let lost = counted.count(store, &newest).await;
+                self.recoveries.learn(Recovery { lost, ..newest });
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn complete_recoveries(&self, store: Arc<Store>, epoch: Epoch) {
+        let serving_us = now_us();
+        let stored = loop {
+            match self.recoveries.load(&store).await {
+                Ok(stored) => break stored,
+                Err(_) => sleep(INTERVAL).await,
+            }
+        };
+        let left = unstored_record(&store).await;
+        let identity = store.identity();
+        let start = store.tree().timeline().filter(|start| start.timeline == identity.timeline);
+        if let Some((left, start)) = left.zip(start)
+            && left.parent == start.parent
+        {
+            let own = self.archive.objectives();
+            self.recoveries.learn(Recovery {
+                timeline: start.timeline,
+                kept_lsn: start.fork,
+                ended_us: if left.method == Method::Restore { left.ended_us } else { serving_us },
+                epoch,
+                first_lsn: store.tree().first_lsn_after(start.fork),
+                serving_us,
+                rpo_objective_ms: left.rpo_objective_ms.or(Some(own.0).filter(|ms| *ms > 0)),
+                rto_objective_ms: left.rto_objective_ms.or(Some(own.1).filter(|ms| *ms > 0)),
+                ..left
+            });
+        }
+        if !self.recoveries.all().is_empty() {
+            let (first, storing) =
+                (self.recoveries.find_first_writes(&store), self.recoveries.store_changes(&store, epoch, stored));
+            tokio::join!(first, storing, self.succeed(), self.upload_recoveries());
+        }
+    }
+
+    /// Notes when the data replaces the old cluster, and what that had archived by then.
+    async fn succeed(&self) {
+        for recovery in self.recoveries.all().into_iter().filter(|r| r.successor_us.is_none() || !r.is_archive_read) {
+            while !self.archive.may_announce(&self.driver) {
+                sleep(SHORT_INTERVAL).await;
+            }
+            let decided = Recovery { successor_us: Some(now_us()), ..recovery };
+            let mut reading = pin!(self.read_old_archive(decided.clone()));
+            let is_read = timeout(COUNT_PATIENCE, &mut reading).await.is_ok();
+            self.recoveries.learn(decided);
+            if !is_read {
+                reading.await;
+            }
+        }
+    }
+
+    async fn read_old_archive(&self, mut recovery: Recovery) {
+        while let Some(repository) = self.archive.repository() {
+            match recovery.read_old_archive(&repository, is_client_write).await {
+                Ok(()) => break,
+                Err(mainstay_backup::Error::Store { .. }) => sleep(scaled(RETRY_PAUSE)).await,
+                // The next primary tries again.
+                Err(error) => return tracing::warn!(%error, "cannot count the writes that the recovery has lost"),
+            }
+        }
+        // With a new first repository, only the copy has the old archive.
+        if let Some(copy) = self.archive.copy() {
+            let _ = timeout(COPY_TIMEOUT, recovery.read_old_archive(&copy, is_client_write)).await;
+        }
+        self.recoveries.learn(Recovery { is_archive_read: true, ..recovery });
+    }
+
+    async fn upload_recoveries(&self) {
+        let mut known = self.recoveries.0.subscribe();
+        let mut uploaded = (String::new(), Vec::new());
+        loop {
+            let mut pause = SHORT_INTERVAL;
+            if let Some(repository) = self.archive.repository().filter(|_| self.archive.archived().get() > Lsn::ZERO) {
+                pause = scaled(RETRY_PAUSE);
+                let mut all = known.borrow_and_update().clone();
+                all.retain(|recovery| recovery.successor_us.is_some());
+                let is_new =
+                    |recovery: &&Recovery| uploaded.0 != repository.address() || !uploaded.1.contains(*recovery);
+                let uploads = all.iter().filter(is_new).map(|recovery| repository.add_recovery(recovery));
+                if futures::future::try_join_all(uploads.collect::<Vec<_>>()).await.is_ok() {
+                    uploaded = (repository.address().to_owned(), all);
+                }
+            }
+            let _ = timeout(pause, known.changed()).await;
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! Collects this node's answer to `mainstay status`. [`mainstay_status`] judges it.
+//!
+//! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
+
+pub(super) mod bounded_loss;
+mod repository;
+mod zones;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::ArchiveStatus;
+use mainstay_backup::archive::ArchiverState;
+use mainstay_backup::remote::Remaining;
+use mainstay_engine::limits::records_between;
+use mainstay_engine::store::Store;
+use mainstay_engine::{CommitTs, Lsn};
+use mainstay_proto::v1;
+use mainstay_replication::configuration::NEWEST_FORMAT;
+use mainstay_replication::core::SPARE_AFTER;
+use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName};
+use mainstay_replication::rule::{Member, NodeId, Rule};
+use tokio::sync::Semaphore;
+
+use super::Node;
+use crate::archive::test_restore::Tested;
+use crate::archive::{Archive, Bases};
+use crate::service::without_advice;
+
+/// Maximum wait for the disk.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Reads from the disk with a timeout, and only once at a time. So a disk that hangs does not delay `status`, and
+/// blocks only one thread. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct DiskQuery(Arc<Semaphore>);
+
+impl Default for DiskQuery {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(1)))
+    }
+}
+
+impl DiskQuery {
+    /// Returns the result of `query`, or `None` after the timeout.
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce() -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let result = async {
+            let permit = Arc::clone(&self.0).acquire_owned().await.ok()?;
+            let running = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                query()
+            });
+            running.await.ok().flatten()
+        };
+        tokio::time::timeout(QUERY_TIMEOUT, result).await.ok().flatten()
+    }
+}
+
+/// Returns the node's status.
+pub(super) async fn report(node: &Node) -> v1::StatusResponse {
+    let Node { driver, archive, disk_query, .. } = node;
+    let role = driver.role().borrow().clone();
+    let cluster = driver.cluster();
+    let rule = cluster.configuration.as_ref().map(|c| &c.rule);
+    let leads = role.role == RoleName::Primary;
+    let mut out = v1::StatusResponse {
+        has_live_primary: cluster.has_live_primary,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        node_id: driver.me().0,
+        role: role.role.as_str().to_owned(),
+        epoch: role.epoch.0,
+        primary_id: role.primary.map_or(0, |p| p.0),
+        primary_addr: role.primary_client_addr.unwrap_or_default(),
+        mode: rule.map(|r| r.mode.to_string()).unwrap_or_default(),
+        degraded: leads && cluster.is_degraded,
+        members: rule.map(|r| members(r, leads.then_some(&cluster.caught_up))).unwrap_or_default(),
+        spare_after_ms: rule.map_or(0, spare_after_ms),
+        trouble: role.trouble.unwrap_or_default(),
+        starts: driver.starts(),
+        format: cluster.configuration.as_ref().map_or(0, |c| c.format),
+        newest_format: NEWEST_FORMAT,
+        clocks: driver.clock_difference().map(clocks),
+        time: super::time::status(driver),
+        min_in_sync: rule.map_or(0, |r| r.min_in_sync.into()),
+        backup_problem: archive.problem().filter(|_| !leads).unwrap_or_default(),
+        ..Default::default()
+    };
+    zones::add(&cluster, leads, &mut out);
+    let archived = archive.status();
+    let mut lag_ms = Some(0);
+    let mut needed = (0, 0);
+    if let Some(store) = driver.store() {
+        set_position(store, &mut out);
+        out.archived_lsn = archive.archived().get().0;
+        if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
+            needed = needed_log(store, archiver, archive.archived().get());
+            lag_ms = archive_lag_ms(store, archive.archived().get(), archiver, disk_query).await;
+        }
+        let damaged = store.damage();
+        out.damaged_files = damaged.len() as u64;
+        if out.trouble.is_empty() {
+            out.trouble = trouble(store, &damaged).unwrap_or_default();
+        }
+        out.storage = Some(storage(store));
+    }
+    if let Some(rule) = rule.filter(|_| leads) {
+        add_peers(driver, &cluster, rule, &mut out);
+        add_lags(driver, disk_query, &mut out.peers).await;
+    }
+    out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
+        repository,
+        lag_ms: lag_ms.unwrap_or(0),
+        lag_unknown: lag_ms.is_none(),
+        no_base: leads && matches!(archive.bases(), Bases::None),
+        needed_log_bytes: needed.0,
+        needed_log_bytes_max: needed.1,
+        ..archive_status(archive, s, out.commit_lsn)
+    });
+    if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
+        repository::add(node, store, status).await;
+    }
+    set_origin(archive, &mut out);
+    out.hook_waits = archive.hook_waits_for_repository(driver);
+    out
+}
+
+/// Returns what the archive knows without the log.
+fn archive_status(archive: &Archive, s: ArchiveStatus, commit_lsn: u64) -> v1::ArchiveStatus {
+    v1::ArchiveStatus {
+        diverged: archive.is_ahead_of_log(),
+        archived_lsn: archive.archived().get().0,
+        last_error: s.last_error.unwrap_or_default(),
+        base_ts_us: archive.bases().ts().0,
+        gone: s.state == ArchiverState::NoRepository,
+        test_restore: archive.tested().map(test_restore),
+        rpo_ms: archive.objectives().0,
+        rto_ms: archive.objectives().1,
+        predicted_rto_ms: predicted_rto(archive, commit_lsn),
+        oldest_restorable_us: archive.oldest_moment().map_or(0, |ts| ts.0),
+        archived_ts_us: s.archived_ts.0,
+        address: archive.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+/// Adds what a primary knows about the other nodes.
+fn add_peers(driver: &Driver, cluster: &ClusterView, rule: &Rule, out: &mut v1::StatusResponse) {
+    let known = driver.peers();
+    let is_replica = |m: &Member| m.node != driver.me() && m.part.has_data();
+    let row = |m: &Member| peer(m, known.get(&m.node), out.appended_lsn);
+    out.peers = rule.members.iter().filter(|m| is_replica(m)).map(row).collect();
+    // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
+    let is_up = |m: &Member| {
+        cluster.caught_up.contains(&m.node) && (!is_replica(m) || known.get(&m.node).is_some_and(|p| p.connected))
+    };
+    let up = rule.set(|disk| rule.member(disk).is_some_and(is_up));
+    out.tolerated_failures = u32::try_from(cluster.tolerated_failures.min(rule.tolerated_failures(up))).unwrap_or(0);
+    out.zones.iter_mut().for_each(|zone| zone.can_fail &= rule.survives_loss_of(&zone.name, up));
+}
+
+/// Adds to each replica the age of the oldest record that it lacks.
+async fn add_lags(driver: &Driver, disk_query: &DiskQuery, peers: &mut [v1::PeerStatus]) {
+    let Some(store) = driver.store() else { return };
+    // A replica that has not answered this primary may have any part of the log.
+    let mut behind: Vec<_> = peers.iter_mut().filter(|p| p.lag_records > 0 && p.durable_lsn > 0).collect();
+    let lasts: Vec<_> = behind.iter().map(|p| Lsn(p.durable_lsn)).collect();
+    if lasts.is_empty() {
+        return;
+    }
+    let log = Arc::clone(store);
+    let times = disk_query.query(move || Some(lasts.iter().map(|last| time_after(&log, *last)).collect::<Vec<_>>()));
+    for (peer, ts) in behind.iter_mut().zip(times.await.unwrap_or_default()) {
+        (peer.lag_ms, peer.lag_unknown) = ts.map_or((0, true), |ts| (age_ms(store, ts), false));
+    }
+}
+
+/// Returns the commit timestamp of the record after `last`, if the log has it. May read from the disk.
+fn time_after(store: &Store, last: Lsn) -> Option<CommitTs> {
+    let chunk = store.log().reader(last.next()).ok()?.next(Lsn::MAX, 1).ok()??;
+    Some(chunk.records().next()?.ok()?.position().ts)
+}
+
+fn age_ms(store: &Store, ts: CommitTs) -> u64 {
+    u64::try_from(store.time_since(ts).as_millis()).unwrap_or(u64::MAX)
+}
+
+fn clocks(c: ClockDifference) -> v1::ClockDifference {
+    let difference_ms = u64::try_from(c.difference.as_millis()).unwrap_or(u64::MAX);
+    v1::ClockDifference { difference_ms, ahead: c.ahead.0, behind: c.behind.0 }
+}
+
+/// Says where the data of this node comes from, and whether another cluster continues it.
+fn set_origin(archive: &Archive, out: &mut v1::StatusResponse) {
+    out.other_cluster = archive.other_cluster();
+    out.remote_data = archive.remaining().map(remote_data);
+    out.standby = archive.standby().map(|standby| standby.status());
+    if out.standby.is_some() {
+        out.role = "standby".to_owned();
+    }
+}
+
+fn remote_data(r: Remaining) -> v1::RemoteData {
+    v1::RemoteData {
+        repository: r.repository,
+        tables: r.tables,
+        bytes: r.bytes,
+        left_ms: r.time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX)),
+        last_error: r.error.unwrap_or_default(),
+    }
+}
+
+fn test_restore(t: Tested) -> v1::TestRestore {
+    v1::TestRestore { ended_us: t.at_us, took_ms: t.ms, percent: t.percent, error: t.error }
+}
+
+/// Returns the predicted time of a restore in milliseconds, or 0 if it is not known.
+fn predicted_rto(archive: &Archive, committed: u64) -> u64 {
+    let time = archive.prediction(Lsn(committed)).map(|(download, replay)| download + replay);
+    time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1))
+}
+
+/// Sets the identity of the data and the positions in the log.
+fn set_position(store: &Store, out: &mut v1::StatusResponse) {
+    let identity = store.identity();
+    let last = store.log().last();
+    out.cluster_id = identity.cluster.to_string();
+    out.timeline = identity.timeline.to_string();
+    out.appended_lsn = last.lsn.0;
+    out.last_epoch = last.epoch.0;
+    out.commit_ts_us = last.ts.0;
+    out.durable_lsn = store.durable().get().0;
+    out.commit_lsn = store.committed().get().0;
+    out.applied_lsn = store.applied().get().0;
+    out.dropped_history_lsn = Some(store.dropped_history().0);
+}
+
+fn storage(store: &Store) -> v1::StorageStatus {
+    let tree = store.tree().stats();
+    v1::StorageStatus {
+        log_bytes: store.log().disk_usage().0,
+        table_bytes: tree.table_bytes(),
+        tables: tree.tables(),
+        memtable_bytes: tree.memtable_bytes,
+        oldest_log_lsn: store.log().oldest().0,
+        history_floor_lsn: store.tree().history_floor().0,
+    }
+}
+
+/// Describes the most serious problem of the store.
+fn trouble(store: &Store, damaged: &[String]) -> Option<String> {
+    let unread = || {
+        let first = store.scrub_unread().into_iter().next()?;
+        Some(format!("the scrub could not read all files, and the next pass tries again: {first}"))
+    };
+    damage(damaged).or_else(|| store.space().trouble()).or_else(|| store.open_files().trouble()).or_else(unread)
+}
+
+/// Describes the damage that reads, compaction and the scrub have found.
+fn damage(all: &[String]) -> Option<String> {
+    let first = without_advice(all.first()?);
+    let more = if all.len() > 1 { format!(" (and {} more files)", all.len() - 1) } else { String::new() };
+    Some(format!(
+        "damage on this node's disk: {first}{more}; reads of the damaged data fail; run `mainstay repair` to replace \
+         it with a good copy"
+    ))
+}
+
+/// Returns the age of the oldest committed record that is not archived, or of an earlier one if the log has released that record.
+/// Returns `None` while the archiver is still looking for the end of the archive, and if the disk does not answer.
+async fn archive_lag_ms(
+    store: &Arc<Store>,
+    archived: Lsn,
+    archiver: &ArchiveStatus,
+    disk_query: &DiskQuery,
+) -> Option<u64> {
+    let oldest = store.log().oldest();
+    let ts = match archiver.oldest_unarchived_ts {
+        Some(ts) => ts,
+        None if archived >= store.committed().get() => return Some(0),
+        None if archived == Lsn::ZERO && archiver.last_error.is_none() => return None,
+        // The last archived record is older.
+        None if archived.next() < oldest && archiver.archived_ts > CommitTs(0) => archiver.archived_ts,
+        None => {
+            let store = Arc::clone(store);
+            disk_query.query(move || time_after(&store, archived.max(oldest.prev()))).await?
+        }
+    };
+    Some(age_ms(store, ts))
+}
+
+/// Returns the size of the log that a primary's archiver still needs, and the maximum that is retained for it, in
+/// bytes.
+fn needed_log(store: &Store, archiver: &ArchiveStatus, archived: Lsn) -> (u64, u64) {
+    let needed = match archiver.state {
+        // The archiver is about to find the end of the archive.
+        ArchiverState::Starting if archiver.last_error.is_none() => 0,
+        // The log that it needs has been deleted.
+        ArchiverState::AtGap => 0,
+        _ => store.log().lag_bytes(archived),
+    };
+    (needed, store.log().lag_bytes_max())
+}
+
+fn spare_after_ms(rule: &Rule) -> u64 {
+    u64::try_from(rule.policy.spare_after.unwrap_or(SPARE_AFTER).as_millis()).unwrap_or(u64::MAX)
+}
+
+fn members(rule: &Rule, caught_up: Option<&[NodeId]>) -> Vec<v1::Member> {
+    let member = |m: &Member| v1::Member {
+        node_id: m.node.0,
+        part: m.part.as_str().to_owned(),
+        client_addr: m.client_addr.clone(),
+        peer_addr: m.addr.clone(),
+        zone: m.zone.clone(),
+        round_trip_us: None,
+        is_primary: m.disk == rule.primary,
+        caught_up: caught_up.map(|nodes| nodes.contains(&m.node)),
+        in_sync: m.in_sync,
+    };
+    rule.members.iter().map(member).collect()
+}
+
+fn peer(m: &Member, known: Option<&PeerProgress>, head: u64) -> v1::PeerStatus {
+    let p = known.cloned().unwrap_or_default();
+    let lag_records = records_between(p.durable.0, head);
+    let state = match (p.connected, lag_records > 10_000) {
+        (false, _) => "disconnected",
+        (true, true) => "catching up",
+        (true, false) => "streaming",
+    };
+    v1::PeerStatus {
+        node_id: m.node.0,
+        addr: m.client_addr.clone(),
+        connected: p.connected,
+        durable_lsn: p.durable.0,
+        lag_records,
+        lag_ms: 0,
+        lag_unknown: lag_records > 0,
+        state: state.to_owned(),
+        copies_again: p.needs_another_transfer,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_disk_that_hangs_blocks_one_thread_but_not_status() {
+        let disk_query = DiskQuery::default();
+        assert_eq!(disk_query.query(|| Some(7)).await, Some(7));
+        let (release, hanging) = std::sync::mpsc::channel::<()>();
+        let first = disk_query.query(move || hanging.recv().ok().map(|()| 8));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(10), first).await.expect("status hangs"), None);
+        // A second query does not start while the first one hangs.
+        assert_eq!(disk_query.query(|| -> Option<u8> { panic!("the second query started") }).await, None);
+        release.send(()).unwrap();
+        assert_eq!(disk_query.query(|| Some(9)).await, Some(9));
+    }
+}

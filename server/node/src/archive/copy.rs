@@ -1,0 +1,281 @@
+//! Keeps a copy of the repository current, while this node is the primary.
+//!
+//! The copy is made from the first repository, and nothing else waits for it. Its log and its base backups are copied side by side,
+//! so that a long base backup does not raise its RPO.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::copy::{Copier, CopyProgress, Scope};
+use mainstay_backup::due::{CHECK_INTERVAL, PRUNE_INTERVAL};
+use mainstay_backup::known_repository::{Known, recall, remember};
+use mainstay_backup::merge::merge_regularly;
+use mainstay_backup::prune::prune;
+use mainstay_backup::timers::scaled;
+use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
+use mainstay_engine::store::Store;
+use mainstay_engine::{Lsn, Position, TimelineId};
+use mainstay_replication::driver::Driver;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::Archive;
+use super::audit::{Audits, Checked};
+use super::backups::report_prune;
+use super::test_restore::Tested;
+use crate::events::{Kind, emit};
+
+/// Pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Time between two looks for new restore points, and the same after a failure. A new base backup is copied at once.
+const BASES_INTERVAL: Duration = Duration::from_secs(3600);
+const BASES_RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// Time between two looks at the timelines of the copy, and the same after a failure.
+const TIMELINES_INTERVAL: Duration = Duration::from_secs(300);
+const TIMELINES_RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// Maximum time that a starting node waits for the copy.
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of the copy.
+#[derive(Clone, Debug, Default)]
+pub struct CopyStatus {
+    /// Its URL without credentials.
+    pub url: String,
+    /// The last record that it can restore, if that is known.
+    pub end: Option<Position>,
+    /// Why copying has stopped.
+    pub error: Option<String>,
+    /// It existed, and has disappeared.
+    pub is_gone: bool,
+    /// The last range of records that it has missed.
+    pub gap: Option<(Lsn, Lsn)>,
+    /// What its audits have found.
+    pub checked: Checked,
+    /// Its last test restore.
+    pub tested: Option<Tested>,
+}
+
+/// The copying of one primary.
+#[derive(Debug)]
+pub(super) struct Copying {
+    writer: WriterId,
+    progress: CopyProgress,
+    pub(super) audits: Arc<Audits>,
+    /// The last errors for the log and for base backups, each with whether the copy has disappeared.
+    errors: Mutex<[Option<(String, bool)>; 2]>,
+}
+
+/// Why copying is interrupted.
+enum Interruption {
+    /// What comes back may be an older state of the copy, so a new [`Copier`] has to look at it.
+    Gone,
+    /// The copy has lost something.
+    Damaged,
+}
+
+/// What was tried against the present damage of the copy.
+#[derive(Default)]
+struct Repair {
+    /// The newest base backup when the copy started over, and when that was.
+    started_over: Option<(Option<BaseInfo>, Instant)>,
+    has_taken_base: bool,
+}
+
+impl Copying {
+    pub(super) fn new(copy: &Repository, store: &Store, writer: WriterId) -> Self {
+        let audits = Arc::new(Audits::new(copy, store.env(), writer, None));
+        Self { writer, progress: CopyProgress::default(), audits, errors: Mutex::default() }
+    }
+
+    pub(super) fn end(&self) -> Lsn {
+        self.progress.end(self.writer.timeline).map_or(Lsn::ZERO, |end| end.lsn)
+    }
+
+    fn gap(&self) -> Option<(Lsn, Lsn)> {
+        self.progress.copied().gaps.last().map(|gap| (gap.first_lsn, gap.last_lsn))
+    }
+
+    fn note(&self, lane: usize, error: Option<&Error>) {
+        if let Some(last) = self.errors.lock().get_mut(lane) {
+            *last = error.map(|e| (e.to_string(), matches!(e, Error::RepositoryGone(_))));
+        }
+    }
+}
+
+impl Archive {
+    /// The second repository, if there is one.
+    pub(crate) fn copy(&self) -> Option<Repository> {
+        self.inner.active.borrow().copy.clone()
+    }
+
+    /// The state of the copy. Only a node that archives knows more than its URL.
+    #[must_use]
+    pub fn copy_status(&self) -> Option<CopyStatus> {
+        let url = self.copy()?.url().to_owned();
+        let Some(copying) = self.term().and_then(|term| term.copying.clone()) else {
+            return Some(CopyStatus { url, ..Default::default() });
+        };
+        let (error, is_gone) = copying.errors.lock().iter().flatten().next().cloned().unzip();
+        let is_gone = is_gone == Some(true);
+        let tested = copying.audits.tested.lock().clone();
+        let end = copying.progress.end(copying.writer.timeline);
+        Some(CopyStatus { url, end, error, is_gone, gap: copying.gap(), checked: copying.audits.checked(), tested })
+    }
+
+    /// Copies until the future is dropped.
+    pub(super) async fn keep_copy(
+        self,
+        driver: Arc<Driver>,
+        store: Arc<Store>,
+        first: Repository,
+        copying: Arc<Copying>,
+    ) {
+        let (copy, writer) = (&copying.audits.repository, copying.writer);
+        recall(&store, Known::Copy(copy)).await;
+        let remembering = remember(&store, writer.epoch, Known::Copy(copy));
+        let merging = merge_regularly(copy.clone(), writer);
+        tokio::join!(remembering, merging, self.copy_forever(&driver, &store, &first, &copying));
+    }
+
+    async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
+        while self.bases().start().is_none() || self.archived().get() == Lsn::ZERO {
+            sleep(CHECK_INTERVAL / 10).await;
+        }
+        let (copy, timeline) = (&copying.audits.repository, copying.writer.timeline);
+        let mut repair = Repair::default();
+        loop {
+            match Copier::start(first, copy, Some(timeline), Scope::Continue, copying.progress.clone()).await {
+                Ok(copier) => loop {
+                    let interruption = tokio::select! {
+                        gone = self.copy_log(&copier, copying) => gone,
+                        damaged = self.copy_bases(store, &copier, copying, &mut repair) => damaged,
+                    };
+                    match interruption {
+                        Interruption::Gone => break,
+                        Interruption::Damaged => self.repair_copy(driver, store, &copier, copying, &mut repair).await,
+                    }
+                },
+                Err(e) => {
+                    copying.note(0, Some(&e));
+                    // This writes `repo.json` again, if only that has disappeared.
+                    if matches!(e, Error::RepositoryGone(_)) {
+                        copying.audits.run(copying.end()).await;
+                    }
+                    sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Copies the newest base backup and its log again. If that does not help, takes a new one, but only once.
+    async fn repair_copy(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        copier: &Copier,
+        copying: &Copying,
+        repair: &mut Repair,
+    ) {
+        repair.started_over = Some((self.bases().newest().cloned(), Instant::now()));
+        let copied = async { copier.start_over().await.and(copier.copy_log().await) };
+        copying.note(0, copied.await.as_ref().err());
+        copying.audits.run(copying.end()).await;
+        if copying.audits.needs_base()
+            && !std::mem::replace(&mut repair.has_taken_base, true)
+            && let Ok(mut progress) = self.create_base(driver, Arc::clone(store), Default::default()).await
+        {
+            while progress.recv().await.is_some() {}
+        }
+    }
+
+    async fn copy_log(&self, copier: &Copier, copying: &Copying) -> Interruption {
+        loop {
+            let (archived, gap) = (self.archived().get(), copying.gap());
+            let copied = copier.copy_log().await;
+            copying.note(0, copied.as_ref().err());
+            if let Some((first, last)) = copying.gap().filter(|new| Some(*new) != gap) {
+                let text = format!(
+                    "the copy cannot restore a moment in LSN {first}-{last}, because the first repository no longer had these \
+                     records; it continues from a base backup"
+                );
+                emit(Kind::CopyGap, text);
+            }
+            match copied {
+                Ok(()) => {
+                    _ = tokio::join!(self.archived().reached(archived.next()), sleep(self.inner.options.interval))
+                }
+                Err(Error::RepositoryGone(_)) => return Interruption::Gone,
+                Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Copies base backups, and audits and prunes the copy.
+    async fn copy_bases(&self, store: &Store, copier: &Copier, copying: &Copying, repair: &mut Repair) -> Interruption {
+        let audits = &copying.audits;
+        let (mut copied, mut next_look, mut next_prune) = (None, Instant::now(), Instant::now());
+        let mut prune_fails = false;
+        loop {
+            let newest = self.bases().newest().cloned();
+            let before = copying.progress.copied().bases;
+            if newest != copied || Instant::now() >= next_look {
+                let result = copier.copy_bases().await;
+                copying.note(1, result.as_ref().err());
+                next_look = Instant::now() + scaled(if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE });
+                copied.clone_from(&newest);
+            }
+            let is_new = copying.progress.copied().bases > before;
+            if is_new || audits.is_due() {
+                audits.run(copying.end()).await;
+            }
+            if !audits.needs_base() {
+                *repair = Repair::default();
+            } else if repair
+                .started_over
+                .as_ref()
+                .is_none_or(|(base, at)| *base != newest || at.elapsed() > scaled(BASES_INTERVAL))
+            {
+                return Interruption::Damaged;
+            }
+            if let Some(keep) = self.settings().copy_keep.filter(|_| is_new || Instant::now() >= next_prune) {
+                next_prune = Instant::now() + scaled(PRUNE_INTERVAL);
+                report_prune(prune(&audits.repository, Some(store.identity()), &keep, false).await, &mut prune_fails);
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Lists the timelines of the copy again and again, on every node with data. A cluster that was restored from the copy may write
+    /// only there.
+    pub(super) async fn list_copy_timelines(&self) {
+        let listed = &self.inner.copy_timelines;
+        let Some(copy) = self.copy() else {
+            listed.send_replace(Some(Vec::new()));
+            return;
+        };
+        let give_up = async {
+            sleep(COPY_TIMEOUT).await;
+            listed.send_modify(|timelines| _ = timelines.get_or_insert_default());
+        };
+        let listing = async {
+            loop {
+                let timelines = copy.timelines_by_age().await;
+                let pause = scaled(if timelines.is_ok() { TIMELINES_INTERVAL } else { TIMELINES_RETRY_PAUSE });
+                listed.send_modify(|known| *known = timelines.ok().or(known.take()).or(Some(Vec::new())));
+                sleep(pause).await;
+            }
+        };
+        tokio::join!(give_up, listing);
+    }
+
+    /// Waits for the first look at the timelines of the copy.
+    pub(super) async fn until_copy_is_listed(&self) {
+        let _ = self.inner.copy_timelines.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Returns the newest timeline of the copy, if it began after `own`.
+    pub(super) fn newer_in_copy(&self, own: TimelineId) -> Option<TimelineId> {
+        let timelines = self.inner.copy_timelines.borrow();
+        timelines.as_ref().filter(|all| all.contains(&own))?.last().copied().filter(|last| *last != own)
+    }
+}

@@ -1,0 +1,413 @@
+//! The archive of this node: archives the log while the node is the primary, and creates base backups.
+//!
+//! Every node, also a replica, retains the log that is not archived yet. So a new primary can continue the archive.
+//! By default, writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The
+//! archive continues after a gap only if the operator accepts the gap.
+
+mod audit;
+mod backups;
+mod copy;
+mod own_log;
+mod retention;
+mod settings;
+mod standby;
+mod succession;
+mod term;
+pub mod test_restore;
+mod timelines;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use mainstay_backup::archive::ArchiverState;
+pub use mainstay_backup::due::Bases;
+use mainstay_backup::remote::{Fetching, Remaining};
+use mainstay_backup::repository::NEWEST_DATA_FORMAT;
+use mainstay_backup::speed::Speed;
+use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId, of_store};
+use mainstay_engine::log::Slot;
+use mainstay_engine::store::Store;
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{Env, Epoch, Lsn, TimelineId};
+use mainstay_proto::v1;
+use mainstay_replication::configuration::NEWEST_FORMAT;
+use mainstay_replication::driver::{Driver, RoleName};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Backups, Config};
+use crate::events::{Kind, emit};
+use crate::net::Channels;
+use crate::service::{Class, Code, Failure, Service};
+pub use audit::Checked;
+use copy::COPY_TIMEOUT;
+pub use settings::Stored as StoredSettings;
+use settings::{Active, Own};
+pub use standby::Standby;
+pub(crate) use succession::{leave_record, unstored_record};
+use term::Term;
+pub(crate) use timelines::ANSWER_TIMEOUT;
+use timelines::Standing;
+
+// A repository states the format of the cluster that writes it.
+const _: () = assert!(NEWEST_DATA_FORMAT == NEWEST_FORMAT);
+
+/// Maximum time that a base backup waits for the first record of a new cluster.
+const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// This node's archive. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    own: Own,
+    active: watch::Sender<Arc<Active>>,
+    /// Held while the primary changes the stored settings.
+    storing: tokio::sync::Mutex<()>,
+    /// How the own settings differ from the stored ones.
+    difference: Mutex<Option<String>>,
+    /// On a replica: why it cannot use the repository.
+    unreachable: Mutex<Option<String>>,
+    /// Set when the log is retained.
+    is_started: watch::Sender<bool>,
+    /// File with the repository's key.
+    key_file: Option<PathBuf>,
+    copy_key_file: Option<PathBuf>,
+    options: ArchiverOptions,
+    archived: Watermark,
+    /// Set while this node archives.
+    term: Mutex<Option<Arc<Term>>>,
+    node: u64,
+    /// Retains the log that is not archived.
+    slot: Mutex<Option<Slot>>,
+    /// Set if some tables of this node were in a repository when it started.
+    remote: OnceLock<RemoteTables>,
+    /// Set if this node is a standby.
+    standby: OnceLock<Standby>,
+    /// Time between two test restores; zero turns them off.
+    test_interval: Duration,
+    /// The timelines in the copy, oldest first. `None` until the first look has ended.
+    copy_timelines: watch::Sender<Option<Vec<TimelineId>>>,
+    /// Whether the last base backup failed.
+    backup_fails: AtomicBool,
+    /// How fast this node restored a part of a backup.
+    speed: Mutex<Option<Speed>>,
+    /// Connections to the replicas, which take base backups for the primary.
+    others: Channels,
+    /// The timeline and the epoch in which this node may archive, once it has compared its log with the repository.
+    may_archive: watch::Sender<Option<(TimelineId, Epoch)>>,
+    /// What that comparison has found.
+    standing: watch::Sender<Standing>,
+    /// The operator says that the cluster from which this node was restored is gone.
+    takes_over: bool,
+    /// Whether the hook holds back the event of a new primary.
+    hook_is_held: AtomicBool,
+    /// Another cluster that continues the same data, as other nodes say it. Empty if there is none.
+    other_peer: Mutex<String>,
+}
+
+impl Archive {
+    /// Creates the archive for the repository in `config`, if there is one. Does not connect to it yet.
+    ///
+    /// # Errors
+    /// The repository's URL is invalid, or its key file cannot be read.
+    pub fn new(config: &Config, others: Channels) -> anyhow::Result<Self> {
+        let own = Own::new(config)?;
+        // An upload in parts takes about as long for any size, so the size decides how much the archive carries.
+        let object_bytes_max = (config.archive_object_bytes * 8).min(config.memory_limit / 8);
+        let options = ArchiverOptions {
+            interval: Duration::from_millis(config.archive_interval_ms),
+            object_bytes: usize::try_from(config.archive_object_bytes).unwrap_or(usize::MAX),
+            object_bytes_max: usize::try_from(object_bytes_max).unwrap_or(usize::MAX),
+            ..ArchiverOptions::default()
+        };
+        let inner = Inner {
+            active: watch::Sender::new(Arc::new(own.alone())),
+            own,
+            storing: tokio::sync::Mutex::default(),
+            difference: Mutex::default(),
+            unreachable: Mutex::default(),
+            is_started: watch::Sender::default(),
+            key_file: config.key_file.clone(),
+            copy_key_file: config.copy_key_file.clone().or_else(|| config.key_file.clone()),
+            options,
+            archived: Watermark::default(),
+            term: Mutex::default(),
+            node: config.node_id,
+            slot: Mutex::default(),
+            remote: OnceLock::new(),
+            standby: OnceLock::new(),
+            test_interval: Duration::from_secs(config.test_restore_interval_s),
+            copy_timelines: watch::Sender::default(),
+            backup_fails: AtomicBool::new(false),
+            speed: Mutex::default(),
+            others,
+            may_archive: watch::Sender::default(),
+            standing: watch::Sender::default(),
+            takes_over: config.take_over,
+            hook_is_held: AtomicBool::new(false),
+            other_peer: Mutex::default(),
+        };
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// The repository of this node or its cluster, if there is one.
+    #[must_use]
+    pub fn repository(&self) -> Option<Repository> {
+        self.inner.active.borrow().repository.clone()
+    }
+
+    fn settings(&self) -> Backups {
+        self.inner.active.borrow().backups.clone()
+    }
+
+    /// The last LSN in the archive.
+    #[must_use]
+    pub fn archived(&self) -> &Watermark {
+        &self.inner.archived
+    }
+
+    /// The repository's URL without credentials, and the archiver's status.
+    #[must_use]
+    pub fn status(&self) -> Option<(String, ArchiveStatus)> {
+        let url = self.repository()?.url().to_owned();
+        let term = self.term();
+        let handle = term.as_ref().and_then(|term| term.handle.lock().clone());
+        let mut status = handle.map(|h| h.status()).unwrap_or_default();
+        let obstacle = self.inner.standing.borrow().obstacle.clone();
+        status.last_error = obstacle.or(status.last_error).or_else(|| term?.ended.lock().clone());
+        if let (ArchiverState::AtGap, Some(error)) = (status.state, &mut status.last_error) {
+            error.push_str("; this node takes a new base backup by itself, and then continues the archive after them");
+        }
+        Some((url, status))
+    }
+
+    /// What is known about the base backups. Only a node that archives knows anything.
+    #[must_use]
+    pub fn bases(&self) -> Bases {
+        self.term().map_or(Bases::Unknown, |term| term.bases.borrow().clone())
+    }
+
+    /// Opens the tables that an instant restore left in its repository, and starts to fetch them. Returns the environment in
+    /// which the store can read them.
+    ///
+    /// # Errors
+    /// The list of these tables cannot be read.
+    pub(crate) fn open_remote_tables(&self, env: Env, dir: &Path) -> anyhow::Result<(Env, Option<Fetching>)> {
+        let key = self.inner.key_file.as_deref().map(Key::read).transpose()?;
+        let Some(remote) = RemoteTables::open(&env, dir, key)? else { return Ok((env, None)) };
+        let fetching = remote.fetch();
+        let env = Env { fs: Arc::new(remote.clone()), ..env };
+        let _ = self.inner.remote.set(remote);
+        Ok((env, Some(fetching)))
+    }
+
+    /// Prepares the data directory if this node is a standby.
+    ///
+    /// # Errors
+    /// Those of [`Standby::open`].
+    pub(crate) async fn open_standby(
+        &self,
+        config: &Config,
+        env: &Env,
+        step: &watch::Sender<String>,
+    ) -> anyhow::Result<()> {
+        if let Some(standby) = Standby::open(config, env, self.inner.own.repository.as_ref(), step).await? {
+            let _ = self.inner.standby.set(standby);
+        }
+        Ok(())
+    }
+
+    /// Returns the standby, if this node is one.
+    #[must_use]
+    pub fn standby(&self) -> Option<&Standby> {
+        self.inner.standby.get()
+    }
+
+    /// What this node still has to fetch after an instant restore.
+    #[must_use]
+    pub fn remaining(&self) -> Option<Remaining> {
+        self.inner.remote.get()?.remaining()
+    }
+
+    /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
+    pub async fn run(self, driver: Arc<Driver>, service: Service, stop: CancellationToken) {
+        if let Some(standby) = self.standby() {
+            return standby.follow_archive(&driver, &service, stop).await;
+        }
+        let started = async {
+            let _ = self.inner.is_started.subscribe().wait_for(|is_started| *is_started).await;
+            let store = driver.store()?;
+            // The newest settings may be only in the log.
+            let _ = store.applied().reached(store.committed().get()).await;
+            self.load_settings(&driver, store, &service).await;
+            Some(store)
+        };
+        if let Some(Some(store)) = stop.run_until_cancelled(started).await {
+            let settings = stop.run_until_cancelled(self.follow_settings(&driver, store, &service));
+            let patience = stop.run_until_cancelled(self.lead_without_answer(&driver));
+            tokio::join!(settings, patience, self.work(&driver, store, &service, &stop));
+        }
+        *self.inner.slot.lock() = None;
+    }
+
+    /// Works with the active settings, and starts again whenever they change.
+    async fn work(&self, driver: &Arc<Driver>, store: &Arc<Store>, service: &Service, stop: &CancellationToken) {
+        let mut active = self.inner.active.subscribe();
+        while !stop.is_cancelled() {
+            let repository = active.borrow_and_update().repository.clone();
+            let end = stop.child_token();
+            let changed = async {
+                end.run_until_cancelled(active.changed()).await;
+                end.cancel();
+            };
+            if let Some(repository) = &repository {
+                repository.follow_data_format(driver.format());
+                let comparing = end.run_until_cancelled(self.compare_timelines(driver, store, repository));
+                let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
+                let listing = end.run_until_cancelled(self.list_copy_timelines());
+                let archiving = self.supervise(driver, store, service, repository, &end);
+                tokio::join!(changed, listing, comparing, releasing, archiving);
+            } else {
+                *self.inner.slot.lock() = None;
+                self.lead_without_repository(driver);
+                changed.await;
+            }
+            if !stop.is_cancelled() {
+                self.end_term(service);
+                self.inner.may_archive.send_replace(None);
+                self.inner.copy_timelines.send_replace(None);
+                *self.inner.unreachable.lock() = None;
+            }
+        }
+    }
+
+    fn writer(&self, driver: &Driver, store: &Store, epoch: Epoch) -> WriterId {
+        let identity = store.identity();
+        WriterId {
+            cluster: identity.cluster,
+            timeline: identity.timeline,
+            epoch,
+            node: self.inner.node,
+            incarnation: driver.starts(),
+        }
+    }
+
+    /// Creates a base backup of everything that is applied. The receiver gets the progress, and the result as its last
+    /// message.
+    ///
+    /// If the request accepts a gap, an archive that stopped at one continues after it. The result then follows when the
+    /// first object after the gap is uploaded.
+    ///
+    /// # Errors
+    /// There is no repository. With `accept_gap` also if this node is not the primary, or if the archive has no gap.
+    pub async fn create_base(
+        &self,
+        driver: &Arc<Driver>,
+        store: Arc<Store>,
+        request: v1::CreateBackupRequest,
+    ) -> Result<mpsc::Receiver<Result<v1::CreateBackupProgress, Failure>>, Failure> {
+        let Some(repository) = self.repository() else {
+            let text = "no repository is configured; start the server with --repository URL";
+            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
+        };
+        if driver.role().borrow().role != RoleName::Primary {
+            // Only the primary knows whether the repository existed before, so only the primary creates it.
+            let present = repository.check_present(store.identity().cluster).await;
+            present.map_err(|e| Failure::new(Code::Archive, Class::NotExecuted, e.to_string()))?;
+            repository.expect_existing();
+        }
+        let gap = if request.accept_gap { Some(self.retain_after_gap(driver, &store).await?) } else { None };
+        let writer = self.writer(driver, &store, store.log().last().epoch);
+        let (tx, rx) = mpsc::channel(16);
+        let (this, driver) = (self.clone(), Arc::clone(driver));
+        tokio::spawn(async move {
+            // The timeout of the client ends with the answer to its call, and this may wait longer.
+            if let Err(refusal) = this.check_own(&driver).await {
+                return drop(tx.send(Err(refusal)).await);
+            }
+            // A new base backup would hide what the repository has lost.
+            this.audit().await;
+            let made = run_base(&repository, &writer, store, &request.restore_point, &tx).await;
+            this.report_backup(&made);
+            let result = match made {
+                Ok(base) => {
+                    let made = created(&base);
+                    // The node may have changed its repository or its timeline meanwhile.
+                    let is_current = |term: &Arc<Term>| term.is_for(&repository, base.timeline);
+                    if let Some(term) = this.term().filter(is_current) {
+                        term.bases.send_replace(Bases::Newest(base));
+                    }
+                    if this.is_damaged() {
+                        this.audit().await;
+                    }
+                    match gap {
+                        Some(gap) => this.continue_after(gap, made).await,
+                        None => Ok(made),
+                    }
+                }
+                Err(e) => Err(Failure::new(Code::Archive, Class::NotExecuted, e.to_string())),
+            };
+            let _ = tx.send(result).await;
+        });
+        Ok(rx)
+    }
+
+    /// Emits an event for a finished base backup. The node tries again and again, so only the first failure is an event.
+    fn report_backup(&self, result: &anyhow::Result<BaseInfo>) {
+        let was_failing = self.inner.backup_fails.swap(result.is_err(), Ordering::Relaxed);
+        match result {
+            Ok(base) => {
+                let text = format!("created base backup {} with all writes up to LSN {}", base.id, base.lsn);
+                emit(Kind::BackupCreated, text);
+            }
+            Err(e) if !was_failing => {
+                emit(Kind::BackupFailed, format!("cannot create a base backup, and will try again: {e:#}"));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+async fn run_base(
+    repository: &Repository,
+    writer: &WriterId,
+    store: Arc<Store>,
+    restore_point: &str,
+    tx: &mpsc::Sender<Result<v1::CreateBackupProgress, Failure>>,
+) -> anyhow::Result<BaseInfo> {
+    if !restore_point.is_empty() {
+        repository.check_new_restore_point(restore_point).await?;
+    }
+    // Before the first record there is no timeline, and no moment that the backup could restore.
+    let first = tokio::time::timeout(FIRST_RECORD_TIMEOUT, store.applied().reached(Lsn(1))).await;
+    anyhow::ensure!(matches!(first, Ok(Ok(_))), "this node has no committed record yet; try again");
+    let report = |done, total| {
+        let progress = v1::CreateBackupProgress { bytes_done: done, bytes_total: total, ..Default::default() };
+        // The backup does not wait for a slow receiver: a lost progress message does no harm.
+        let _ = tx.try_send(Ok(progress));
+    };
+    let base = of_store::create_base(repository, writer, &store, report).await?;
+    if !restore_point.is_empty() {
+        repository.create_restore_point(restore_point, base.id).await?;
+    }
+    Ok(base)
+}
+
+fn created(base: &BaseInfo) -> v1::CreateBackupProgress {
+    v1::CreateBackupProgress {
+        bytes_done: base.bytes,
+        bytes_total: base.bytes,
+        base_id: base.id.to_string(),
+        lsn: base.lsn.0,
+        commit_ts_us: base.ts.0,
+        uploaded_bytes: base.uploaded_bytes,
+        ..Default::default()
+    }
+}

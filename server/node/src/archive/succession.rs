@@ -1,0 +1,193 @@
+//! Applies [`mainstay_backup::succession`] to this node: to its hook, its writes and its base backups.
+//!
+//! A node counts as restored while its data has the backup settings of another cluster. Only the successor stores its own ones. So a
+//! restart decides nothing, and every node that joins the restored one knows as much.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use mainstay_backup::known_repository::remembers_any;
+use mainstay_backup::of_store::timeline_start;
+use mainstay_backup::recovery::Recovery;
+use mainstay_backup::succession::{Decision, Facts, LastWrite, Observer, QUIET_TIME, Seen, Succession, Wait, judge};
+use mainstay_engine::TimelineId;
+use mainstay_engine::store::Store;
+use mainstay_replication::driver::{Driver, RoleName};
+use tokio::time::timeout;
+
+use super::settings::{Active, Stored};
+use super::timelines::{ANSWER_TIMEOUT, PROMOTION_TIMEOUT, SHORT_INTERVAL, Standing, Whose};
+use super::{Archive, COPY_TIMEOUT};
+use crate::service::{Archiving, Class, Code, Failure, Service};
+
+/// Where the data of this node comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Its cluster has written it, or has become the successor.
+    #[default]
+    Own,
+    /// The node has not read its data yet.
+    Unknown,
+    /// A restore or the promotion of a standby.
+    Restored,
+}
+
+/// Returns the origin of data whose stored settings are `record`. That is `None` if they cannot be read.
+pub(super) async fn origin_of(store: &Arc<Store>, record: Option<Option<&Stored>>, is_own: bool) -> Origin {
+    let own = store.identity().timeline;
+    let has_parent = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0) || t.timeline != own);
+    let was_backed_up = match record {
+        _ if is_own || !has_parent => return Origin::Own,
+        None => None,
+        Some(Some(stored)) => Some(stored.has_repository()),
+        // Releases before 0.4.0 stored no settings.
+        Some(None) => remembers_any(store).await,
+    };
+    was_backed_up.map_or(Origin::Unknown, |was| if was { Origin::Restored } else { Origin::Own })
+}
+
+/// Returns the record that a recovery has left for this node, if its timeline has begun.
+pub(crate) async fn unstored_record(store: &Arc<Store>) -> Option<Recovery> {
+    let (identity, store) = (store.identity(), Arc::clone(store));
+    let left = tokio::task::spawn_blocking(move || Recovery::left_in(&*store.env().fs, store.dir())).await.ok()??;
+    (left.cluster == identity.cluster && left.parent != identity.timeline).then_some(left)
+}
+
+/// Leaves the beginning of a recovery's record for this node, which is about to be promoted. A promotion must not fail because of it.
+pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
+    let (identity, last) = (store.identity(), store.log().last());
+    // If the recovery before has not led to a working cluster, the outage began before that.
+    let (kept_until_us, last_sign_us) = match unstored_record(store).await {
+        Some(earlier) => (earlier.kept_until_us, earlier.last_sign_us),
+        None => (recovery.kept_until_us.max(last.ts.0), recovery.last_sign_us.max(last.ts.0)),
+    };
+    let recovery = Recovery {
+        cluster: identity.cluster,
+        parent: identity.timeline,
+        target: "its newest write".to_owned(),
+        kept_epoch: last.epoch,
+        kept_until_us,
+        last_sign_us,
+        ..Stored::with_objectives(timeout(PROMOTION_TIMEOUT, Stored::of(store)).await.ok().flatten().as_ref(), recovery)
+    };
+    let store = Arc::clone(store);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || recovery.leave_in(&*store.env().fs, store.dir())).await
+    {
+        tracing::warn!(%error, "the promotion leaves no record of what it has cost");
+    }
+}
+
+impl Archive {
+    /// Notes where the data comes from. A failed read does not take back what is known.
+    pub(super) fn set_origin(&self, origin: Origin) {
+        let is_news =
+            |s: &mut Standing| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
+        self.inner.standing.send_if_modified(is_news);
+    }
+
+    /// What the operator has said about the cluster whose data this node continues.
+    pub(super) fn decision(&self, driver: &Driver) -> Decision {
+        let before = self.inner.standing.borrow().decided_after;
+        match before.zip(driver.store()) {
+            Some((before, store)) if before != store.identity().timeline => Decision::Promoted,
+            _ if self.inner.takes_over => Decision::TakeOver,
+            _ => Decision::None,
+        }
+    }
+
+    /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
+    pub(super) fn succession(&self, driver: &Driver) -> Option<Succession> {
+        let decision = self.decision(driver);
+        let standing = self.inner.standing.borrow();
+        let judged = judge(Facts { decision, ..standing.facts });
+        // A promoted node stores its settings before the repository can show that the old cluster is still writing.
+        let meets_other = matches!(judged, Succession::Undecided(Wait::Quiet(_) | Wait::Stop(_)));
+        (standing.origin == Origin::Restored || meets_other).then_some(judged)
+    }
+
+    /// Whether this node may act for its cluster, as far as a restore is concerned.
+    pub(crate) fn is_settled(&self, driver: &Driver) -> bool {
+        self.succession(driver).is_none_or(|succession| succession == Succession::Successor)
+    }
+
+    /// Returns the last write of another timeline to the copy, if that answers in time.
+    pub(super) async fn last_write_to_copy(&self, observer: &mut Observer, store: &Store) -> Option<LastWrite> {
+        // The node has waited for the copy once already.
+        let has_answered = self.inner.copy_timelines.borrow().as_ref().is_some_and(|all| !all.is_empty());
+        let copy = self.copy().filter(|_| has_answered)?;
+        let (start, began_us) = timeline_start(store).await?;
+        let looking = async {
+            copy.verify_owner(Some(start.cluster)).await?;
+            observer.last_write(&copy, &start, began_us).await
+        };
+        timeout(COPY_TIMEOUT, looking).await.ok()?.ok()?
+    }
+
+    /// Tells the writes of this node what the archive can do for them.
+    pub(crate) fn inform(&self, driver: &Driver, service: &Service) {
+        let succession = self.succession(driver);
+        let Active { repository, backups, .. } = &**self.inner.active.borrow();
+        let archiving = match (repository, succession) {
+            (None, _) | (_, Some(Succession::Trial)) => Archiving::Off,
+            (_, Some(Succession::Undecided(_))) => Archiving::Undecided,
+            (_, Some(Succession::Successor) | None) => Archiving::On,
+        };
+        service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != Archiving::Off));
+    }
+
+    /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
+    pub(super) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
+        let mut standing = self.inner.standing.subscribe();
+        let is_known =
+            |s: &Standing| !s.is_pending && (s.origin == Origin::Own || s.is_answered || s.obstacle.is_some());
+        let _ = timeout(QUIET_TIME + SHORT_INTERVAL * 3, standing.wait_for(is_known)).await;
+        let Standing { whose, obstacle, .. } = standing.borrow().clone();
+        let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
+        let class = match whose {
+            Whose::Other => Class::NeverRetry,
+            Whose::Unknown if !self.is_settled(driver) => Class::NotExecuted,
+            Whose::Own | Whose::Unknown => return Ok(()),
+        };
+        Err(Failure::new(Code::Archive, class, obstacle.unwrap_or_else(other)))
+    }
+
+    /// Waits until it is known whether this node is restored. A node that cannot open its data must still report that.
+    pub(crate) async fn until_origin_is_known(&self) {
+        let mut standing = self.inner.standing.subscribe();
+        let _ = timeout(ANSWER_TIMEOUT, standing.wait_for(|s| s.origin != Origin::Unknown)).await;
+    }
+
+    /// Whether this node is a trial of a restore, or a standby that is becoming an exercise.
+    pub(crate) fn is_trial(&self, driver: &Driver) -> bool {
+        self.succession(driver) == Some(Succession::Trial) || self.standby().is_some_and(|s| s.is_exercise())
+    }
+
+    /// Whether the hook may get any event. A restored node runs it only as the successor.
+    pub(crate) fn may_run_hook(&self, driver: &Driver) -> bool {
+        let is_restored = self.inner.standing.borrow().origin == Origin::Restored;
+        !self.is_trial(driver) && (!is_restored || self.is_settled(driver))
+    }
+
+    /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
+    /// the repository.
+    pub(crate) fn may_announce(&self, driver: &Driver) -> bool {
+        let Standing { whose, origin, .. } = *self.inner.standing.borrow();
+        let is_confirmed = || self.decision(driver) == Decision::Promoted || driver.followed_until().is_some();
+        let is_own = whose == Whose::Own || whose == Whose::Unknown && is_confirmed();
+        is_own && origin != Origin::Unknown && self.is_settled(driver)
+    }
+
+    /// Notes whether the hook holds back the event of a new primary.
+    pub(crate) fn set_hook_is_held(&self, is_held: bool) {
+        self.inner.hook_is_held.store(is_held, Ordering::Relaxed);
+    }
+
+    /// Whether the hook for a new primary has not run on this node, because the repository fails.
+    #[must_use]
+    pub fn hook_waits_for_repository(&self, driver: &Driver) -> bool {
+        let is_held =
+            self.inner.hook_is_held.load(Ordering::Relaxed) && driver.role().borrow().role == RoleName::Primary;
+        let standing = self.inner.standing.borrow();
+        is_held && standing.facts.repository == Seen::Unanswered && standing.obstacle.is_some()
+    }
+}

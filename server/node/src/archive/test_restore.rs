@@ -1,0 +1,354 @@
+//! Restores the newest backup into a scratch directory from time to time, to prove that it can be restored.
+//!
+//! A child process does this with the command that an operator would use. So neither its memory nor a full disk can harm
+//! this node. A repository that is too large for a whole restore is verified by sample instead. With a copy, the two
+//! repositories take turns.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Output, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use mainstay_backup::due::CHECK_INTERVAL;
+use mainstay_backup::known_repository::Place;
+use mainstay_backup::repository::copy_variables;
+use mainstay_backup::repository::names::ObjectName;
+use mainstay_backup::{Target, plan};
+use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, Lsn, TimelineId};
+use mainstay_replication::driver::SCRATCH_DIR;
+use mainstay_status::format::size::millis_up;
+use rustix::process::{Pid, setpriority_process};
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+
+use super::Archive;
+use super::audit::Audits;
+use super::copy::Copying;
+use crate::events::{Details, Kind, emit, emit_with};
+use crate::service::system_keys::{SystemKey, read_json, write_json};
+
+/// Keys of the last results in the system keyspace.
+const KEY: &[u8] = &[SystemKey::TestRestore as u8];
+const COPY_KEY: &[u8] = &[SystemKey::TestRestore as u8, b'c'];
+/// Time between the start of a primary and the first test, if none is due earlier.
+const FIRST_DELAY: Duration = Duration::from_secs(600);
+/// Maximum amount of data that a test downloads.
+const BYTES_MAX: u64 = 4 << 30;
+/// A restore needs at most this many times the downloaded size on the disk.
+const SPACE_FACTOR: u64 = 4;
+/// Maximum download rate in bytes per second, as an argument.
+const MAX_RATE: &str = "32MiB";
+/// Maximum number of unusable objects that a result names.
+const SUSPECTS_MAX: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The result of a test.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tested {
+    /// When it ended, in microseconds since the Unix epoch.
+    pub at_us: u64,
+    /// How long it took, in milliseconds.
+    pub ms: u64,
+    /// Which part of the data was read, in percent. Below 100, nothing was restored.
+    pub percent: u64,
+    /// Why the backup cannot be restored, or empty.
+    pub error: String,
+    /// The objects that were found to be unusable.
+    #[serde(default)]
+    objects: Vec<String>,
+    /// What was tested: the URL of the repository with its options, and the timeline. Older releases leave them out.
+    #[serde(default)]
+    repository: String,
+    #[serde(default)]
+    timeline: String,
+}
+
+impl Tested {
+    /// The objects that an audit should read completely.
+    pub(super) fn suspects(&self) -> Vec<ObjectName> {
+        self.objects.iter().filter_map(|name| ObjectName::parse(name)).collect()
+    }
+
+    /// Whether this result says anything about a timeline in a repository \[I13\].
+    fn is_about(&self, repository: &str, timeline: TimelineId) -> bool {
+        Place::of(&self.repository) == Place::of(repository) && self.timeline == timeline.to_string()
+    }
+}
+
+/// The objects that a command has found to be unusable, and what is wrong with the first one.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+struct Faults {
+    why: String,
+    objects: Vec<String>,
+}
+
+/// The parts of the JSON of `restore`, `backup verify` and errors that name faults.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Printed {
+    plan: PrintedPlan,
+    findings: Vec<PrintedFinding>,
+    error: Option<String>,
+    object: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PrintedPlan {
+    unusable: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct PrintedFinding {
+    object: String,
+    problem: String,
+}
+
+/// The tests of one repository.
+struct TestRestore {
+    archive: Archive,
+    audits: Arc<Audits>,
+    /// Set if it is the copy.
+    copying: Option<Arc<Copying>>,
+    store: Arc<Store>,
+    epoch: Epoch,
+}
+
+impl Archive {
+    /// The last test restore from the first repository.
+    #[must_use]
+    pub fn tested(&self) -> Option<Tested> {
+        self.audits()?.tested.lock().clone()
+    }
+
+    /// Tests regularly whether the newest backup can be restored.
+    pub(super) async fn test_restores(
+        self,
+        store: Arc<Store>,
+        epoch: Epoch,
+        audits: Arc<Audits>,
+        copying: Option<Arc<Copying>>,
+    ) {
+        let new =
+            |audits, copying| TestRestore { archive: self.clone(), audits, copying, store: Arc::clone(&store), epoch };
+        let copy = copying.map(|copying| new(Arc::clone(&copying.audits), Some(copying)));
+        let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
+        for test in &tests {
+            let last: Option<Tested> = read_json(&store, test.key()).await.ok().flatten();
+            let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
+            *test.audits.tested.lock() = last.filter(|last| last.is_about(repository, timeline));
+        }
+        let interval = self.inner.test_interval / tests.len() as u32;
+        while !interval.is_zero() {
+            let repaired = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_repaired())));
+            let next = tokio::select! {
+                () = until_due(&store, tests.iter().filter_map(TestRestore::last_us).max(), interval) => {
+                    tests.iter().filter(|test| test.end() > Lsn::ZERO).min_by_key(|test| test.last_us())
+                }
+                (test, ..) = repaired => Some(test),
+            };
+            match next.filter(|_| self.bases().newest().is_some()) {
+                Some(test) => test.run().await,
+                None => tokio::time::sleep(CHECK_INTERVAL).await,
+            }
+        }
+    }
+}
+
+/// Waits until a test is due after the one that ended at `last_us`.
+async fn until_due(store: &Store, last_us: Option<u64>, interval: Duration) {
+    let since = |at: u64| Duration::from_micros(store.env().clock.wall().0.saturating_sub(at));
+    tokio::time::sleep(last_us.map_or(FIRST_DELAY.min(interval), |at| interval.saturating_sub(since(at)))).await;
+}
+
+impl TestRestore {
+    const fn key(&self) -> &'static [u8] {
+        if self.copying.is_some() { COPY_KEY } else { KEY }
+    }
+
+    fn last_us(&self) -> Option<u64> {
+        self.audits.tested.lock().as_ref().map(|test| test.at_us)
+    }
+
+    /// The last record that the repository must have.
+    fn end(&self) -> Lsn {
+        self.copying.as_ref().map_or(self.archive.archived().get(), |copying| copying.end())
+    }
+
+    /// Waits until the repository is repaired after a test has failed.
+    async fn until_repaired(&self) -> &Self {
+        loop {
+            self.audits.repaired.notified().await;
+            if self.audits.tested.lock().as_ref().is_some_and(|test| !test.error.is_empty()) {
+                return self;
+            }
+        }
+    }
+
+    /// Tests the repository, reports a failure and remembers the result.
+    async fn run(&self) {
+        let clock = &self.store.env().clock;
+        let started = clock.monotonic();
+        let result = match tokio::time::timeout(TIMEOUT, self.test()).await {
+            Ok(result) => result,
+            Err(_) => Err(anyhow::anyhow!("it takes longer than an hour")),
+        };
+        let (percent, error, objects) = match result {
+            Ok(percent) => (percent, String::new(), Vec::new()),
+            Err(e) => (100, format!("{e:#}"), unusable_objects(e)),
+        };
+        let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
+        let (repository, timeline) =
+            (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
+        let tested = Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline };
+        if let Err(e) = write_json(&self.store, self.epoch, self.key(), &tested).await {
+            tracing::debug!(error = %e, "cannot remember the result of the test restore");
+        }
+        *self.audits.tested.lock() = Some(tested.clone());
+        let from = if self.copying.is_some() { " from the copy" } else { "" };
+        if tested.error.is_empty() {
+            let part =
+                if percent < 100 { format!(", but only verified {percent} % of the data") } else { String::new() };
+            let text = format!("the test restore{from} succeeded in {}{part}", millis_up(ms));
+            let details = Details { took_ms: (percent == 100).then_some(ms), ..Details::default() };
+            emit_with(Kind::TestRestoreSucceeded, text, details);
+        } else {
+            emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", tested.error));
+            // This reads the objects that the test has found to be unusable.
+            self.audits.run(self.end()).await;
+        }
+    }
+
+    /// Restores everything, or verifies a sample. Returns the percentage of the data that was read.
+    async fn test(&self) -> anyhow::Result<u64> {
+        let timeline = self.store.identity().timeline;
+        // A restore cannot notice that the newest objects are missing.
+        self.audits.run(self.end()).await;
+        if let Some(damage) = self.audits.checked().damage {
+            bail!("{}", damage.what);
+        }
+        let bytes = plan(&self.audits.repository, Target::Latest, Some(timeline)).await?.fetch_bytes();
+        // The node removes this directory when it starts, also after a crash.
+        let dir = self.store.dir().join(SCRATCH_DIR).join("test-restore");
+        let fs = &self.store.env().fs;
+        fs.create_dir_all(dir.parent().unwrap_or(&dir))?;
+        let free = fs.free_bytes(self.store.dir()).unwrap_or(0) / 2;
+        let max = BYTES_MAX.min(free / SPACE_FACTOR).max(1);
+        if bytes > max {
+            let percent = (BYTES_MAX.saturating_mul(100) / bytes).clamp(1, 99);
+            self.command(&["backup", "verify", "--sample", &percent.to_string()]).await?;
+            return Ok(percent);
+        }
+        let data = dir.display().to_string();
+        let timeline = timeline.to_string();
+        let restore = ["restore", "--to-latest", "--new-cluster", "--data", &data, "--timeline", &timeline];
+        let result = self.command(&restore).await;
+        for name in ["test-restore", "test-restore.restoring", "test-restore.restoring.lock"] {
+            remove(&self.store, &dir.with_file_name(name)).await;
+        }
+        result.map(|()| 100)
+    }
+
+    /// Runs a command of this program with a low priority. The process ends with the future, or with this node.
+    async fn command(&self, arguments: &[&str]) -> anyhow::Result<()> {
+        let mut command = Command::new("/proc/self/exe");
+        let mut key_file = &self.archive.inner.key_file;
+        if self.copying.is_some() {
+            key_file = &self.archive.inner.copy_key_file;
+            use_credentials_of_copy(&mut command);
+        }
+        let mut child = command
+            .args(arguments)
+            .args(["--end-with-stdin", "--max-rate", MAX_RATE, "--output", "json"])
+            .args(["--repository", self.audits.repository.address()])
+            .args(key_file.iter().flat_map(|file| [OsStr::new("--key-file"), file.as_os_str()]))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context("cannot start a process for the test restore")?;
+        // Without an ID, the call would change this process.
+        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
+            && let Err(e) = setpriority_process(Some(pid), 19)
+        {
+            tracing::debug!(error = %e, "cannot lower the priority of the test restore");
+        }
+        let _stays_open = child.stdin.take();
+        Ok(check_output(&child.wait_with_output().await?)?)
+    }
+}
+
+/// Fails unless a command has ended well, and has not had to do without an object.
+fn check_output(output: &Output) -> Result<(), Faults> {
+    // An error is the last line of stderr.
+    let error = || serde_json::from_slice(output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?).ok();
+    let Some(printed): Option<Printed> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
+        return Err(Faults { why: "the process ended unexpectedly".to_owned(), objects: Vec::new() });
+    };
+    let findings = printed.findings.into_iter().map(|f| (f.object.clone(), format!("{} {}", f.object, f.problem)));
+    let (objects, reasons): (Vec<_>, Vec<_>) = printed.plan.unusable.into_iter().chain(findings).unzip();
+    let objects = objects.into_iter().chain(printed.object).take(SUSPECTS_MAX).collect();
+    printed.error.or(reasons.into_iter().next()).map_or(Ok(()), |why| Err(Faults { why, objects }))
+}
+
+/// Returns the objects that have made a test fail.
+fn unusable_objects(error: anyhow::Error) -> Vec<String> {
+    let planned = error.downcast_ref().and_then(mainstay_backup::Error::object).map(|object| object.to_string());
+    error.downcast().map_or(Vec::from_iter(planned), |faults: Faults| faults.objects)
+}
+
+/// Gives a command the credentials of the copy in place of those for the same kind of store.
+fn use_credentials_of_copy(command: &mut Command) {
+    let own = copy_variables();
+    let store_of = |name: &str| name.split('_').next().map(str::to_owned);
+    for (name, _) in std::env::vars_os() {
+        if own.iter().any(|(own, _)| store_of(own) == name.to_str().and_then(store_of)) {
+            command.env_remove(name);
+        }
+    }
+    command.envs(own);
+}
+
+async fn remove(store: &Arc<Store>, path: &Path) {
+    let fs = Arc::clone(&store.env().fs);
+    let path = path.to_owned();
+    // The next test and the next start try again.
+    let _ = tokio::task::spawn_blocking(move || fs.remove_dir_all(&path).or_else(|_| fs.remove_file(&path))).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_counts_only_for_its_repository_and_timeline() {
+        let (repository, timeline) = ("s3://b/p?endpoint=http://a&region=eu".to_owned(), TimelineId(7));
+        let tested = Tested { repository, timeline: timeline.to_string(), ..Tested::default() };
+        assert!(tested.is_about("s3://b/p?endpoint=http://a&region=us", timeline));
+        assert!(!tested.is_about("s3://b/p?endpoint=http://b&region=eu", timeline));
+        assert!(!tested.is_about(&tested.repository, TimelineId(8)));
+        let of_older_release: Tested = serde_json::from_str(r#"{"at_us":1,"ms":2,"percent":100,"error":""}"#).unwrap();
+        assert!(!of_older_release.is_about(&tested.repository, timeline));
+    }
+
+    #[test]
+    fn the_json_of_a_command_names_the_faults() {
+        let check = |stdout: &str, stderr: &str| {
+            let output = Output { status: Default::default(), stdout: stdout.into(), stderr: stderr.into() };
+            check_output(&output).map_err(|faults| (faults.why, faults.objects.concat()))
+        };
+        let fault = |why: &str, object: &str| Err((why.to_owned(), object.to_owned()));
+        assert_eq!(check(r#"{"plan":{"problems":["an unknown name"]}}"#, "fetch: 5 %\n"), Ok(()));
+        assert_eq!(check(r#"{"findings":[]}"#, ""), Ok(()));
+        assert_eq!(check(r#"{"plan":{"unusable":{"a":"a is empty"}}}"#, ""), fault("a is empty", "a"));
+        assert_eq!(check(r#"{"findings":[{"object":"b","problem":"is missing"}]}"#, ""), fault("b is missing", "b"));
+        assert_eq!(check("", "fetch: 5 %\n{\"error\":\"lost\",\"object\":\"c\"}\n"), fault("lost", "c"));
+        assert_eq!(check("", "fetch: 5 %\n"), fault("the process ended unexpectedly", ""));
+    }
+}

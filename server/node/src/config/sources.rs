@@ -1,0 +1,253 @@
+//! Reads configuration values from defaults, a file, the environment and flags. Later layers
+//! override earlier ones. `settings.rs` interprets the values.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::hook::HIDDEN;
+use super::schema::{OBSOLETE, VARIABLE_PREFIX, find, nearest};
+use super::syntax::without_secrets;
+use super::{ConfigError, KEYS, Origin};
+
+/// A value as text, and where it came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Value {
+    /// The value as text.
+    pub text: String,
+    /// Where it came from.
+    pub origin: Origin,
+}
+
+/// Maximum size of a configuration file in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Configuration values by key. Later layers override earlier ones.
+#[derive(Clone, Debug)]
+pub struct Layers {
+    values: BTreeMap<&'static str, Value>,
+    /// What to tell the user about settings that have no effect anymore.
+    notes: Vec<String>,
+}
+
+impl Layers {
+    /// Returns the built-in defaults.
+    #[must_use]
+    pub fn defaults() -> Self {
+        let value = |text: &str| Value { text: text.to_owned(), origin: Origin::Default };
+        let values = KEYS.iter().filter_map(|k| Some((k.path, value(k.default?)))).collect();
+        Self { values, notes: Vec::new() }
+    }
+
+    /// Returns a note for each setting that has no effect anymore.
+    #[must_use]
+    pub fn notes(&self) -> &[String] {
+        &self.notes
+    }
+
+    /// Returns the value of a key, if any layer has one.
+    #[must_use]
+    pub fn get(&self, path: &str) -> Option<&Value> {
+        self.values.get(path)
+    }
+
+    /// Returns the trimmed text of a key, which is empty if no layer has one.
+    pub(super) fn text(&self, path: &str) -> &str {
+        self.get(path).map_or("", |value| value.text.trim())
+    }
+
+    /// Whether a key has a value. An empty text removes the value of an earlier layer.
+    pub(super) fn is_set(&self, path: &str) -> bool {
+        !self.text(path).is_empty()
+    }
+
+    /// Whether a key has a value that is not just its default.
+    pub(super) fn is_explicit(&self, path: &str) -> bool {
+        self.is_set(path) && self.get(path).is_some_and(|value| value.origin != Origin::Default)
+    }
+
+    /// Returns the error for the value of a key. It names the origin and shows no secrets.
+    pub(super) fn invalid(&self, path: &str, what: impl Into<String>) -> ConfigError {
+        let value = self.get(path);
+        let shown = |value: &Value| if path == "events.hook" { HIDDEN.into() } else { without_secrets(&value.text) };
+        ConfigError::Invalid {
+            key: path.to_owned(),
+            text: value.map(shown).unwrap_or_default(),
+            origin: value.map_or(Origin::Default, |v| v.origin.clone()),
+            what: what.into(),
+        }
+    }
+
+    /// Sets one key.
+    ///
+    /// # Errors
+    /// `UnknownKey`: there is no such key.
+    pub fn set(&mut self, path: &str, text: String, origin: Origin) -> Result<(), ConfigError> {
+        if let Some(obsolete) = OBSOLETE.iter().find(|o| o.path == path) {
+            self.notes.push(format!("{path} ({origin}) is no longer needed: {}", obsolete.why));
+            return Ok(());
+        }
+        let Some(key) = find(path) else {
+            return Err(ConfigError::UnknownKey { key: path.to_owned(), origin, nearest: nearest(path) });
+        };
+        self.values.insert(key.path, Value { text, origin });
+        Ok(())
+    }
+
+    /// Adds a TOML file, which overrides earlier layers.
+    ///
+    /// # Errors
+    /// `Read`, and the errors of [`Layers::add_toml`].
+    pub fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
+        let name = path.display().to_string();
+        let read = |source| ConfigError::Read { path: name.clone(), source };
+        let text = read_bounded(path).map_err(read)?;
+        self.add_toml(&text, &name)
+    }
+
+    /// Adds TOML text, which overrides earlier layers. `name` is the file name for error messages.
+    ///
+    /// # Errors
+    /// `Syntax`, `UnknownKey`, or `Invalid` for a nested value.
+    pub fn add_toml(&mut self, text: &str, name: &str) -> Result<(), ConfigError> {
+        let origin = || Origin::File(name.to_owned());
+        // Never quote the file. It may be the wrong one, and contain a secret.
+        let syntax = |e: toml::de::Error| {
+            let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = before.split('\n').count();
+            let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+            ConfigError::Syntax {
+                path: name.to_owned(),
+                what: format!("line {line}, column {column}: {}", e.message()),
+            }
+        };
+        let table: toml::Table = text.parse().map_err(syntax)?;
+        for (section, inside) in table {
+            let toml::Value::Table(inside) = inside else {
+                return Err(ConfigError::UnknownKey { nearest: nearest(&section), key: section, origin: origin() });
+            };
+            for (key, value) in inside {
+                let path = format!("{section}.{key}");
+                let Some(text) = to_text(value) else {
+                    let what = "expected a value, a list of strings or a table of strings".to_owned();
+                    return Err(ConfigError::Invalid { key: path, text: "…".to_owned(), origin: origin(), what });
+                };
+                self.set(&path, text, origin())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the variables `MAINSTAY__SECTION__KEY`, which override earlier layers. Ignores other variables.
+    ///
+    /// # Errors
+    /// `UnknownKey`: a variable has the prefix but does not match a key.
+    pub fn add_environment(
+        &mut self,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<(), ConfigError> {
+        for (name, text) in variables {
+            let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { continue };
+            let path = rest.to_lowercase().replacen("__", ".", 1);
+            match self.set(&path, text, Origin::Environment(name.clone())) {
+                Err(ConfigError::UnknownKey { origin, nearest, .. }) => {
+                    let nearest = nearest.and_then(|n| find(&n)).map(super::Key::variable);
+                    return Err(ConfigError::UnknownKey { key: name, origin, nearest });
+                }
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts a value to text. Lists become `a,b`, and tables become `k=a,l=b`.
+fn to_text(value: toml::Value) -> Option<String> {
+    let scalar = |v: toml::Value| match v {
+        toml::Value::String(s) => Some(s),
+        v @ (toml::Value::Integer(_) | toml::Value::Boolean(_)) => Some(v.to_string()),
+        toml::Value::Float(_) | toml::Value::Datetime(_) | toml::Value::Array(_) | toml::Value::Table(_) => None,
+    };
+    match value {
+        toml::Value::Array(items) => Some(items.into_iter().map(scalar).collect::<Option<Vec<_>>>()?.join(",")),
+        toml::Value::Table(t) => {
+            let pair = |(k, v)| Some(format!("{k}={}", scalar(v)?));
+            Some(t.into_iter().map(pair).collect::<Option<Vec<_>>>()?.join(","))
+        }
+        one => scalar(one),
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the operator's file, read before there is a store")]
+fn read_bounded(path: &Path) -> std::io::Result<String> {
+    use std::io::Read;
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other(format!(
+            "larger than {FILE_BYTES_MAX} bytes; is this a configuration file?"
+        )));
+    }
+    mainstay_status::format::file::decode(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layers(file: bool, environment: bool, flag: bool) -> Value {
+        let mut l = Layers::defaults();
+        if file {
+            l.add_toml("[node]\nid = 2\n", "f.toml").unwrap();
+        }
+        if environment {
+            l.add_environment([("MAINSTAY__NODE__ID".to_owned(), "3".to_owned())]).unwrap();
+        }
+        if flag {
+            l.set("node.id", "4".to_owned(), Origin::Flag("--node-id".to_owned())).unwrap();
+        }
+        l.get("node.id").unwrap().clone()
+    }
+
+    #[test]
+    fn flags_override_environment_file_and_defaults() {
+        for bits in 0..8 {
+            let file = bits & 1 != 0;
+            let environment = bits & 2 != 0;
+            let flag = bits & 4 != 0;
+            let (text, origin) = match (file, environment, flag) {
+                (_, _, true) => ("4", "flag --node-id"),
+                (_, true, _) => ("3", "environment MAINSTAY__NODE__ID"),
+                (true, ..) => ("2", "file f.toml"),
+                _ => ("1", "default"),
+            };
+            let got = layers(file, environment, flag);
+            assert_eq!((got.text.as_str(), got.origin.to_string().as_str()), (text, origin), "{bits:03b}");
+        }
+    }
+
+    #[test]
+    fn unknown_keys_name_their_origin_and_the_nearest_key() {
+        let mut l = Layers::defaults();
+        let e = l.add_toml("[storage]\nmemtabel_bytes = 1\n", "f.toml").unwrap_err().to_string();
+        assert_eq!(e, "unknown key `storage.memtabel_bytes` (file f.toml); did you mean `storage.memtable_bytes`?");
+        let e = l.add_environment([("MAINSTAY__NODE__IDD".to_owned(), "3".to_owned())]).unwrap_err().to_string();
+        assert!(e.ends_with("did you mean `MAINSTAY__NODE__ID`?"), "{e}");
+        let e = l.add_toml("memtable_bytes = 1\n", "f.toml").unwrap_err().to_string();
+        assert!(e.ends_with("did you mean `storage.memtable_bytes`?"), "{e}");
+        let e = l.add_toml("[storage\n", "f.toml").unwrap_err().to_string();
+        assert!(e.contains("line 1"), "{e}");
+    }
+
+    #[test]
+    fn peers_can_be_a_string_a_list_or_a_table() {
+        for text in
+            ["peers = \"1=a:1,2=b:2\"", "peers = [\"1=a:1\", \"2=b:2\"]", "peers = { 1 = \"a:1\", 2 = \"b:2\" }"]
+        {
+            let mut l = Layers::defaults();
+            l.add_toml(&format!("[node]\n{text}\n"), "f").unwrap();
+            assert_eq!(l.get("node.peers").unwrap().text, "1=a:1,2=b:2");
+        }
+        let mut l = Layers::defaults();
+        assert!(matches!(l.add_toml("[node]\nid = [[1]]\n", "f"), Err(ConfigError::Invalid { .. })));
+    }
+}

@@ -1,0 +1,171 @@
+//! The console: a page that shows the whole cluster, and the JSON that it reads.
+//!
+//! Every node can show the cluster, because it asks the other members over their ports for clients. The page is part of the
+//! binary and loads nothing from elsewhere.
+
+mod backups;
+mod cluster;
+mod health;
+mod trend;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{StatusCode, Uri};
+use axum::middleware::from_fn;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use mainstay_proto::v1;
+use mainstay_status::format::json::json_line;
+use mainstay_status::format::time::now_us;
+use serde::Serialize;
+
+use crate::admin::Node;
+use crate::protocols::http::query::Query;
+use crate::protocols::http::same_site::only_console;
+use crate::service::{Class, Code, Failure};
+use cluster::Cluster;
+use mainstay_status::events::{Merged, merge};
+pub(crate) use trend::Trend;
+
+/// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+const DAY_US: u64 = 24 * 3_600_000_000;
+
+/// Returns metrics and health checks.
+pub(crate) fn monitoring(node: Node) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics))
+        .route("/livez", get(health::live))
+        .route("/readyz", get(health::ready))
+        .route("/primary", get(health::primary))
+        .route("/replica", get(health::replica))
+        .with_state(node)
+}
+
+async fn metrics(State(node): State<Node>) -> Response {
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], node.metrics().await).into_response()
+}
+
+/// Returns the page and its requests.
+pub(crate) fn router(node: Node, trend: Arc<Trend>) -> Router {
+    let file = |kind: &'static str, text: &'static str| {
+        get(move || async move {
+            let headers = [
+                (CONTENT_TYPE, kind),
+                (CACHE_CONTROL, "no-cache"),
+                (CONTENT_SECURITY_POLICY, POLICY),
+                (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            ];
+            (headers, text).into_response()
+        })
+    };
+    Router::new()
+        .route("/v1/cluster", get(cluster))
+        .route("/v1/trend", get(last_hour).with_state(trend))
+        .route("/v1/events", get(events))
+        .route("/v1/backups", get(backups).post(create_backup))
+        .route("/v1/switchover", post(switch_over))
+        .layer(from_fn(only_console))
+        .route("/", file("text/html; charset=utf-8", include_str!("index.html")))
+        .route("/console.css", file("text/css; charset=utf-8", include_str!("console.css")))
+        .route("/console.js", file("text/javascript; charset=utf-8", include_str!("console.js")))
+        .with_state(Arc::new(Cluster::new(node)))
+}
+
+/// Returns a versioned JSON document. `body` must serialize as an object.
+fn json(body: &impl Serialize) -> Response {
+    let mut text = Vec::new();
+    match json_line(&mut text, body) {
+        Ok(()) => ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], text).into_response(),
+        Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{e}\n")).into_response(),
+    }
+}
+
+async fn cluster(State(cluster): State<Arc<Cluster>>) -> Response {
+    json(&*cluster.view().await)
+}
+
+/// Returns the load and the lag of the cluster, by default for the last hour.
+async fn last_hour(State(trend): State<Arc<Trend>>, uri: Uri) -> Result<Response, Failure> {
+    #[derive(Serialize)]
+    struct Points {
+        step_us: u64,
+        points: Vec<trend::Point>,
+    }
+    let since = Query::new(&uri, &["since"])?.moment("since")?;
+    Ok(json(&Points { step_us: trend::STEP_US, points: trend.points(since.unwrap_or(0)) }))
+}
+
+/// Returns the events of all reachable nodes, by default those of the last 24 hours.
+async fn events(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Response, Failure> {
+    #[derive(Serialize)]
+    struct Events {
+        events: Vec<Merged>,
+        /// Client addresses of the nodes that do not answer.
+        missing: Vec<String>,
+    }
+    let since = Query::new(&uri, &["since"])?.moment("since")?;
+    let since = since.unwrap_or_else(|| now_us().saturating_sub(DAY_US));
+    let mut all = Vec::new();
+    let mut missing = Vec::new();
+    for (addr, answer) in cluster.ask(since).await {
+        match answer {
+            Ok(d) => all.extend(d.events.iter().filter_map(|e| crate::events::Event::parse(e.as_bytes()))),
+            Err(_) => missing.push(addr),
+        }
+    }
+    Ok(json(&Events { events: merge(all), missing }))
+}
+
+async fn backups(State(cluster): State<Arc<Cluster>>) -> Result<Response, Failure> {
+    Ok(json(&*cluster.backups().await?))
+}
+
+async fn create_backup(State(cluster): State<Arc<Cluster>>) -> Result<Response, Failure> {
+    #[derive(Serialize)]
+    struct Created {
+        base: String,
+        lsn: u64,
+    }
+    let request = v1::CreateBackupRequest::default();
+    let mut progress = cluster.primary()?.create_backup(request).await.map_err(failed)?.into_inner();
+    let mut last = None;
+    while let Some(message) = progress.message().await.map_err(failed)? {
+        last = Some(message);
+    }
+    cluster.forget_backups();
+    let last = last.filter(|m| !m.base_id.is_empty());
+    let last = last.ok_or_else(|| {
+        Failure::new(Code::Archive, Class::Indeterminate, "the node ended the backup without confirming it")
+    })?;
+    Ok(json(&Created { base: last.base_id, lsn: last.lsn }))
+}
+
+/// Returns the failure of a call to another node.
+fn failed(status: tonic::Status) -> Failure {
+    let (code, class) = match status.code() {
+        tonic::Code::FailedPrecondition => (Code::Refused, Class::NeverRetry),
+        tonic::Code::Unavailable => (Code::NotReady, Class::NotExecuted),
+        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
+            let text = "the primary does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
+            return Failure::new(Code::Refused, Class::NeverRetry, text);
+        }
+        _ => (Code::Stopped, Class::Indeterminate),
+    };
+    Failure::new(code, class, status.message())
+}
+
+async fn switch_over(State(cluster): State<Arc<Cluster>>, uri: Uri) -> Result<Response, Failure> {
+    #[derive(Serialize)]
+    struct Switched {
+        primary: u64,
+    }
+    let to = Query::new(&uri, &["to"])?.number("to")?.unwrap_or(0);
+    let answer = cluster.primary()?.switch_over(v1::SwitchOverRequest { to }).await.map_err(failed)?;
+    Ok(json(&Switched { primary: answer.into_inner().primary_id }))
+}

@@ -1,0 +1,106 @@
+//! The rules by which linked clusters agree on the state of one key. Everything here is a pure function.
+//!
+//! For each cluster, a version is new (not seen), here, or gone (seen, but not here). A version only moves in this direction,
+//! so clusters converge whatever the order of their merges, and however often one is repeated.
+//!
+//! A cluster can also lack a version because it has forgotten it: its disks were set back, or its time is ahead. So absence
+//! removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
+
+use super::seen::Times;
+use crate::service::stamps::item::{Item, Stamp};
+
+/// The state of a key in one cluster.
+#[derive(Debug)]
+pub(super) struct Side<'a, V> {
+    pub item: Option<&'a Item<V>>,
+    /// The writes of the key that the cluster has seen.
+    pub seen: &'a Times,
+    /// The tombstones that it knows to be removed.
+    pub removed: &'a Times,
+}
+
+/// The result of a merge.
+#[derive(Debug)]
+pub(super) struct Merged<V> {
+    pub item: Option<Item<V>>,
+    /// What has lost against a write that did not know it, and what this cluster removes only because the other one lacks it.
+    pub losers: Vec<Item<V>>,
+    /// One of the clusters has seen a write and lacks it, so the other one needs the result even if nothing changes here.
+    pub is_disputed: bool,
+}
+
+/// Merges the states that two clusters have of a key. `now` is a commit timestamp.
+#[must_use]
+pub(super) fn merge<V: Clone>(now: u64, mine: &Side<'_, V>, theirs: &Side<'_, V>) -> Merged<V> {
+    let nothing = Item::default();
+    let (my, their) = (mine.item.unwrap_or(&nothing), theirs.item.unwrap_or(&nothing));
+    let has_missed = |holder: &Side<'_, V>, other: &Side<'_, V>| !holder.seen.covers_all(other.removed);
+    // Gone wins. But each cluster removes its own tombstones and expired values, because other clusters may still need them.
+    let my_rest = match my.has_ended(now) {
+        true => my.clone(),
+        false => without_gone(my, their, theirs.seen, has_missed(mine, theirs)),
+    };
+    let their_rest = match their.has_ended(now) && mine.item.is_some() {
+        true => their.clone(),
+        false => without_gone(their, my, mine.seen, their.has_ended(now) || has_missed(theirs, mine)),
+    };
+    // A value that expires leaves a tombstone with its own stamp. That may have come from a cluster whose time is ahead.
+    let has_expired_early = my.is_tombstone() && their_rest.stamp == my.stamp && !their_rest.has_ended(now);
+    let (mut winner, mut loser) = match their_rest.stamp > my_rest.stamp || has_expired_early {
+        true => (their_rest, my_rest),
+        false => (my_rest, their_rest),
+    };
+    let mut parts = std::mem::take(&mut winner.parts);
+    for (origin, part) in std::mem::take(&mut loser.parts) {
+        let newest = parts.entry(origin).or_insert(part);
+        if part.last > newest.last {
+            *newest = part;
+        }
+    }
+    if loser.stamp == winner.stamp {
+        loser = Item::default();
+    }
+    // What was added before the number was set is lost with the old number.
+    (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.0);
+
+    let lacks = |item: &Item<V>, seen: &Times| stamps(&winner).any(|s| seen.covers(s) && !explains(item, s));
+    let they_lack = lacks(their, theirs.seen) && (theirs.item.is_some() || !winner.has_ended(now));
+    let is_refused = !their.has_ended(now) && stamps(their).any(|stamp| !explains(&winner, stamp));
+    let is_disputed = they_lack || is_refused || lacks(my, mine.seen);
+
+    let some = |item: Item<V>| (item.stamp != Stamp::default() || !item.parts.is_empty()).then_some(item);
+    let absent = (!my.has_ended(now)).then(|| unexplained(my, &winner));
+    let losers = [loser].into_iter().chain(absent).filter_map(some).collect();
+    Merged { item: some(winner), losers, is_disputed }
+}
+
+/// Returns what is left of an item if another cluster has `other`, and has seen `seen`. Unless `absence_counts`, only a later
+/// put or delete removes something.
+fn without_gone<V: Clone>(item: &Item<V>, other: &Item<V>, seen: &Times, absence_counts: bool) -> Item<V> {
+    let is_gone = |stamp| seen.covers(stamp) && (absence_counts || other.stamp > stamp);
+    let mut left = item.clone();
+    if item.stamp != other.stamp && is_gone(item.stamp) {
+        left = Item { parts: left.parts, ..Item::default() };
+    }
+    left.parts.retain(|origin, part| other.parts.contains_key(origin) || !is_gone(Stamp(part.first, *origin)));
+    left
+}
+
+/// The stamps of the put or delete, and of the last increment of each part.
+fn stamps<V>(item: &Item<V>) -> impl Iterator<Item = Stamp> {
+    let parts = item.parts.iter().map(|(origin, part)| Stamp(part.last, *origin));
+    parts.chain([item.stamp]).filter(|stamp| *stamp != Stamp::default())
+}
+
+/// Whether an item contains the write with this stamp, or a later put or delete.
+fn explains<V>(item: &Item<V>, stamp: Stamp) -> bool {
+    item.stamp >= stamp || item.parts.get(&stamp.1).is_some_and(|part| part.last >= stamp.0)
+}
+
+/// Returns the value and the parts of an item that `winner` neither contains nor has replaced.
+fn unexplained<V: Clone>(item: &Item<V>, winner: &Item<V>) -> Item<V> {
+    let mut rest = if explains(winner, item.stamp) { Item::default() } else { item.clone() };
+    rest.parts.clone_from(&item.parts);
+    rest.parts.retain(|origin, part| !explains(winner, Stamp(part.first, *origin)));
+    rest
+}

@@ -1,0 +1,120 @@
+//! Links between clusters that all accept writes.
+//!
+//! A link only reads: the primary follows the log of the other cluster (`serve`), and writes what it finds into its own log
+//! (`pull`, `record`). Every value has a stamp (`service::stamps`), and `decide` chooses between two states of a key. If the log does not reach
+//! back far enough, the clusters compare their keys (`compare`). The changes, what was seen, and the position in the other log
+//! must always be in the same record. A cluster that may have forgotten some of its writes draws a new origin (`origin`).
+
+use parking_lot::Mutex;
+
+mod admin;
+mod compare;
+mod conflicts;
+mod decide;
+mod held;
+mod merge;
+mod message;
+mod origin;
+mod pull;
+mod readers;
+mod record;
+mod seen;
+mod serve;
+#[cfg(test)]
+mod simulation;
+mod status;
+mod stored;
+mod unstamped;
+mod upkeep;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use mainstay_engine::Lsn;
+use mainstay_engine::log::Slot;
+use mainstay_proto::v1::{LinkComparison, LinkPosition, LinkState};
+use mainstay_replication::driver::Driver;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::service::Service;
+pub use admin::Joining;
+pub use pull::Puller;
+pub use stored::{Link, StoredLinks};
+
+/// Version of the protocol between clusters.
+const VERSION: u32 = 1;
+
+/// The links of a node's cluster.
+#[derive(Debug)]
+pub struct Links {
+    service: Service,
+    driver: Arc<Driver>,
+    /// What is stored, as of a moment ago.
+    known: watch::Sender<Arc<StoredLinks>>,
+    /// Asks for `known` to be read again now.
+    changed: Notify,
+    tombstones: AtomicU64,
+    /// The number of calls that other clusters have made.
+    calls: AtomicU64,
+    /// By the ID of the link.
+    live: Mutex<BTreeMap<u64, Progress>>,
+    /// They retain the log that the other clusters have not read. By the ID of the link.
+    slots: Mutex<BTreeMap<u64, Slot>>,
+}
+
+/// The state of a link on the primary.
+#[derive(Clone, Debug, Default)]
+struct Progress {
+    /// How far this cluster has read. It can be ahead of the stored position, if nothing had to be written since.
+    position: Option<LinkPosition>,
+    /// Since when this cluster does not read, and why.
+    down: Option<(Instant, String)>,
+    caught_up: Option<Instant>,
+    clock_difference_ms: Option<i64>,
+    wants_comparison: bool,
+    comparison: Option<LinkComparison>,
+    pulled: u64,
+    conflicts: u64,
+    readers: readers::Readers,
+    /// The first record that may have replaced one which the other cluster has read, until that cluster has reported again.
+    doubted_from: Option<Lsn>,
+}
+
+impl Progress {
+    /// The state of the other cluster, as far as this one has read.
+    fn linked<'a>(&'a self, link: &'a Link) -> Option<&'a LinkState> {
+        self.position.as_ref().unwrap_or(&link.position).state.as_ref()
+    }
+
+    /// The last call of the other cluster.
+    fn reader(&self, link: &Link) -> Option<&readers::Reader> {
+        self.readers.linked(self.linked(link))
+    }
+}
+
+impl Links {
+    /// Creates the links of a node. They do nothing until [`Self::watch_links`] and [`Self::while_primary`] run.
+    #[must_use]
+    pub fn new(service: Service, driver: Arc<Driver>) -> Self {
+        Self {
+            service,
+            driver,
+            slots: Mutex::default(),
+            known: watch::Sender::default(),
+            changed: Notify::new(),
+            tombstones: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
+            live: Mutex::default(),
+        }
+    }
+
+    fn all_live<T>(&self, with: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
+        with(&mut self.live.lock())
+    }
+
+    fn live<T>(&self, link: u64, with: impl FnOnce(&mut Progress) -> T) -> T {
+        self.all_live(|all| with(all.entry(link).or_default()))
+    }
+}

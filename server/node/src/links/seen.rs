@@ -1,0 +1,137 @@
+//! What a cluster knows of the writes and deletes of its group. Everything here is a pure function.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use crate::service::stamps::item::{Origin, Stamp, Time};
+
+/// For each origin, the time up to which all its writes were taken into account.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Times(pub BTreeMap<Origin, Time>);
+
+impl Times {
+    /// Whether the write with this stamp was taken into account.
+    #[must_use]
+    pub(super) fn covers(&self, stamp: Stamp) -> bool {
+        self.0.get(&stamp.1).is_some_and(|time| *time >= stamp.0)
+    }
+
+    /// Whether all times of `other` were taken into account.
+    #[must_use]
+    pub(super) fn covers_all(&self, other: &Times) -> bool {
+        other.0.iter().all(|(origin, time)| self.covers(Stamp(*time, *origin)))
+    }
+
+    /// Raises each time to that of `other`.
+    pub(super) fn extend(&mut self, other: &Times) {
+        for (origin, time) in &other.0 {
+            let known = self.0.entry(*origin).or_default();
+            *known = (*known).max(*time);
+        }
+    }
+}
+
+/// The end of a range that starts with the first key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Until {
+    /// All keys below this one.
+    Key(Vec<u8>),
+    /// All keys.
+    End,
+}
+
+impl Until {
+    /// The range without keys.
+    pub(super) const START: Self = Self::Key(Vec::new());
+
+    /// Whether the range contains a key.
+    #[must_use]
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(end) => key < end.as_slice(),
+            Self::End => true,
+        }
+    }
+}
+
+/// Times for ranges of keys. Each entry counts for all keys of its range. Only a comparison that has not ended needs a second
+/// entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Ranges(pub BTreeMap<Until, Times>);
+
+impl Ranges {
+    /// The writes of one origin up to a time, for all keys.
+    #[must_use]
+    pub(super) fn all_keys(origin: Origin, time: Time) -> Self {
+        Self(BTreeMap::from([(Until::End, Times(BTreeMap::from([(origin, time)])))]))
+    }
+
+    /// The times that count for a key.
+    #[must_use]
+    pub(super) fn of(&self, key: &[u8]) -> Cow<'_, Times> {
+        self.union(|until| until.contains(key))
+    }
+
+    /// The times that count for all keys below `end`.
+    #[must_use]
+    pub(super) fn of_all(&self, end: &Until) -> Cow<'_, Times> {
+        self.union(|until| until >= end)
+    }
+
+    /// The keys for which a stamp is covered.
+    #[must_use]
+    pub(super) fn end_of(&self, stamp: Stamp) -> Until {
+        self.0.iter().rfind(|(_, times)| times.covers(stamp)).map_or(Until::START, |(until, _)| until.clone())
+    }
+
+    fn union(&self, counts: impl Fn(&Until) -> bool) -> Cow<'_, Times> {
+        let mut entries = self.0.iter().filter(|(until, _)| counts(until)).map(|(_, times)| times);
+        let mut all = entries.next().map(Cow::Borrowed).unwrap_or_default();
+        entries.for_each(|times| all.to_mut().extend(times));
+        all
+    }
+
+    /// Adds the times that `other` has for the keys below `end`.
+    pub(super) fn extend(&mut self, end: &Until, other: &Ranges) {
+        for (until, times) in other.0.iter().filter(|(until, _)| *end.min(until) > Until::START) {
+            self.0.entry(end.min(until).clone()).or_default().extend(times);
+        }
+        // Remove what an entry for more keys contains.
+        let is_known = |(until, times): &(&Until, &Times)| self.union(|other| other > *until).covers_all(times);
+        let known: Vec<_> = self.0.iter().filter(is_known).map(|(until, _)| until.clone()).collect();
+        self.0.retain(|until, _| !known.contains(until));
+    }
+}
+
+/// What a cluster has seen.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Seen {
+    pub writes: Ranges,
+    /// The highest stamps of the tombstones that were removed, here or in another cluster. A tombstone stays until all linked
+    /// clusters have seen it, so a cluster that has never forgotten anything has seen all of these.
+    pub removed: Ranges,
+}
+
+impl Seen {
+    /// Adds what another cluster has seen of the keys below `end`.
+    pub(super) fn extend(&mut self, end: &Until, other: &Seen) {
+        self.writes.extend(end, &other.writes);
+        self.removed.extend(end, &other.removed);
+    }
+
+    /// Whether adding `other` would count a removed tombstone as seen that may never have arrived, for a key below `end`.
+    #[must_use]
+    pub(super) fn would_skip(&self, end: &Until, other: &Seen) -> bool {
+        if other.removed.0.values().all(|times| self.writes.of_all(end).covers_all(times)) {
+            return false;
+        }
+        let ends = [&self.writes, &other.writes, &other.removed].into_iter().flat_map(|ranges| ranges.0.keys());
+        ends.map(|until| until.min(end)).filter(|until| **until > Until::START).any(|until| {
+            let (mine, theirs) = (self.writes.of_all(until), other.writes.of_all(until));
+            let is_skipped = |(origin, time): (&Origin, &Time)| {
+                !mine.covers(Stamp(*time, *origin)) && theirs.0.get(origin) > mine.0.get(origin)
+            };
+            other.removed.of_all(until).0.iter().any(is_skipped)
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! The load of each caller, as metrics, and read from them again for the console and `mainstay top`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::samples::Samples;
+
+/// The counters of one caller.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// The label of the metrics. It contains no quotes and no backslashes.
+    pub name: String,
+    /// Requests that read or write keys, without the refused ones.
+    pub requests: AtomicU64,
+    /// Size of these requests and of their answers.
+    pub bytes: AtomicU64,
+    /// Requests that had to wait for the quota.
+    pub delayed: AtomicU64,
+    /// Requests that the quota refused.
+    pub refused: AtomicU64,
+}
+
+/// The counters of all callers. Those of a caller disappear when nobody holds them. Clones share the values.
+#[derive(Clone, Debug, Default)]
+pub struct Callers(Arc<Mutex<BTreeMap<String, Weak<Usage>>>>);
+
+impl Callers {
+    /// Returns the counters with this name.
+    #[must_use]
+    pub fn usage(&self, name: String) -> Arc<Usage> {
+        let mut all = self.0.lock();
+        all.retain(|_, usage| usage.strong_count() > 0);
+        all.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let usage = Arc::new(Usage { name: name.clone(), ..Usage::default() });
+            all.insert(name, Arc::downgrade(&usage));
+            usage
+        })
+    }
+
+    pub(super) fn add(&self, m: &mut Samples<'_>) {
+        let all: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
+        let mut add = |name, help, counter: fn(&Usage) -> &AtomicU64| {
+            let sample = |u: &Arc<Usage>| (vec![("caller", u.name.clone())], counter(u).load(Relaxed) as f64);
+            m.counters(name, help, all.iter().map(sample));
+        };
+        add("caller_requests", "Requests of a caller that read or write keys", |u| &u.requests);
+        add("caller_bytes", "Size of the requests of a caller and of their answers", |u| &u.bytes);
+        add("caller_delayed", "Requests that had to wait for the quota of their user", |u| &u.delayed);
+        add("caller_refused", "Requests that the quota of their user refused", |u| &u.refused);
+    }
+}
+
+/// The counters of a caller as numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Used {
+    /// All requests.
+    pub requests: f64,
+    /// The bytes that count toward its quota.
+    pub bytes: f64,
+    /// Requests that its quota has delayed.
+    pub delayed: f64,
+    /// Requests that its quota has refused.
+    pub refused: f64,
+}
+
+/// Returns the counters of all callers from the text that a node exports.
+pub fn used(metrics: &str) -> BTreeMap<String, Used> {
+    let samples = metrics.lines().filter_map(|line| {
+        let (counter, rest) = line.strip_prefix("mainstay_caller_")?.split_once("_total{caller=\"")?;
+        let (name, value) = rest.split_once("\"} ")?;
+        Some((counter, name, value.parse::<f64>().ok()?))
+    });
+    let mut all = BTreeMap::<String, Used>::new();
+    for (counter, name, value) in samples {
+        let used = all.entry(name.to_owned()).or_default();
+        match counter {
+            "requests" => used.requests = value,
+            "bytes" => used.bytes = value,
+            "delayed" => used.delayed = value,
+            "refused" => used.refused = value,
+            _ => {}
+        }
+    }
+    all
+}

@@ -1,0 +1,78 @@
+//! The ports of a node: they accept connections, check certificates and limit what callers can use.
+//!
+//! Every port uses a [`Listener`]. It adds a [`Connection`] to the extensions of each request.
+
+mod addresses;
+mod admin_token;
+mod arrivals;
+pub(crate) mod authority;
+mod certificate;
+mod channels;
+mod executor;
+mod frames;
+mod limit;
+mod listener;
+#[cfg(feature = "otel")]
+pub mod otel;
+mod reply_budget;
+mod serve;
+mod stream;
+mod tls;
+pub(crate) mod trace;
+mod validity;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+pub use addresses::{AddressBook, Addresses};
+pub use admin_token::AdminToken;
+pub use arrivals::{Arrival, Arrivals};
+pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
+pub use channels::{AddressError, Channels, Identified};
+pub use frames::spawn_for_call;
+pub use limit::{Call, Places, calls_max, connections_max};
+pub use listener::Listener;
+pub use reply_budget::{Counted, ReplyBudget};
+pub use serve::{Http2, grpc_timeout, serve};
+pub use tls::read;
+pub use tls::{Pem, Tls, TlsFiles};
+pub use validity::Validity;
+
+/// Maximum size of a message in bytes. The largest batch must fit.
+pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
+
+/// The connection that a request came from. Every request has one in its extensions.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    /// Address of the caller.
+    pub remote: SocketAddr,
+    /// The verified certificate of the caller, if it has one.
+    pub certificate: Option<Certificate>,
+    activity: Arc<limit::Activity>,
+}
+
+#[cfg(any(test, feature = "sim"))]
+impl Connection {
+    /// Returns a connection without a socket and without a certificate.
+    pub(crate) fn fake() -> Self {
+        Self { remote: ([127, 0, 0, 1], 1).into(), certificate: None, activity: Arc::default() }
+    }
+}
+
+/// How a port treats new connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Port {
+    /// Name of the callers, for log lines.
+    pub callers: &'static str,
+    /// The protocols that TLS offers. If that is only [`H2`], a connection must start with the preface of HTTP/2.
+    pub alpn: &'static [&'static str],
+    /// With TLS, the port accepts only the certificates of nodes.
+    pub is_for_nodes: bool,
+    /// A connection may also start with the preface of [`mainstay_proto::frames`].
+    pub has_frames: bool,
+}
+
+/// The name of HTTP/2 in TLS.
+pub const H2: &str = "h2";
+/// The name of HTTP/1.1 in TLS.
+pub const HTTP1: &str = "http/1.1";

@@ -1,0 +1,277 @@
+//! Checks with the other nodes that a starting node has the right data directory.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mainstay_engine::ClusterId;
+use mainstay_engine::store::Identity;
+use mainstay_replication::driver::{Driver, ExitReason};
+use mainstay_replication::rule::Part;
+
+use super::addresses::Addresses;
+use crate::archive::Archive;
+use crate::config::Config;
+use crate::peers::{GrpcTransport, Identified};
+
+/// Maximum time that a starting node waits for answers of the other nodes. Also the pause before it asks them again.
+const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for the members of the old cluster. If one of them answers, the node must not give up its data.
+const ASK_MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two comparisons with the other members.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Fails if the directory contains the data of another node.
+pub(super) fn check_owner(config: &Config, driver: &Driver) -> anyhow::Result<()> {
+    let cluster = driver.cluster();
+    let rule = cluster.configuration.as_ref().map(|c| &c.rule);
+    let owner = rule.and_then(|r| r.member(driver.promise().disk));
+    match owner.filter(|m| m.node.0 != config.node_id) {
+        None => Ok(()),
+        Some(owner) => anyhow::bail!(
+            "{} contains the data of node {}, but this is node {}; start it with --node-id {}, or choose another directory \
+             with --data",
+            config.data.display(),
+            owner.node,
+            config.node_id,
+            owner.node
+        ),
+    }
+}
+
+/// Warns if the configured part differs from the one that this node has. That is no error, because an operator may have
+/// promoted a learner, or leave out the flag at a restart.
+pub(super) fn check_part(config: &Config, driver: &Driver) {
+    let Some(part) = driver.promise().part().filter(|part| *part != config.part) else { return };
+    let parts = [part, config.part];
+    if parts.contains(&Part::Voter) && parts.contains(&Part::Spare) {
+        // The cluster exchanges these parts by itself.
+        return;
+    }
+    if config.part == Part::Voter && part == Part::Learner {
+        let id = config.node_id;
+        return tracing::warn!(
+            "this node stays a learner, because --part counts only when a node joins. To make it a voter, run `mainstay \
+             cluster add-voter {id}`"
+        );
+    }
+    tracing::warn!(
+        "this node stays a {}, because --part counts only when a node joins. To make it a {1}, run `mainstay cluster remove \
+         {2}`, and start it with an empty data directory, --join and --part {1}",
+        part.as_str(),
+        config.part.as_str(),
+        config.node_id
+    );
+}
+
+/// Fails if the configured mode differs from the cluster's mode. The setting has no effect on an existing cluster, so
+/// ignoring it would mislead the operator.
+pub(super) fn check_mode(config: &Config, driver: &Driver) -> anyhow::Result<()> {
+    match (config.mode, driver.cluster().configuration.as_ref().map(|c| c.rule.mode)) {
+        (Some(wanted), Some(mode)) if wanted != mode => anyhow::bail!(
+            "this cluster runs in mode {mode}, but this node was started with mode {wanted}; remove replication.mode \
+             (--mode), or change the mode of the running cluster with `mainstay cluster mode {wanted}`"
+        ),
+        _ => check_bound(config, driver),
+    }
+}
+
+/// The same for the bound of mode `async` and its loss policy.
+fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
+    let cluster = driver.cluster();
+    let Some(policy) = cluster.configuration.as_ref().map(|c| &c.rule.policy) else { return Ok(()) };
+    if config.max_lag.is_some_and(|wanted| policy.max_lag != Some(wanted))
+        || config.accepts_loss.is_some_and(|wanted| policy.accepts_loss != wanted)
+    {
+        anyhow::bail!(
+            "this cluster runs with --loss {} and {}, but this node was started with other values; remove replication.loss \
+             and replication.max_lag, or change the running cluster with `mainstay cluster mode async`",
+            if policy.accepts_loss { "auto" } else { "never" },
+            policy.max_lag.map_or_else(|| "without --max-lag".to_owned(), |max_lag| format!("--max-lag {max_lag}"))
+        );
+    }
+    Ok(())
+}
+
+/// What the other nodes say about the data of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Others {
+    /// None of them answers.
+    Silent,
+    /// It belongs to their cluster, or there is nothing to compare.
+    Agree,
+    /// The cluster that this node must join was restored from a backup, and does not know this node. The operator allows
+    /// to set the data aside.
+    Restored,
+}
+
+/// Checks with the other nodes that this node has the right data directory.
+pub(super) struct DataCheck<'a> {
+    pub(super) config: &'a Config,
+    pub(super) driver: &'a Driver,
+    /// Not shared with replication, whose connections must belong to the runtime for peers.
+    pub(super) transport: GrpcTransport,
+    pub(super) own_addr: String,
+    pub(super) own_port: u16,
+    /// Read after the driver was created, because that may replace the data.
+    pub(super) identity: Option<Identity>,
+}
+
+impl DataCheck<'_> {
+    /// Returns the check of the addresses, which shares the connections. `bound` is the address of the port for peers.
+    pub(super) fn addresses(&self, bound: SocketAddr) -> Addresses<'_> {
+        Addresses { config: self.config, transport: &self.transport, own: &self.own_addr, bound }
+    }
+
+    /// Repeats the check until another node has answered, and then compares the timelines of the members. Returns only if the
+    /// node must restart to join a restored cluster.
+    pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<ExitReason> {
+        loop {
+            match self.ask_others().await? {
+                Others::Silent => tokio::time::sleep(ASK_TIMEOUT).await,
+                Others::Agree => break,
+                Others::Restored => return Ok(ExitReason::Replaced),
+            }
+        }
+        loop {
+            archive.set_other_peer(self.other_cluster().await);
+            tokio::time::sleep(COMPARE_INTERVAL).await;
+        }
+    }
+
+    /// Finds a node at the address of a member that continues the data of this cluster on another timeline, without this
+    /// node. It may have been restored, or have joined a promoted standby.
+    async fn other_cluster(&self) -> Option<String> {
+        let identity = self.driver.store()?.identity();
+        let disk = self.driver.promise().disk;
+        let configuration = self.driver.cluster().configuration.clone()?;
+        let others = configuration.everybody().filter(|m| m.disk != disk);
+        let asked = others.map(|m| async { Some((&m.addr, self.transport.identify(&m.addr, ASK_TIMEOUT).await?)) });
+        let answers = futures::future::join_all(asked).await.into_iter().flatten();
+        let mut strangers = answers.filter(|(_, s)| {
+            let is_other = s.cluster == identity.cluster && s.timeline != identity.timeline;
+            is_other && !s.disks.is_empty() && !s.disks.contains(&disk)
+        });
+        let (addr, s) = strangers.next()?;
+        Some(format!(
+            "node {} at {addr} belongs to another cluster, which continues the same data with timeline {}; stop one of the two \
+             clusters",
+            s.node, s.timeline
+        ))
+    }
+
+    /// Finds a node among `answers` that belongs to a restored cluster which this node must join. Such a node has another
+    /// timeline of this cluster and does not know this node's disk. While another member still runs with the old timeline,
+    /// this node stays with it.
+    async fn restored<'a>(
+        &self,
+        identity: Identity,
+        answers: &'a [(&'a String, Identified)],
+    ) -> Option<&'a (&'a String, Identified)> {
+        let disk = self.driver.promise().disk;
+        let is_restored = |(addr, s): &(&String, Identified)| {
+            let is_strange = !s.disks.is_empty() && !s.disks.contains(&disk);
+            self.config.join.contains(addr)
+                && s.cluster == identity.cluster
+                && s.timeline != identity.timeline
+                && is_strange
+        };
+        let restored = answers.iter().find(|answer| is_restored(answer))?;
+        let configuration = self.driver.cluster().configuration.clone();
+        let members = configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.disk != disk);
+        let asked = members.map(|m| self.transport.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
+        let members = futures::future::join_all(asked).await;
+        let is_old = |s: &Identified| !s.is_self && s.timeline == identity.timeline;
+        (!members.iter().flatten().any(is_old)).then_some(restored)
+    }
+
+    /// A witness has no timeline. Only the disks of the members show that its cluster was replaced.
+    async fn ask_as_witness(&self) -> anyhow::Result<Others> {
+        let (promise, config) = (self.driver.promise(), self.config);
+        let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(Part::Witness)) else {
+            return Ok(Others::Agree);
+        };
+        let named = config.peers.values().chain(&config.join).chain(old.everybody().map(|m| &m.addr));
+        let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
+        let ask = |addr, timeout| async move { Some((addr, self.transport.identify(addr, timeout).await?)) };
+        let is_old = |s: &Identified| old.everybody().any(|m| s.disks.contains(&m.disk));
+        let mut stranger = None;
+        // A member that is only slow gets a second chance.
+        for timeout in [ASK_TIMEOUT, ASK_MEMBERS_TIMEOUT] {
+            let answers = futures::future::join_all(named.iter().map(|addr| ask(addr.as_str(), timeout))).await;
+            let mut answers: Vec<_> = answers.into_iter().flatten().filter(|(_, s)| !s.is_self).collect();
+            if answers.iter().any(|(_, s)| is_old(s)) {
+                return Ok(Others::Agree);
+            }
+            answers.retain(|(_, s)| !s.disks.is_empty() && s.cluster != ClusterId(0));
+            stranger = answers.pop();
+            if stranger.is_none() {
+                break;
+            }
+        }
+        let Some((addr, s)) = stranger else { return Ok(Others::Silent) };
+        if config.replace_data == Some(s.timeline) {
+            return Ok(Others::Restored);
+        }
+        anyhow::bail!(
+            "node {} at {addr} knows no member of the cluster in which this witness has voted. If it was restored from a backup \
+             and replaces that cluster, start this node with --join {addr} --replace-data {}. If it is only a clone, stop it",
+            s.node,
+            s.timeline
+        )
+    }
+
+    /// Fails if the directory belongs to another cluster, or if it is a copy and the node with the original is running.
+    pub(super) async fn ask_others(&self) -> anyhow::Result<Others> {
+        let (Some(identity), config) = (self.identity, self.config) else { return self.ask_as_witness().await };
+        let cluster = identity.cluster;
+        let cluster_view = self.driver.cluster();
+        let original =
+            cluster_view.configuration.as_ref().and_then(|c| c.rule.by_node(self.driver.me())).map(|m| &m.addr);
+        // This node is already listening, so it must not ask itself.
+        let own_port = format!(":{}", self.own_port);
+        let original = original.filter(|addr| !addr.ends_with(&own_port));
+        let others = config.peers.values().chain(&config.join).filter(|addr| **addr != self.own_addr);
+        let named: Vec<&String> = others.chain(original).collect();
+        let asked = named.iter().map(|addr| async { Some((*addr, self.transport.identify(addr, ASK_TIMEOUT).await?)) });
+        let answers = futures::future::join_all(asked).await.into_iter().flatten();
+        // Through a mapped port or a proxy, this node can still reach itself.
+        let (own, answers): (Vec<_>, Vec<_>) = answers.partition(|(_, s)| s.is_self);
+        if named.len() == own.len() {
+            return Ok(Others::Agree);
+        }
+        let data = config.data.display();
+        if let Some((addr, _)) = answers.iter().find(|(a, s)| Some(*a) == original && s.node.0 == config.node_id) {
+            anyhow::bail!(
+                "{data} is a copy: node {} is running at {addr}. Stop that node and delete its data directory, or start \
+                 this one with an empty directory and another --node-id",
+                config.node_id
+            );
+        }
+        // One node of this cluster is enough. Otherwise a single wrong node could keep all others from starting.
+        if answers.iter().any(|(_, s)| s.cluster == cluster) {
+            let Some((addr, s)) = self.restored(identity, &answers).await else { return Ok(Others::Agree) };
+            // The other members may only be starting. So the operator decides whether the restored cluster is a mere clone.
+            if config.replace_data == Some(s.timeline) {
+                return Ok(Others::Restored);
+            }
+            anyhow::bail!(
+                "{data} contains data of timeline {}, but node {} at {addr} was restored from a backup with the new timeline \
+                 {}. If it replaces the cluster, start this node with --replace-data {2}: it then sets its data aside and \
+                 joins. If it is only a clone, stop it, or remove it from --join",
+                identity.timeline,
+                s.node,
+                s.timeline
+            );
+        }
+        if let Some((addr, s)) = answers.iter().find(|(_, s)| s.cluster != ClusterId(0)) {
+            anyhow::bail!(
+                "{data} contains data of cluster {cluster}, but node {} at {addr} belongs to cluster {}; choose another \
+                 directory with --data",
+                s.node,
+                s.cluster
+            );
+        }
+        Ok(if answers.is_empty() { Others::Silent } else { Others::Agree })
+    }
+}

@@ -1,0 +1,157 @@
+//! Lets a node that cannot open its files fetch the data from its cluster.
+//!
+//! The node changes nothing before a primary of its own cluster has proved that it leads without this node. Such a primary has
+//! every committed write. Until then, the damaged files may contain the only copy of one.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use mainstay_engine::fs::{read_file, write_atomic};
+use mainstay_engine::store::Identity;
+use mainstay_engine::{Env, Error};
+use mainstay_replication::core::{Promise, Times};
+use mainstay_replication::driver::{ExitReason, give_up_disk, readable_promise};
+use mainstay_replication::rule::Part;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::ports::HttpPort;
+use super::progress::before_ports;
+use crate::config::Config;
+use crate::directory;
+use crate::events;
+use crate::net::Tls;
+use crate::peers::{GrpcTransport, Identified};
+
+/// The file in which an emptied node remembers its cluster: a line with its part, and a line for each address.
+const REJOIN: &str = "REJOIN";
+const REJOIN_BYTES_MAX: u64 = 64 << 10;
+/// Maximum time to wait for a primary. The node then exits, so that its supervisor reports it and `repair` can use the files.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Sets the data aside if `error` means that it is damaged, and the cluster has everything. The process must restart then.
+///
+/// # Errors
+/// `error`, with advice if it is damage.
+pub(super) async fn after(
+    error: anyhow::Error,
+    config: &Config,
+    stop: CancellationToken,
+) -> anyhow::Result<ExitReason> {
+    let env = Env::real();
+    let dir = &config.data;
+    let identity = Identity::read(&env, dir);
+    // The magic number or the end of `IDENTITY` is missing.
+    let is_unreadable = matches!(identity, Err(Error::Directory { .. } | Error::Malformed(_)));
+    let promise = readable_promise(&env, dir).filter(|p| p.configuration.is_some());
+    if config.standby || !(is_damage(&error) || is_unreadable && promise.is_some()) {
+        return Err(error);
+    }
+    let others = others(config, promise.as_ref());
+    if others.is_empty() {
+        bail!(
+            "{error:#}. This node knows no other one to fetch from; `mainstay restore` brings its data back from a backup"
+        );
+    }
+    // The store may still be open if the damage was found after the start.
+    let (Ok(_node), Ok(_store)) = (directory::lock(&env, dir), env.fs.lock(&dir.join("LOCK"))) else {
+        return Err(error);
+    };
+    tracing::warn!("{error:#}. Waiting for a primary to fetch the data from");
+    let tls = config.tls.as_ref().map(Tls::load).transpose()?;
+    let transport = GrpcTransport::new(tls.clone());
+    let identity = identity.ok().flatten();
+    let is_own = |s: &Identified| match &promise {
+        Some(promise) => s.disks.contains(&promise.disk),
+        None => identity == Some(Identity { cluster: s.cluster, timeline: s.timeline }),
+    };
+    let step = watch::Sender::new("the data is damaged; waiting for a primary to fetch it from".to_owned());
+    // The node can repair itself without health checks.
+    let http = HttpPort::bind(config).await.unwrap_or_default();
+    let waiting = tokio::time::timeout(PATIENCE, primary(&transport, &others, is_own));
+    let Some(found) = before_ports(waiting, step.subscribe(), http.as_ref(), tls, &stop).await else {
+        return Ok(ExitReason::Stopped);
+    };
+    let Ok(primary) = found else {
+        bail!(
+            "{error:#}. The cluster has no primary without this node; start the other nodes, and then this one again. If \
+             their data is lost, use `mainstay restore`. If they do have a primary, and this node was removed or declared \
+             destroyed, start it with an empty directory and --join"
+        );
+    };
+    let part = promise.as_ref().and_then(Promise::part).unwrap_or(config.part);
+    let lines: Vec<_> = std::iter::once(part.as_str()).chain(others).collect();
+    // This comes first, because the empty node must never create a cluster.
+    let remembered = write_atomic(&*env.fs, dir, REJOIN, lines.join("\n").as_bytes()).map_err(Error::from);
+    remembered.and_then(|()| give_up_disk(&env, dir)).with_context(|| format!("{error:#}"))?;
+    events::open(&env, dir, config.node_id);
+    let text = format!(
+        "the damaged data moved to a directory replaced-* in {}, and this node fetches that of node {} ({error:#})",
+        dir.display(),
+        primary.node
+    );
+    Ok(super::report_set_aside(text).await)
+}
+
+/// Whether a file is damaged or missing. An unknown format is not damage, and neither is a denied access.
+fn is_damage(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| match cause.downcast_ref() {
+        Some(Error::Corruption { .. }) => true,
+        // `CURRENT` is missing.
+        Some(Error::Directory { path, .. }) => path.ends_with("manifest"),
+        _ => false,
+    })
+}
+
+/// Returns the addresses of the other nodes.
+fn others<'a>(config: &'a Config, promise: Option<&'a Promise>) -> BTreeSet<&'a str> {
+    let members = promise.into_iter().flat_map(|p| &p.configuration).flat_map(|c| c.everybody());
+    let numbered = members.map(|m| (&m.node.0, &m.addr)).chain(&config.peers);
+    let others = numbered.filter(|(id, _)| **id != config.node_id).map(|(_, addr)| addr);
+    others.chain(&config.join).map(String::as_str).collect()
+}
+
+/// Waits until one of these nodes leads the cluster of this node.
+async fn primary(
+    transport: &GrpcTransport,
+    addrs: &BTreeSet<&str>,
+    is_own: impl Fn(&Identified) -> bool,
+) -> Identified {
+    loop {
+        // Also before the first question: the primary must no longer count what this node said before it stopped.
+        tokio::time::sleep(Times::SITE.timeout).await;
+        let answers =
+            futures::future::join_all(addrs.iter().map(|addr| transport.identify(addr, Times::SITE.timeout))).await;
+        if let Some(primary) = answers.into_iter().flatten().find(|s| s.leads && is_own(s)) {
+            return primary;
+        }
+    }
+}
+
+/// Lets a node that has set its data aside join its cluster again, also if it was started without `--join` and `--part`.
+pub(super) fn rejoin(config: &mut Config) -> anyhow::Result<()> {
+    let env = Env::real();
+    let path = config.data.join(REJOIN);
+    // Later checks explain what is wrong with a directory that cannot be read.
+    if !env.fs.exists(&path).unwrap_or(false) {
+        return Ok(());
+    }
+    let text = read_file(&*env.fs, &path, REJOIN_BYTES_MAX).map_err(|e| Error::io("read", &path, e))?;
+    let text = String::from_utf8_lossy(&text);
+    let mut lines = text.lines();
+    let part = lines.next();
+    let parts = [Part::Voter, Part::Witness, Part::Learner, Part::Spare];
+    config.part = parts.into_iter().find(|known| Some(known.as_str()) == part).unwrap_or(config.part);
+    config.join.extend(lines.map(str::to_owned));
+    Ok(())
+}
+
+/// Forgets what [`rejoin`] needs, because the node is a member again.
+pub(super) fn rejoined(config: &Config) {
+    match Env::real().fs.remove_file(&config.data.join(REJOIN)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => tracing::warn!(%error, "cannot remove the file {REJOIN}"),
+        _ => {}
+    }
+}

@@ -1,0 +1,39 @@
+//! Reports what failovers and recoveries have lost, and records what a disaster would have lost.
+
+use std::sync::Arc;
+
+use mainstay_engine::log::CutTail;
+use mainstay_replication::driver::Driver;
+use mainstay_status::format::size;
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::Node;
+use crate::events::{Kind, emit};
+
+/// Emits events until `end` is canceled.
+pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
+    tokio::select! {
+        () = node.losses.follow(&driver) => {}
+        _ = async { tokio::join!(node.record_recoveries(), node.record_objectives()) } => {}
+        () = report_tails(&node, &driver) => {}
+        () = end.cancelled() => {}
+    }
+}
+
+/// The part of a node that had the lost records.
+async fn report_tails(node: &Node, driver: &Driver) {
+    let mut tails = driver.lost_tail();
+    tails.mark_changed();
+    while tails.changed().await.is_ok() {
+        let Some(CutTail { path, bytes, .. }) = tails.borrow_and_update().clone() else { continue };
+        let Some((lost, first)) = node.lost_file(path).await else { continue };
+        let time = size::millis(lost.ts.0.saturating_sub(first.0).div_ceil(1000));
+        let text = format!(
+            "the cluster continued without {} writes of this node ({}, written within {time}), which may have been \
+             acknowledged; `mainstay cluster lost-writes` shows them",
+            lost.writes,
+            size::bytes(bytes)
+        );
+        emit(Kind::WritesLost, text);
+    }
+}

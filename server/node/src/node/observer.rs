@@ -1,0 +1,400 @@
+//! Compares the status of this node with the one before, and emits an event for each change that an operator cares
+//! about.
+//!
+//! A problem is reported once when it has lasted for a moment, and once when it is over. So a node that comes and goes
+//! within a second causes no events.
+
+mod links;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mainstay_proto::v1::{PeerStatus, StatusResponse};
+use mainstay_status::facts::{self, Primary};
+use mainstay_status::max_lag::max_lag_of;
+use mainstay_status::{self as status, judge_node, spares};
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::Node;
+use crate::events::{Details, Kind, emit, emit_after, emit_with};
+use crate::metrics::Disk;
+
+/// Time between two comparisons.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a problem of a node or a missing primary is reported. An election usually takes less.
+const MISSING_AFTER: Duration = Duration::from_secs(3);
+/// Time without progress after which the archive counts as stuck.
+const ARCHIVE_STUCK_AFTER: Duration = Duration::from_secs(30);
+/// Time after which an objective at risk is reported. A single slow upload is no event.
+const OBJECTIVE_PATIENCE: Duration = Duration::from_secs(2);
+/// The findings of a primary that are events: after which time, as which event, and what is reported when they are over.
+const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 4] = [
+    (
+        status::Kind::ClocksDiffer,
+        MISSING_AFTER,
+        Kind::ClocksDiffer,
+        (Kind::ClocksAgree, "the clocks of the nodes agree again"),
+    ),
+    (
+        status::Kind::TimeDiffers,
+        MISSING_AFTER,
+        Kind::TimeDiffers,
+        (Kind::TimeAgrees, "the time of the cluster agrees with its machines again"),
+    ),
+    (status::Kind::RpoAtRisk, OBJECTIVE_PATIENCE, Kind::RpoAtRisk, (Kind::RpoMet, "the objective is met again")),
+    (status::Kind::RtoAtRisk, OBJECTIVE_PATIENCE, Kind::RtoAtRisk, (Kind::RtoMet, "the objective is met again")),
+];
+/// Used parts of the disk that are reported, in percent.
+const DISK_STEPS: [u64; 3] = [80, 90, 95];
+
+/// A problem that may be reported.
+#[derive(Debug, Default)]
+struct Alarm {
+    since: Option<Duration>,
+    is_reported: bool,
+}
+
+impl Alarm {
+    /// Returns true once when the problem has lasted for `patience`, and false once when a reported problem is over.
+    fn update(&mut self, is_problem: bool, now: Duration, patience: Duration) -> Option<bool> {
+        if !is_problem {
+            self.since = None;
+            return std::mem::take(&mut self.is_reported).then_some(false);
+        }
+        let since = *self.since.get_or_insert(now);
+        if self.is_reported || now.saturating_sub(since) < patience {
+            return None;
+        }
+        self.is_reported = true;
+        Some(true)
+    }
+}
+
+/// What was known at the last comparison.
+#[derive(Debug, Default)]
+struct Observer {
+    before: StatusResponse,
+    no_primary: Alarm,
+    trouble: Alarm,
+    degraded: Alarm,
+    refuses_writes: Alarm,
+    archive: Alarm,
+    other_cluster: Alarm,
+    diverged: Alarm,
+    backup_problem: Alarm,
+    /// For each of the [`FINDINGS`].
+    findings: [Alarm; FINDINGS.len()],
+    missing: BTreeMap<u64, Alarm>,
+    links: links::Links,
+    /// Number of [`DISK_STEPS`] that were reported.
+    disk_steps: usize,
+}
+
+/// Emits events until `end` is canceled.
+pub(super) async fn observe(node: Node, end: CancellationToken) {
+    let mut observer = Observer::default();
+    let mut role = node.service.role();
+    let mut refuses_since = None;
+    let began = tokio::time::Instant::now();
+    loop {
+        tokio::select! {
+            // A new role is reported at once.
+            _ = role.changed() => {}
+            () = tokio::time::sleep(INTERVAL) => {}
+            () = end.cancelled() => return,
+        }
+        let status = node.report().await;
+        node.sample_objectives(&status);
+        let disk = node.storage_facts().await.map(|s| s.disk());
+        let now = began.elapsed();
+        let is_primary = status.role == "primary";
+        let new_role = Details { epoch: Some(status.epoch), primary: Some(status.primary_id), ..Details::default() };
+        for (kind, text) in observer.compare(status, disk, now) {
+            match (kind, refuses_since) {
+                // Clients do not write to the other nodes.
+                (Kind::WritesRefused, _) => refuses_since = is_primary.then_some(now),
+                (Kind::WritesAccepted, Some(since)) => {
+                    emit_after(kind, text, now.saturating_sub(since) + INTERVAL);
+                    continue;
+                }
+                (Kind::RoleChanged, _) => {
+                    emit_with(kind, text, new_role);
+                    continue;
+                }
+                _ => {}
+            }
+            emit(kind, text);
+        }
+    }
+}
+
+type Events = Vec<(Kind, String)>;
+
+impl Observer {
+    fn compare(&mut self, s: StatusResponse, disk: Option<Disk>, now: Duration) -> Events {
+        let mut out = Vec::new();
+        self.compare_role(&s, now, &mut out);
+        match self.trouble.update(!s.trouble.is_empty(), now, MISSING_AFTER) {
+            Some(true) => out.push((Kind::Trouble, s.trouble.clone())),
+            Some(false) => out.push((Kind::TroubleEnded, "the problem of this node is over".to_owned())),
+            None => {}
+        }
+        match self.other_cluster.update(!s.other_cluster.is_empty(), now, Duration::ZERO) {
+            Some(true) => out.push((Kind::OtherCluster, s.other_cluster.clone())),
+            Some(false) => out.push((Kind::OtherClusterEnded, "no other cluster continues this data".to_owned())),
+            None => {}
+        }
+        match self.backup_problem.update(!s.backup_problem.is_empty(), now, MISSING_AFTER) {
+            Some(true) => out.push((
+                Kind::BackupProblem,
+                format!("backups depend on whether this node is the primary: {}", s.backup_problem),
+            )),
+            Some(false) if s.role == "primary" => {}
+            Some(false) => out.push((Kind::BackupProblemEnded, "this node could continue the backups".to_owned())),
+            None => {}
+        }
+        self.links.compare(&s, now, &mut out);
+        if let Some(disk) = disk {
+            self.compare_disk(disk, now, &mut out);
+        }
+        if s.role == "primary" {
+            self.compare_findings(&s, now, &mut out);
+            self.compare_cluster(&s, now, &mut out);
+        } else {
+            // Only the primary reports the state of the cluster.
+            (self.degraded, self.archive, self.findings, self.missing, self.diverged) = Default::default();
+        }
+        self.before = s;
+        out
+    }
+
+    fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+        let is_settled = s.primary_id != 0 && s.role != "candidate";
+        match self.no_primary.update(!is_settled && s.role != "standby", now, MISSING_AFTER) {
+            Some(true) => out.push((Kind::PrimaryLost, "no primary is known, so writes wait".to_owned())),
+            _ if !is_settled => {}
+            _ if (&s.role, s.primary_id, s.epoch) == (&self.before.role, self.before.primary_id, self.before.epoch) => {
+            }
+            _ if s.role == "primary" => {
+                out.push((Kind::RoleChanged, format!("this node is the primary now (epoch {})", s.epoch)));
+            }
+            _ if s.role == "joining" => {
+                let text = format!("this node joins the cluster of node {} (epoch {})", s.primary_id, s.epoch);
+                out.push((Kind::RoleChanged, text));
+            }
+            _ => {
+                let text = format!("this node is a {} of node {} now (epoch {})", s.role, s.primary_id, s.epoch);
+                out.push((Kind::RoleChanged, text));
+            }
+        }
+        if !is_settled {
+            // Report the next role even if it is the same as before.
+            self.before.epoch = 0;
+        }
+    }
+
+    fn compare_disk(&mut self, disk: Disk, now: Duration, out: &mut Events) {
+        let used = disk.size.saturating_sub(disk.free).saturating_mul(100).checked_div(disk.size).unwrap_or(0);
+        let steps = DISK_STEPS.iter().filter(|step| used >= **step).count();
+        if steps > self.disk_steps {
+            let free = mainstay_status::format::size::bytes(disk.free);
+            out.push((Kind::DiskFilling, format!("the disk of the data directory is {used} % full; {free} are free")));
+        }
+        // Report a step again only after the usage was clearly below it.
+        let rearmed = DISK_STEPS.iter().filter(|step| used + 2 >= **step).count();
+        self.disk_steps = self.disk_steps.max(steps).min(rearmed);
+        match self.refuses_writes.update(disk.refuses_writes, now, Duration::ZERO) {
+            Some(true) => {
+                let text = "this node rejects writes, because its disk is full; free some space, or delete keys and run \
+                            `mainstay cluster drop-history`";
+                out.push((Kind::WritesRefused, text.to_owned()));
+            }
+            Some(false) => out.push((Kind::WritesAccepted, "this node accepts writes again".to_owned())),
+            None => {}
+        }
+    }
+
+    fn compare_findings(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+        let findings = judge_node(&facts::NodeFacts::new(s));
+        let is_lag_unknown = s.archive.as_ref().is_some_and(|archive| archive.lag_unknown);
+        for (alarm, (kind, patience, began, (ended, text))) in self.findings.iter_mut().zip(FINDINGS) {
+            if kind == status::Kind::RpoAtRisk && is_lag_unknown {
+                continue;
+            }
+            let found = findings.iter().find(|finding| finding.kind == kind);
+            match alarm.update(found.is_some(), now, patience) {
+                Some(true) => out.extend(found.map(|finding| (began, finding.text.clone()))),
+                Some(false) => out.push((ended, text.to_owned())),
+                None => {}
+            }
+        }
+    }
+
+    fn compare_cluster(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+        for PeerStatus { node_id, connected, .. } in &s.peers {
+            let missing = self.missing.entry(*node_id).or_default().update(!connected, now, MISSING_AFTER);
+            match missing {
+                Some(true) => out.push((Kind::NodeLost, format!("node {node_id} is not connected to the primary"))),
+                Some(false) => out.push((Kind::NodeReturned, format!("node {node_id} is connected again"))),
+                None => {}
+            }
+        }
+        self.missing.retain(|id, _| s.peers.iter().any(|p| p.node_id == *id));
+        match self.degraded.update(s.degraded, now, Duration::ZERO) {
+            Some(true) => out.push((Kind::Degraded, "writes have fewer copies than intended".to_owned())),
+            Some(false) => out.push((Kind::DegradedEnded, "writes have all intended copies again".to_owned())),
+            None => {}
+        }
+        if let Some(archive) = &s.archive {
+            if self.diverged.update(archive.diverged, now, Duration::ZERO) == Some(true) {
+                out.push((Kind::ArchiveDiverged, archive.last_error.clone()));
+            }
+            let behind = Duration::from_millis(archive.lag_ms);
+            let is_stuck = if archive.lag_unknown { self.archive.is_reported } else { behind >= ARCHIVE_STUCK_AFTER };
+            match self.archive.update(is_stuck, now, Duration::ZERO) {
+                Some(true) => {
+                    let why = if archive.last_error.is_empty() { "the upload is slow" } else { &archive.last_error };
+                    let text = format!("the archive is {} s behind: {why}", behind.as_secs());
+                    out.push((Kind::ArchiveStuck, text));
+                }
+                Some(false) => out.push((Kind::ArchiveRecovered, "the archive has caught up".to_owned())),
+                None => {}
+            }
+        }
+        out.extend(spares::used(&Primary::new(&self.before), &Primary::new(s)).map(|text| (Kind::SpareUsed, text)));
+        if self.before.role == "primary" {
+            out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
+        }
+    }
+}
+
+/// Describes changes of the members and of the commit mode.
+fn cluster_changes(before: &StatusResponse, now: &StatusResponse) -> Vec<String> {
+    let mut out = Vec::new();
+    if before.mode != now.mode {
+        out.push(format!("the commit mode changed from {} to {}", before.mode, now.mode));
+    }
+    if before.times != now.times {
+        out.push(format!("leases and timeouts changed from the set `{}` to `{}`", before.times, now.times));
+    }
+    if before.preferred_zones != now.preferred_zones {
+        out.push(format!("the preferred zones changed to [{}]", now.preferred_zones.join(", ")));
+    }
+    let bound = |s: &StatusResponse| s.bounded_loss.and_then(|b| Some((max_lag_of(&b.max_lag?)?, b.automatic)));
+    match bound(now) {
+        same if same == bound(before) => {}
+        Some((max_lag, true)) => out.push(format!("mode async now has --loss auto and --max-lag {max_lag}")),
+        Some((max_lag, false)) => out.push(format!("mode async now has --loss never and --max-lag {max_lag}")),
+        None => out.push("the cluster no longer has a --max-lag".to_owned()),
+    }
+    let part = |s: &StatusResponse, id| s.members.iter().find(|m| m.node_id == id).map(|m| m.part.clone());
+    for member in &now.members {
+        match part(before, member.node_id) {
+            None => out.push(format!("node {} joined the cluster ({})", member.node_id, member.part)),
+            Some(old) if old != member.part => out.push(format!("node {} is a {} now", member.node_id, member.part)),
+            Some(_) => {}
+        }
+    }
+    let gone = before.members.iter().filter(|m| part(now, m.node_id).is_none());
+    out.extend(gone.map(|m| format!("node {} left the cluster", m.node_id)));
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::v1::{ArchiveStatus, Member};
+
+    use super::*;
+
+    fn primary(connected: bool) -> StatusResponse {
+        StatusResponse {
+            role: "primary".into(),
+            primary_id: 1,
+            epoch: 3,
+            mode: "quorum".into(),
+            peers: vec![PeerStatus { node_id: 2, connected, ..PeerStatus::default() }],
+            ..StatusResponse::default()
+        }
+    }
+
+    fn kinds(events: &Events) -> Vec<Kind> {
+        events.iter().map(|(kind, _)| *kind).collect()
+    }
+
+    #[test]
+    fn each_problem_is_reported_once_and_its_end_once() {
+        let mut o = Observer::default();
+        let at = Duration::from_secs;
+        assert_eq!(kinds(&o.compare(primary(true), None, at(0))), [Kind::RoleChanged]);
+        assert_eq!(kinds(&o.compare(primary(false), None, at(1))), []);
+        assert_eq!(kinds(&o.compare(primary(true), None, at(2))), [], "a short absence is no event");
+        assert_eq!(kinds(&o.compare(primary(false), None, at(3))), []);
+        assert_eq!(kinds(&o.compare(primary(false), None, at(6))), [Kind::NodeLost]);
+        assert_eq!(kinds(&o.compare(primary(false), None, at(7))), []);
+        assert_eq!(kinds(&o.compare(primary(true), None, at(8))), [Kind::NodeReturned]);
+        let archive = ArchiveStatus { lag_ms: 40_000, last_error: "denied".into(), ..ArchiveStatus::default() };
+        let stuck = StatusResponse { archive: Some(archive), degraded: true, ..primary(true) };
+        let events = o.compare(stuck.clone(), None, at(9));
+        assert_eq!(kinds(&events), [Kind::Degraded, Kind::ArchiveStuck]);
+        assert_eq!(events[1].1, "the archive is 40 s behind: denied");
+        assert_eq!(kinds(&o.compare(stuck, None, at(10))), []);
+        let member = Member { node_id: 4, part: "voter".into(), ..Member::default() };
+        let grown = StatusResponse { members: vec![member], ..primary(true) };
+        assert_eq!(kinds(&o.compare(grown, None, at(11))), [Kind::DegradedEnded, Kind::ClusterChanged]);
+    }
+
+    #[test]
+    fn an_objective_at_risk_is_an_event() {
+        let mut o = Observer::default();
+        let at = Duration::from_secs;
+        let with = |lag_ms, predicted_rto_ms| {
+            let (repository, rpo_ms, rto_ms) = ("s3://r".to_owned(), 10_000, 60_000);
+            let archive = ArchiveStatus { repository, lag_ms, predicted_rto_ms, rpo_ms, rto_ms, ..Default::default() };
+            StatusResponse { archive: Some(archive), ..primary(true) }
+        };
+        assert_eq!(kinds(&o.compare(with(0, 0), None, at(0))), [Kind::RoleChanged]);
+        assert_eq!(kinds(&o.compare(with(9_000, 0), None, at(1))), []);
+        assert_eq!(kinds(&o.compare(with(9_000, 50_000), None, at(3))), [Kind::RpoAtRisk]);
+        assert_eq!(kinds(&o.compare(with(0, 50_000), None, at(5))), [Kind::RpoMet, Kind::RtoAtRisk]);
+        assert_eq!(kinds(&o.compare(with(0, 1), None, at(6))), [Kind::RtoMet]);
+    }
+
+    #[test]
+    fn a_replica_reports_a_missing_primary_and_the_next_one() {
+        let mut o = Observer::default();
+        let at = Duration::from_secs;
+        let follows = |primary_id, epoch| StatusResponse {
+            role: "replica".into(),
+            primary_id,
+            epoch,
+            ..StatusResponse::default()
+        };
+        assert_eq!(kinds(&o.compare(follows(1, 1), None, at(0))), [Kind::RoleChanged]);
+        assert_eq!(kinds(&o.compare(follows(0, 1), None, at(1))), []);
+        assert_eq!(kinds(&o.compare(follows(0, 1), None, at(5))), [Kind::PrimaryLost]);
+        let events = o.compare(follows(1, 1), None, at(6));
+        assert_eq!(events, [(Kind::RoleChanged, "this node is a replica of node 1 now (epoch 1)".to_owned())]);
+    }
+
+    #[test]
+    fn a_standby_misses_no_primary() {
+        let mut o = Observer::default();
+        let standby = StatusResponse { role: "standby".into(), ..StatusResponse::default() };
+        for seconds in [0, 60] {
+            assert_eq!(kinds(&o.compare(standby.clone(), None, Duration::from_secs(seconds))), []);
+        }
+    }
+
+    #[test]
+    fn a_disk_is_reported_at_each_step() {
+        let mut o = Observer::default();
+        let mut steps = Vec::new();
+        for used in [10, 80, 81, 79, 80, 92, 96, 70, 80] {
+            let disk = Disk { free: 100 - used, size: 100, refuses_writes: false };
+            let mut out = Vec::new();
+            o.compare_disk(disk, Duration::ZERO, &mut out);
+            steps.extend(out.iter().map(|_| used));
+        }
+        assert_eq!(steps, [80, 92, 96, 80]);
+    }
+}

@@ -1,0 +1,63 @@
+//! Events about the links of a primary.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mainstay_proto::v1::{LinkStatus, StatusResponse};
+use mainstay_status::links::{compared_keys, name};
+
+use super::{Alarm, Events, MISSING_AFTER};
+use crate::events::Kind;
+
+/// Minimum time between two events about the conflicts of a link.
+const CONFLICTS_EVERY: Duration = Duration::from_secs(60);
+
+/// What was reported about each link.
+#[derive(Debug, Default)]
+pub(super) struct Links {
+    /// That it is down, and that it compares.
+    alarms: BTreeMap<String, [Alarm; 2]>,
+    /// The number of its conflicts, and when. Like that number, this outlasts the role.
+    conflicts: BTreeMap<String, (u64, Option<Duration>)>,
+}
+
+impl Links {
+    pub(super) fn compare(&mut self, s: &StatusResponse, now: Duration, out: &mut Events) {
+        if s.role != "primary" {
+            self.alarms.clear();
+        }
+        let Some(all) = &s.links else { return };
+        let exists = |known: &String| all.links.iter().any(|link| name(link.cluster.as_ref()) == known);
+        self.alarms.retain(|known, _| exists(known));
+        self.conflicts.retain(|known, _| exists(known));
+        for link @ LinkStatus { state, last_error, comparison, .. } in &all.links {
+            let there = name(link.cluster.as_ref());
+            let (reported, at) = self.conflicts.entry(there.to_owned()).or_default();
+            // A link that was created again counts from 0.
+            *reported = link.conflicts.min(*reported);
+            if link.conflicts > *reported && at.is_none_or(|at| now.saturating_sub(at) >= CONFLICTS_EVERY) {
+                let new = link.conflicts - *reported;
+                let text =
+                    format!("new conflicts with {there}: {new}; `mainstay link conflicts` lists the values that lost");
+                out.push((Kind::LinkConflicts, text));
+                (*reported, *at) = (link.conflicts, Some(now));
+            }
+            let [down, compares] = self.alarms.entry(there.to_owned()).or_default();
+            let why = if last_error.is_empty() { "it is connecting" } else { last_error };
+            match down.update(state == "down", now, MISSING_AFTER) {
+                Some(true) => out.push((Kind::LinkLost, format!("the link to {there} is down: {why}"))),
+                Some(false) => out.push((Kind::LinkReturned, format!("the link to {there} works again"))),
+                None => {}
+            }
+            match compares.update(compared_keys(link).is_some(), now, Duration::ZERO) {
+                Some(true) => out.push((Kind::LinkCompares, format!("this cluster compares its keys with {there}"))),
+                Some(false) => {
+                    let c = comparison.unwrap_or_default();
+                    let text = format!("compared {} keys with {there}; {} differed", c.keys, c.differences);
+                    out.push((Kind::LinkCompared, text));
+                }
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Connects the protocols of a node with its ports.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use axum::Router;
+use axum::middleware::from_fn_with_state;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use mainstay_backup::Pace;
+use mainstay_engine::Env;
+use mainstay_proto::v1::admin_server::AdminServer;
+use mainstay_proto::v1::kv_server::KvServer;
+use mainstay_proto::v1::links_server::LinksServer;
+use mainstay_proto::v1::peer_server::PeerServer;
+use mainstay_proto::v1::users_server::UsersServer;
+use mainstay_replication::driver::Driver;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::HealthService;
+
+use super::http;
+use super::ports::Listeners;
+use crate::access::{Accounts, Gate};
+use crate::admin::Node;
+use crate::config::Config;
+use crate::console::Trend;
+use crate::limits::Limit;
+use crate::net::{AddressBook, Http2, Listener, MESSAGE_BYTES_MAX, Places, calls_max, connections_max, serve};
+use crate::peers::PeerApi;
+use crate::protocols::cluster_header::{self, ClusterHeader};
+use crate::protocols::etcd::{self, Etcd};
+use crate::protocols::forward::{self, Forwarder};
+use crate::protocols::links::LinksApi;
+use crate::protocols::metered::Metered;
+use crate::protocols::native::admin::AdminApi;
+use crate::protocols::native::kv::KvApi;
+use crate::protocols::native::users::UsersApi;
+use crate::protocols::native::{self, Limits, health};
+use crate::protocols::{self, guard};
+
+type Serving = anyhow::Result<BoxFuture<'static, ()>>;
+
+/// Maximum number of connections of other nodes. Each opens a few.
+const PEER_CONNECTIONS: usize = 64;
+
+const FOR_PEERS: Http2 =
+    Http2 { streams: 4096, windows: (4 << 20, 16 << 20), pings: (Duration::from_secs(2), Duration::from_secs(4)) };
+
+pub(super) const FOR_CLIENTS: Http2 = Http2 {
+    // In addition to the calls for keys. So a client gets an error at their limit, and can still ask for the status.
+    streams: 1024,
+    // A node has many clients, and each could fill its windows with requests that have to wait.
+    windows: (1 << 20, 4 << 20),
+    // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
+    pings: (Duration::from_secs(2), Duration::from_secs(10)),
+};
+
+/// What the ports of a node share.
+pub(super) struct Servers {
+    pub(super) node: Node,
+    pub(super) gate: Gate,
+    /// Canceled when the node stops.
+    pub(super) end: CancellationToken,
+    driver: Arc<Driver>,
+    accounts: Accounts,
+    forwarder: Arc<Forwarder>,
+    /// The connections of all ports for clients.
+    places: Arc<Places>,
+    grpc: Http2,
+    limits: Limits,
+    health: HealthServer<HealthService>,
+    web: Router,
+    trend: Arc<Trend>,
+    etcd: Etcd,
+    etcd_services: Router,
+    transfer_limit: u64,
+    history_window: Duration,
+}
+
+impl Servers {
+    pub(super) fn new(config: &Config, node: Node, driver: Arc<Driver>, end: CancellationToken) -> Self {
+        let service = &node.service;
+        let accounts = Accounts::new(service.clone());
+        let gate = Gate::new(accounts.clone(), config, node.admin_token.as_ref(), Env::real());
+        let calls = calls_max(config.memory_limit);
+        let limits = Limits::new(service.arrivals(), calls, service.answers(), service.streams());
+        let forwarder = Arc::new(Forwarder::new(node.clone()));
+        let trend = Trend::new(node.clone());
+        let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
+        // A primary without an etcd port of its own still executes the calls that other nodes forward.
+        let etcd = Etcd::new(node.clone(), gate.clone(), Arc::clone(&forwarder), config.memory_limit, end.clone());
+        let (health, reporting) = health::service(node.clone(), end.clone());
+        tokio::spawn(reporting);
+        Self {
+            etcd_services: etcd::router(&etcd, &limits, health.clone()),
+            health,
+            transfer_limit: config.transfer_limit,
+            history_window: Duration::from_secs(config.history_window_s),
+            node,
+            gate,
+            end,
+            driver,
+            accounts,
+            forwarder,
+            places: Places::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
+            grpc: Http2 { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
+            limits,
+            web,
+            trend,
+            etcd,
+        }
+    }
+
+    /// Serves all ports until the node stops. `peers` is the runtime for other nodes.
+    pub(super) fn serve(
+        &self,
+        listeners: Listeners,
+        peers: &tokio::runtime::Handle,
+    ) -> anyhow::Result<Vec<JoinHandle<()>>> {
+        let mut tasks = Vec::new();
+        for (entry, _, socket) in listeners.open {
+            let _entered = entry.port.is_for_nodes.then(|| peers.enter());
+            let places = match entry.port.is_for_nodes {
+                true => Places::new(PEER_CONNECTIONS, Limit::PeerConnections),
+                false => Arc::clone(&self.places),
+            };
+            let listener = Listener::new(entry.port, socket, self.node.tls.clone(), places).context("cannot listen")?;
+            tasks.push(tokio::spawn((entry.serve)(self, listener)?));
+        }
+        Ok(tasks)
+    }
+
+    pub(super) fn clients(&self, listener: Listener) -> Serving {
+        let Self { node, limits, end, .. } = self;
+        let kv = KvApi { service: node.service.clone(), links: Arc::clone(&node.links), end: end.clone() };
+        let kv =
+            KvServer::new(kv).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let links = LinksApi { node: node.clone(), accounts: self.accounts.clone(), end: end.clone() };
+        let links = LinksServer::new(links).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        // Only permitted callers may use these services, and only if they mean this cluster.
+        let header = ClusterHeader::new(node.service.clone());
+        let guarded = |routes: Router| {
+            let routes = routes.layer(from_fn_with_state(self.gate.clone(), guard::check));
+            routes.layer(from_fn_with_state(header.clone(), cluster_header::check))
+        };
+        let services = Routes::new(Metered(limits.data(kv), native::status))
+            .add_service(limits.administration(AdminServer::new(AdminApi(node.clone()))))
+            .add_service(limits.administration(UsersServer::new(UsersApi(self.accounts.clone(), self.gate.clone()))))
+            .add_service(limits.administration(links))
+            .add_service(limits.administration(self.health.clone()))
+            .add_service(limits.administration(native::reflection()?))
+            .into_axum_router()
+            .layer(from_fn_with_state(Arc::clone(&self.forwarder), native::forward::to_primary));
+        let routers = vec![
+            (&native::forward::PROTOCOL, guarded(services.clone())),
+            (&protocols::http::PROTOCOL, self.web.clone()),
+            (&etcd::PROTOCOL, self.etcd_services.clone()),
+        ];
+        let routes = guarded(services.merge(forward::router(node.clone(), routers)).merge(self.trend.router()));
+        Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
+    }
+
+    pub(super) fn peers(&self, listener: Listener) -> Serving {
+        let peer = PeerServer::new(PeerApi(Arc::clone(&self.driver), Pace::new(self.transfer_limit)))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let addresses = serde_json::to_string(self.node.addresses.own())?;
+        let routes = Routes::new(peer).into_axum_router().route(AddressBook::PATH, axum::routing::get(addresses));
+        Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
+    }
+
+    pub(super) fn http(&self, listener: Listener) -> Serving {
+        let serving = http::serve(self.web.clone(), listener, self.end.clone());
+        let recording = Arc::clone(&self.trend).record(self.end.clone());
+        Ok(futures::future::join(serving, recording).map(drop).boxed())
+    }
+
+    pub(super) fn etcd(&self, listener: Listener) -> Serving {
+        let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?
+            .route("/metrics", axum::routing::get_service(self.web.clone()));
+        // Some gRPC libraries answer pings only every five seconds while their program makes no call.
+        let http2 = Http2 { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
+        let serving = serve(router, listener, http2, self.end.clone());
+        let retaining = self.node.service.clone().retain_log(self.history_window, self.end.clone());
+        Ok(futures::future::join(serving, retaining).map(drop).boxed())
+    }
+}

@@ -1,0 +1,59 @@
+//! Reports what this node knows about the end of a primary as events. `incident report` finds the cause with them.
+
+use std::time::Duration;
+
+use mainstay_engine::Epoch;
+use mainstay_replication::driver::Sign;
+use mainstay_status::format::size::millis;
+use tokio::sync::broadcast::{self, error::RecvError};
+use tokio_util::sync::CancellationToken;
+
+use crate::events::{self, Details, HandOverCause, Kind, emit, emit_with};
+
+/// The variable that tells a process that it has replaced the one before on purpose.
+pub(super) const RESTARTED: &str = "MAINSTAY_RESTARTED";
+
+/// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
+pub(super) fn report_crash() {
+    let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
+    let last = events::since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
+    if last.is_some_and(|e| e.event == Kind::Started.as_str()) && std::env::var_os(RESTARTED).is_none() {
+        emit(Kind::CrashDetected, "the previous process of this node has ended without an orderly stop");
+    }
+}
+
+/// Emits an event for each sign until `end` is canceled.
+pub(super) async fn report(mut signs: broadcast::Receiver<(Epoch, Sign)>, end: CancellationToken) {
+    loop {
+        let received = tokio::select! {
+            received = signs.recv() => received,
+            () = end.cancelled() => return,
+        };
+        match received {
+            Ok((epoch, sign)) => {
+                let (kind, text) = describe(sign);
+                let cause = matches!(sign, Sign::Returned(_)).then_some(HandOverCause::PreferredZone);
+                let details = Details { epoch: Some(epoch.0), cause, ..Details::default() };
+                emit_with(kind, format!("{text} (epoch {epoch})"), details);
+            }
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+fn describe(sign: Sign) -> (Kind, String) {
+    let time = |time: Duration| millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    match sign {
+        Sign::DiskStuck(t) => {
+            (Kind::DiskStuck, format!("this node stepped down, because its disk made no progress for {}", time(t)))
+        }
+        Sign::Paused(t) => (Kind::Paused, format!("this node stepped down, because it did not run for {}", time(t))),
+        Sign::CutOff => (Kind::CutOff, "this node stepped down, because it reached too few other nodes".to_owned()),
+        Sign::Returned(node) => (Kind::HandedOver, format!("handed over to node {node}, which is in a preferred zone")),
+        Sign::PrimaryGone(node) => {
+            (Kind::PrimaryGone, format!("the port of the primary, node {node}, refuses connections"))
+        }
+        Sign::AskedToTakeOver(node) => (Kind::AskedToTakeOver, format!("node {node} asked this node to take over")),
+    }
+}

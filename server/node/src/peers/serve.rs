@@ -1,0 +1,110 @@
+//! The server side of the peer protocol, `mainstay.v1.Peer`: it passes messages on to the driver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::Pace;
+use mainstay_proto::v1;
+use mainstay_proto::v1::peer_server::Peer;
+use mainstay_replication::core::Times;
+use mainstay_replication::driver::{CheckpointPart, Driver, RoleName};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::wire;
+
+/// Implements `mainstay.v1.Peer`. All transfers of the data together keep the pace.
+#[derive(Clone, Debug)]
+pub struct PeerApi(pub Arc<Driver>, pub Pace);
+
+type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
+
+fn malformed(e: impl ToString) -> Status {
+    Status::invalid_argument(e.to_string())
+}
+
+#[tonic::async_trait]
+impl Peer for PeerApi {
+    type ReplicateStream = BoxStream<v1::PrimaryMessage>;
+    type FetchCheckpointStream = BoxStream<v1::CheckpointChunk>;
+
+    async fn deliver(&self, request: Request<v1::Letter>) -> Result<Response<v1::Delivered>, Status> {
+        let (letter, sender) = wire::letter(request.into_inner()).map_err(malformed)?;
+        self.0.receive(letter, sender);
+        Ok(Response::new(v1::Delivered {}))
+    }
+
+    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::Identity>, Status> {
+        let identity = self.0.store().map(|s| s.identity());
+        let configuration = self.0.cluster().configuration.clone();
+        let is_primary = self.0.role().borrow().role == RoleName::Primary;
+        Ok(Response::new(v1::Identity {
+            node_id: self.0.me().0,
+            cluster_id: identity.map_or_else(Default::default, |i| wire::cluster_bytes(i.cluster).into()),
+            process: *super::PROCESS,
+            timeline: identity.map_or(0, |i| i.timeline.0),
+            disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
+            leads: is_primary && self.0.was_followed_within(2 * Times::SITE.read_lease),
+        }))
+    }
+
+    async fn replicate(
+        &self,
+        request: Request<Streaming<v1::ReplicaMessage>>,
+    ) -> Result<Response<Self::ReplicateStream>, Status> {
+        use v1::replica_message::Message;
+        let mut up = request.into_inner();
+        let first = tokio::time::timeout(Duration::from_secs(5), up.next()).await;
+        if let Ok(Some(Err(status))) = first {
+            return Err(status);
+        }
+        let Ok(Some(Ok(v1::ReplicaMessage { message: Some(Message::Hello(hello)) }))) = first else {
+            return Err(Status::invalid_argument("the first message of a replication stream must be a hello"));
+        };
+        let hello = wire::hello(hello).map_err(malformed)?;
+        let (tx, rx) = mpsc::channel(64);
+        let (failed, mut failure) = oneshot::channel();
+        tokio::spawn(async move {
+            // This loop ends when the replica closes the stream. Dropping `tx` then also ends the stream in the driver.
+            while let Some(message) = up.next().await {
+                let message = match message {
+                    Ok(message) => message.message,
+                    Err(status) => {
+                        let _ = failed.send(status);
+                        return;
+                    }
+                };
+                let Some(Message::Ack(ack)) = message else { return };
+                if tx.send(wire::ack(ack)).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let messages = self.0.serve_replica(hello, rx).await;
+        let down = ReceiverStream::new(messages).map(|m| Ok(wire::from_primary(m)));
+        // Tell the replica why the stream ends, so that it opens a new connection if this one has changed a message.
+        let end = std::iter::from_fn(move || failure.try_recv().ok().map(Err));
+        Ok(Response::new(Box::pin(down.chain(tokio_stream::iter(end)))))
+    }
+
+    async fn fetch_checkpoint(
+        &self,
+        request: Request<v1::FetchCheckpointRequest>,
+    ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
+        let cluster = wire::cluster(&request.into_inner().cluster_id).map_err(malformed)?;
+        let parts = self.0.serve_checkpoint(cluster).await.map_err(Status::failed_precondition)?;
+        let pace = self.1.clone();
+        let stream = ReceiverStream::new(parts).then(move |part| {
+            let pace = pace.clone();
+            async move {
+                if let Ok(CheckpointPart::Data(data)) = &part {
+                    pace.wait(data.len() as u64).await;
+                }
+                part.map(wire::from_checkpoint_part).map_err(Status::internal)
+            }
+        });
+        Ok(Response::new(Box::pin(stream)))
+    }
+}

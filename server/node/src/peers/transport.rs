@@ -1,0 +1,259 @@
+//! The client side of the peer protocol.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_client::tls_failure;
+use mainstay_engine::{ClusterId, TimelineId};
+use mainstay_proto::v1;
+use mainstay_proto::v1::peer_client::PeerClient;
+use mainstay_replication::core::{Envelope, Times};
+use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
+use mainstay_replication::rule::{DiskId, NodeId};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::wire;
+use crate::net::{AddressError, Channels, MESSAGE_BYTES_MAX, Tls};
+
+/// Maximum number of messages in a queue between the network and the driver.
+const WINDOW: usize = 8;
+/// Maximum size of an identity, in bytes. It has a few numbers for each member.
+const IDENTITY_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of addresses whose problems are remembered. A cluster has fewer members.
+const NODES_MAX: usize = 64;
+
+/// The identity of the node at an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identified {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The cluster that its data belongs to, or 0 if it has no data.
+    pub cluster: ClusterId,
+    /// Whether it is this process.
+    pub is_self: bool,
+    /// The timeline of its data.
+    pub timeline: TimelineId,
+    /// The disks of all members of its cluster. Empty while the node belongs to none.
+    pub disks: Vec<DiskId>,
+    /// Whether it is the primary, and enough nodes have followed it a moment ago.
+    pub leads: bool,
+}
+
+/// Why the identity of a node is not known. The text continues a sentence that begins with the address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unidentified {
+    /// Nothing answers there.
+    #[error("does not answer")]
+    Silent,
+    /// A server answers that does not know the peer protocol.
+    #[error("is not the port for peers of a node (--peer-listen, 7401 by default)")]
+    OtherPort,
+    /// TLS failed for this reason.
+    #[error("accepts no secure connection: {0}")]
+    Insecure(String),
+}
+
+/// Connections to the other nodes.
+#[derive(Debug)]
+pub struct GrpcTransport {
+    channels: Arc<Channels>,
+    tls: Option<Arc<Tls>>,
+    /// The runtime that receives transfers of the data.
+    for_transfers: Handle,
+    insecure: Arc<InsecureNodes>,
+}
+
+/// Why there is no secure connection to an address, to log each reason only once.
+#[derive(Debug, Default)]
+struct InsecureNodes(Mutex<BTreeMap<String, String>>);
+
+impl InsecureNodes {
+    fn log(&self, addr: String, delivered: Result<(), &tonic::Status>) {
+        let mut nodes = self.0.lock();
+        match delivered.map_err(tls_failure) {
+            Ok(()) => drop(nodes.remove(&addr)),
+            Err(Some(why)) if nodes.len() < NODES_MAX && nodes.get(&addr) != Some(&why) => {
+                tracing::error!(addr, %why, "cannot open a secure connection to a node");
+                nodes.insert(addr, why);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+impl GrpcTransport {
+    /// Creates a transport without connections. The current runtime will receive transfers of the data. It should not be the one
+    /// for heartbeats: on an overloaded machine, a thread that is always busy waits long for a processor.
+    #[must_use]
+    pub fn new(tls: Option<Arc<Tls>>) -> Self {
+        Self {
+            channels: Arc::new(Channels::new(tls.clone())),
+            tls,
+            for_transfers: Handle::current(),
+            insecure: Arc::default(),
+        }
+    }
+
+    /// Asks the node at `addr` for its identity. Returns `None` if there is no answer within `timeout`.
+    pub async fn identify(&self, addr: &str, timeout: Duration) -> Option<Identified> {
+        self.try_identify(addr, timeout).await.ok()
+    }
+
+    /// Asks the node at `addr` for its identity.
+    ///
+    /// # Errors
+    /// Why there is no answer within `timeout`.
+    pub async fn try_identify(&self, addr: &str, timeout: Duration) -> Result<Identified, Unidentified> {
+        let client = self.client(addr).map_err(|_| Unidentified::Silent)?;
+        let mut client = client.max_decoding_message_size(IDENTITY_BYTES_MAX);
+        let answer = tokio::time::timeout(timeout, client.identify(v1::IdentifyRequest {})).await;
+        let why = |status: tonic::Status| match status.code() {
+            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => Unidentified::OtherPort,
+            _ => tls_failure(&status).map_or(Unidentified::Silent, Unidentified::Insecure),
+        };
+        let answer = answer.map_err(|_| Unidentified::Silent)?.map_err(why)?.into_inner();
+        let cluster = wire::cluster(&answer.cluster_id).map_err(|_| Unidentified::OtherPort)?;
+        Ok(Identified {
+            node: NodeId(answer.node_id),
+            cluster,
+            is_self: answer.process == *super::PROCESS,
+            timeline: TimelineId(answer.timeline),
+            disks: answer.disks.into_iter().map(DiskId).collect(),
+            leads: answer.leads,
+        })
+    }
+
+    fn client(&self, addr: &str) -> Result<PeerClient<Channel>, TransportError> {
+        let malformed = |e: AddressError| TransportError { addr: addr.to_owned(), what: e.to_string() };
+        Ok(PeerClient::new(self.channels.get(addr).map_err(malformed)?)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+}
+
+/// Gives up a connection if one of its messages has changed on the way.
+fn check_connection(channels: &Channels, addr: &str, status: &tonic::Status) {
+    if status.code() == Code::DataLoss {
+        tracing::error!(addr, "a message between two nodes has changed on its way; opening a new connection");
+        channels.give_up(addr);
+    }
+}
+
+fn failed(channels: &Arc<Channels>, addr: &str) -> impl Fn(tonic::Status) -> TransportError + use<> {
+    let channels = Arc::clone(channels);
+    let addr = addr.to_owned();
+    move |s| {
+        check_connection(&channels, &addr, &s);
+        let cause = std::error::Error::source(&s).map(|e| format!(": {e}")).unwrap_or_default();
+        TransportError { addr: addr.clone(), what: format!("{}{cause}", s.message()) }
+    }
+}
+
+/// Decodes the messages of a stream and sends them to a bounded channel. Ends after the first error.
+fn pump<W, T, E>(
+    channels: &Arc<Channels>,
+    addr: &str,
+    mut stream: impl futures::Stream<Item = Result<W, tonic::Status>> + Send + Unpin + 'static,
+    decode: impl Fn(W) -> Result<T, E> + Send + 'static,
+) -> mpsc::Receiver<Result<T, TransportError>>
+where
+    W: Send + 'static,
+    T: Send + 'static,
+    E: ToString,
+{
+    let (tx, rx) = mpsc::channel(WINDOW);
+    let failed = failed(channels, addr);
+    let addr = addr.to_owned();
+    tokio::spawn(async move {
+        loop {
+            let next = tokio::select! {
+                next = stream.next() => next,
+                () = tx.closed() => return,
+            };
+            let item = match next {
+                Some(Ok(message)) => {
+                    decode(message).map_err(|e| TransportError { addr: addr.clone(), what: e.to_string() })
+                }
+                Some(Err(status)) => Err(failed(status)),
+                None => return,
+            };
+            let last = item.is_err();
+            if tx.send(item).await.is_err() || last {
+                return;
+            }
+        }
+    });
+    rx
+}
+
+#[async_trait::async_trait]
+impl Transport for GrpcTransport {
+    fn send(&self, addr: &str, letter: Envelope, sender: Sender) {
+        let Ok(mut client) = self.client(addr) else { return };
+        let insecure = Arc::clone(&self.insecure);
+        let channels = Arc::clone(&self.channels);
+        let addr = addr.to_owned();
+        tokio::spawn(async move {
+            // Do not retry: the next message has newer information.
+            let delivered =
+                tokio::time::timeout(2 * Times::SITE.read_lease, client.deliver(wire::from_letter(&letter, sender)))
+                    .await;
+            if let Ok(delivered) = delivered {
+                if let Err(status) = &delivered {
+                    check_connection(&channels, &addr, status);
+                }
+                insecure.log(addr, delivered.as_ref().map(drop));
+            }
+        });
+    }
+
+    async fn replicate(
+        &self,
+        addr: &str,
+        hello: Hello,
+    ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
+        use v1::replica_message::Message;
+        let renewed = Box::pin(self.channels.renewed());
+        let mut client = self.client(addr)?;
+        let (tx, rx) = mpsc::channel::<Ack>(WINDOW);
+        let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::from_hello(&hello))) };
+        let acks =
+            ReceiverStream::new(rx).map(|a| v1::ReplicaMessage { message: Some(Message::Ack(wire::from_ack(&a))) });
+        let up = tokio_stream::once(hello).chain(acks);
+        let down = client.replicate(up).await.map_err(failed(&self.channels, addr))?.into_inner();
+        // The replica connects again with new certificates. So it stops following a primary whose CA was removed, and `status`
+        // shows at once if the two no longer accept each other.
+        let down = futures::StreamExt::take_until(down, renewed);
+        Ok((tx, pump(&self.channels, addr, down, wire::primary_message)))
+    }
+
+    async fn fetch_checkpoint(
+        &self,
+        addr: &str,
+        cluster: ClusterId,
+    ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
+        let request = v1::FetchCheckpointRequest { cluster_id: wire::cluster_bytes(cluster).into() };
+        let (tls, to) = (self.tls.clone(), addr.to_owned());
+        let fetching = self.for_transfers.spawn(async move {
+            // A connection belongs to the runtime that opens it.
+            let own = Self::new(tls);
+            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own.channels, &to))?;
+            Ok(pump(&own.channels, &to, stream.into_inner(), wire::checkpoint_part))
+        });
+        fetching.await.map_err(|e| TransportError { addr: addr.to_owned(), what: e.to_string() })?
+    }
+
+    async fn is_refused(&self, addr: &str, patience: Duration) -> bool {
+        let connected = tokio::time::timeout(patience, TcpStream::connect(addr)).await;
+        matches!(connected, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
+    }
+}

@@ -1,0 +1,390 @@
+//! Conversion between the replication types and the wire format. Every length that a peer sends is checked.
+
+use std::time::Duration;
+
+use mainstay_engine::codec::Cursor;
+use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_proto::v1;
+use mainstay_replication::configuration::{Configuration, Number};
+use mainstay_replication::core::{Envelope, LogEnd, Message, Peer, Progress, Report};
+use mainstay_replication::driver::{Ack, CheckpointPart, EPOCHS_MAX, FromPrimary, Hello, Next, Sender, Welcome};
+use mainstay_replication::rule::{DiskId, NodeId, Part};
+
+/// A message from another node cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed message: {0}")]
+pub(super) struct Malformed(&'static str);
+
+type Decoded<T> = Result<T, Malformed>;
+
+/// Maximum length of an address in bytes.
+const ADDR_BYTES_MAX: usize = 256;
+
+fn fixed<const N: usize>(bytes: &[u8], what: &'static str) -> Decoded<[u8; N]> {
+    bytes.try_into().map_err(|_| Malformed(what))
+}
+
+pub(super) fn cluster_bytes(c: ClusterId) -> Vec<u8> {
+    if c == ClusterId(0) { Vec::new() } else { c.0.to_be_bytes().to_vec() }
+}
+
+pub(super) fn cluster(bytes: &[u8]) -> Decoded<ClusterId> {
+    if bytes.is_empty() {
+        return Ok(ClusterId(0));
+    }
+    fixed::<16>(bytes, "cluster id").map(|b| ClusterId(u128::from_be_bytes(b)))
+}
+
+fn from_peer(p: Peer) -> Option<v1::Node> {
+    Some(v1::Node { id: p.node.0, disk: p.disk.0 })
+}
+
+fn peer(node: Option<v1::Node>) -> Decoded<Peer> {
+    let node = node.filter(|n| n.id != 0 && n.disk != 0).ok_or(Malformed("node without an id"))?;
+    Ok(Peer { node: NodeId(node.id), disk: DiskId(node.disk) })
+}
+
+fn from_configuration(c: Option<&Configuration>) -> bytes::Bytes {
+    let mut out = Vec::new();
+    if let Some(c) = c {
+        c.encode(&mut out);
+    }
+    out.into()
+}
+
+fn configuration(bytes: &[u8]) -> Decoded<Option<Configuration>> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let mut c = Cursor::new(bytes);
+    let configuration = Configuration::decode(&mut c).map_err(|_| Malformed("configuration"))?;
+    c.finish().map_err(|_| Malformed("configuration"))?;
+    Ok(Some(configuration))
+}
+
+fn from_part(part: Part) -> i32 {
+    match part {
+        Part::Voter => v1::Part::Voter,
+        Part::Witness => v1::Part::Witness,
+        Part::Learner => v1::Part::Learner,
+        Part::Joining => v1::Part::Joining,
+        Part::Spare => v1::Part::Spare,
+    }
+    .into()
+}
+
+fn part_of(part: i32) -> Option<Part> {
+    match v1::Part::try_from(part).ok()? {
+        v1::Part::Unknown => None,
+        v1::Part::Voter => Some(Part::Voter),
+        v1::Part::Witness => Some(Part::Witness),
+        v1::Part::Learner => Some(Part::Learner),
+        v1::Part::Joining => Some(Part::Joining),
+        v1::Part::Spare => Some(Part::Spare),
+    }
+}
+
+const fn from_log_end(end: LogEnd) -> Option<v1::LogEnd> {
+    Some(v1::LogEnd { epoch: end.epoch.0, lsn: end.lsn.0 })
+}
+
+fn log_end(end: Option<v1::LogEnd>) -> LogEnd {
+    end.map(|end| LogEnd { epoch: Epoch(end.epoch), lsn: Lsn(end.lsn) }).unwrap_or_default()
+}
+
+fn from_report(r: &Report) -> v1::Report {
+    v1::Report {
+        epoch: r.epoch.0,
+        primary: r.primary.and_then(from_peer),
+        last: from_log_end(r.last),
+        committed: from_log_end(r.committed),
+        unfit: r.is_unfit,
+        can_vouch: r.can_vouch,
+        has_data: r.has_data,
+        primary_alive: r.primary_alive,
+        part: r.part.map(from_part).unwrap_or_default(),
+        client_addr: r.client_addr.clone(),
+        configuration: from_configuration(r.configuration.as_ref()),
+    }
+}
+
+fn report(r: v1::Report) -> Decoded<Report> {
+    Ok(Report {
+        epoch: Epoch(r.epoch),
+        primary: r.primary.map(|p| peer(Some(p))).transpose()?,
+        last: log_end(r.last),
+        committed: log_end(r.committed),
+        is_unfit: r.unfit,
+        can_vouch: r.can_vouch,
+        has_data: r.has_data,
+        primary_alive: r.primary_alive,
+        part: part_of(r.part),
+        client_addr: address(r.client_addr)?,
+        configuration: configuration(&r.configuration)?,
+    })
+}
+
+fn address(addr: String) -> Decoded<String> {
+    if addr.len() <= ADDR_BYTES_MAX { Ok(addr) } else { Err(Malformed("address")) }
+}
+
+fn nanos(d: Duration) -> u64 {
+    u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)
+}
+
+fn millis(d: Duration) -> u64 {
+    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn from_letter(letter: &Envelope, sender: Sender) -> v1::Letter {
+    use v1::letter::Message as Wire;
+    let message = match &letter.message {
+        Message::Probe => Wire::Probe(v1::Probe {}),
+        Message::Report(r) => Wire::Report(from_report(r)),
+        Message::RequestVote { epoch, take_over } => {
+            Wire::RequestVote(v1::RequestVote { epoch: epoch.0, take_over: take_over.map_or(0, |e| e.0) })
+        }
+        Message::Vote { epoch, granted, report } => {
+            Wire::Vote(v1::Vote { epoch: epoch.0, granted: *granted, report: Some(from_report(report)) })
+        }
+        Message::Heartbeat { epoch, sent, configuration, sync_age, progress } => Wire::Heartbeat(v1::Heartbeat {
+            commit_lsn: progress.commit.0,
+            durable_lsn: progress.durable.0,
+            epoch: epoch.0,
+            sent_ns: nanos(*sent),
+            configuration: from_configuration(configuration.as_ref()),
+            sync_age_ms: millis(*sync_age),
+        }),
+        Message::HeartbeatReply { epoch, sent, held, read_lease, sync_age, is_unfit, is_full } => {
+            Wire::HeartbeatReply(v1::HeartbeatReply {
+                epoch: epoch.0,
+                sent_ns: nanos(*sent),
+                held_epoch: held.map(|(number, _)| number.epoch.0),
+                held_version: held.map_or(0, |(number, _)| number.version),
+                held_confirmed: held.is_some_and(|(_, confirmed)| confirmed),
+                lease: *read_lease,
+                unfit: *is_unfit,
+                disk_full: *is_full,
+                sync_age_ms: millis(*sync_age),
+            })
+        }
+        Message::Stale { epoch } => Wire::Stale(v1::Stale { epoch: epoch.0 }),
+        Message::SteppedDown { epoch } => Wire::SteppedDown(v1::SteppedDown { epoch: epoch.0 }),
+        Message::TakeOver { epoch } => Wire::TakeOver(v1::TakeOver { epoch: epoch.0 }),
+        Message::Join { part } => Wire::Join(v1::Join { part: from_part(*part) }),
+        Message::JoinRefused { why } => Wire::JoinRefused(v1::JoinRefused { why: why.clone() }),
+    };
+    v1::Letter {
+        from: from_peer(letter.from),
+        from_addr: letter.from_addr.clone(),
+        client_addr: letter.client_addr.clone(),
+        zone: letter.zone.clone(),
+        to_disk: letter.to.map_or(0, |d| d.0),
+        message: Some(message),
+        reads: sender.reads,
+        wall_us: sender.wall.0,
+        time_us: sender.time.0,
+        time_slowed: sender.is_slowed,
+    }
+}
+
+pub(super) fn letter(letter: v1::Letter) -> Decoded<(Envelope, Sender)> {
+    use v1::letter::Message as Wire;
+    let message = match letter.message.ok_or(Malformed("empty message"))? {
+        Wire::Probe(_) => Message::Probe,
+        Wire::Report(r) => Message::Report(report(r)?),
+        Wire::RequestVote(r) => {
+            Message::RequestVote { epoch: Epoch(r.epoch), take_over: (r.take_over != 0).then_some(Epoch(r.take_over)) }
+        }
+        Wire::Vote(v) => Message::Vote {
+            epoch: Epoch(v.epoch),
+            granted: v.granted,
+            report: report(v.report.ok_or(Malformed("vote without a report"))?)?,
+        },
+        Wire::Heartbeat(h) => Message::Heartbeat {
+            epoch: Epoch(h.epoch),
+            sent: Duration::from_nanos(h.sent_ns),
+            configuration: configuration(&h.configuration)?,
+            progress: Progress { commit: Lsn(h.commit_lsn), durable: Lsn(h.durable_lsn) },
+            sync_age: Duration::from_millis(h.sync_age_ms),
+        },
+        Wire::HeartbeatReply(h) => Message::HeartbeatReply {
+            epoch: Epoch(h.epoch),
+            sent: Duration::from_nanos(h.sent_ns),
+            held: h.held_epoch.map(|e| (Number { epoch: Epoch(e), version: h.held_version }, h.held_confirmed)),
+            read_lease: h.lease,
+            is_unfit: h.unfit,
+            is_full: h.disk_full,
+            sync_age: Duration::from_millis(h.sync_age_ms),
+        },
+        Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },
+        Wire::SteppedDown(s) => Message::SteppedDown { epoch: Epoch(s.epoch) },
+        Wire::TakeOver(t) => Message::TakeOver { epoch: Epoch(t.epoch) },
+        Wire::Join(j) => Message::Join { part: part_of(j.part).ok_or(Malformed("part of a node"))? },
+        Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
+    };
+    let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
+    let sender = Sender { reads: letter.reads, wall, time, is_slowed: letter.time_slowed };
+    let envelope = Envelope {
+        from: peer(letter.from)?,
+        from_addr: address(letter.from_addr)?,
+        client_addr: address(letter.client_addr)?,
+        zone: address(letter.zone)?,
+        to: (letter.to_disk != 0).then_some(DiskId(letter.to_disk)),
+        message,
+    };
+    Ok((envelope, sender))
+}
+
+fn from_position(p: &Position) -> v1::LogPosition {
+    v1::LogPosition { epoch: p.epoch.0, lsn: p.lsn.0, chain: p.chain.0.to_vec().into(), commit_ts_us: p.ts.0 }
+}
+
+fn position(p: Option<v1::LogPosition>) -> Decoded<Position> {
+    let Some(p) = p else { return Ok(Position::default()) };
+    let chain = if p.chain.is_empty() { Chain::default() } else { Chain(fixed(&p.chain, "chain hash")?) };
+    Ok(Position { epoch: Epoch(p.epoch), lsn: Lsn(p.lsn), chain, ts: CommitTs(p.commit_ts_us) })
+}
+
+pub(super) fn from_hello(h: &Hello) -> v1::Hello {
+    v1::Hello {
+        protocol: h.protocol,
+        from: from_peer(h.from),
+        to_disk: h.to.0,
+        epoch: h.epoch.0,
+        cluster_id: cluster_bytes(h.cluster).into(),
+        timeline: h.timeline.0,
+        last: Some(from_position(&h.last)),
+        commit_lsn: h.commit.0,
+        starts: h.starts,
+    }
+}
+
+pub(super) fn hello(h: v1::Hello) -> Decoded<Hello> {
+    Ok(Hello {
+        protocol: h.protocol,
+        from: peer(h.from)?,
+        to: DiskId(h.to_disk),
+        epoch: Epoch(h.epoch),
+        cluster: cluster(&h.cluster_id)?,
+        timeline: TimelineId(h.timeline),
+        last: position(h.last)?,
+        commit: Lsn(h.commit_lsn),
+        starts: h.starts,
+    })
+}
+
+pub(super) fn from_ack(a: &Ack) -> v1::ReplicaAck {
+    v1::ReplicaAck {
+        epoch: a.epoch.0,
+        durable_lsn: a.durable.0,
+        applied_lsn: a.applied.0,
+        sent_at_us: a.sent_at_us,
+        time_ns: nanos(a.time),
+    }
+}
+
+pub(super) fn ack(a: v1::ReplicaAck) -> Ack {
+    Ack {
+        epoch: Epoch(a.epoch),
+        durable: Lsn(a.durable_lsn),
+        applied: Lsn(a.applied_lsn),
+        sent_at_us: a.sent_at_us,
+        time: Duration::from_nanos(a.time_ns),
+    }
+}
+
+pub(super) fn from_primary(m: FromPrimary) -> v1::PrimaryMessage {
+    use v1::primary_message::Message;
+    use v1::welcome::Next as WireNext;
+    let message = match m {
+        FromPrimary::Welcome(w) => Message::Welcome(v1::Welcome {
+            cluster_id: cluster_bytes(w.cluster).into(),
+            timeline: w.timeline.0,
+            next: Some(match w.next {
+                Next::Stream(from) => WireNext::StreamFrom(from.0),
+                Next::Truncate(to) => WireNext::TruncateTo(to.0),
+                Next::Checkpoint => WireNext::NeedCheckpoint(true),
+            }),
+        }),
+        FromPrimary::Append { records, commit, sent_at_us, current_at } => Message::Append(v1::Append {
+            records: records.into(),
+            commit_lsn: commit.0,
+            sent_at_us,
+            current_at_ns: current_at.map(nanos),
+        }),
+        FromPrimary::Refusal(why) => Message::Refusal(why),
+    };
+    v1::PrimaryMessage { message: Some(message) }
+}
+
+pub(super) fn primary_message(m: v1::PrimaryMessage) -> Decoded<FromPrimary> {
+    use v1::primary_message::Message;
+    use v1::welcome::Next as WireNext;
+    Ok(match m.message.ok_or(Malformed("empty message"))? {
+        Message::Welcome(w) => FromPrimary::Welcome(Welcome {
+            cluster: cluster(&w.cluster_id)?,
+            timeline: TimelineId(w.timeline),
+            next: match w.next.ok_or(Malformed("welcome without a next step"))? {
+                WireNext::StreamFrom(from) => Next::Stream(Lsn(from)),
+                WireNext::TruncateTo(to) => Next::Truncate(Lsn(to)),
+                WireNext::NeedCheckpoint(_) => Next::Checkpoint,
+            },
+        }),
+        Message::Append(a) => FromPrimary::Append {
+            records: a.records.to_vec(),
+            commit: Lsn(a.commit_lsn),
+            sent_at_us: a.sent_at_us,
+            current_at: a.current_at_ns.map(Duration::from_nanos),
+        },
+        Message::Refusal(why) => FromPrimary::Refusal(why),
+    })
+}
+
+pub(super) fn from_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChunk {
+    use v1::checkpoint_chunk::Chunk;
+    let chunk = match part {
+        CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes } => {
+            Chunk::Start(v1::CheckpointStart {
+                position: Some(from_position(&position)),
+                manifest: manifest.into(),
+                total_bytes,
+                cluster_id: cluster_bytes(cluster).into(),
+                timeline: timeline.0,
+                end_lsn: end.0,
+                epochs: epochs.iter().map(|(epoch, lsn)| v1::LogEnd { epoch: epoch.0, lsn: lsn.0 }).collect(),
+            })
+        }
+        CheckpointPart::Table { id, bytes, blake3 } => Chunk::Table(v1::CheckpointTable {
+            id: id.to_be_bytes().to_vec().into(),
+            bytes,
+            blake3: blake3.to_vec().into(),
+        }),
+        CheckpointPart::Data(data) => Chunk::Data(data.into()),
+    };
+    v1::CheckpointChunk { chunk: Some(chunk) }
+}
+
+pub(super) fn checkpoint_part(c: v1::CheckpointChunk) -> Result<CheckpointPart, Malformed> {
+    use v1::checkpoint_chunk::Chunk;
+    Ok(match c.chunk.ok_or(Malformed("empty chunk"))? {
+        Chunk::Start(s) => CheckpointPart::Start {
+            cluster: cluster(&s.cluster_id)?,
+            timeline: TimelineId(s.timeline),
+            position: position(s.position)?,
+            end: Lsn(s.end_lsn),
+            epochs: match s.epochs.len() {
+                0..=EPOCHS_MAX => s.epochs.iter().map(|e| (Epoch(e.epoch), Lsn(e.lsn))).collect(),
+                _ => return Err(Malformed("too many epochs")),
+            },
+            manifest: s.manifest.to_vec(),
+            total_bytes: s.total_bytes,
+        },
+        Chunk::Table(t) => CheckpointPart::Table {
+            id: u128::from_be_bytes(fixed(&t.id, "table id")?),
+            bytes: t.bytes,
+            blake3: fixed(&t.blake3, "table hash")?,
+        },
+        Chunk::Data(d) => CheckpointPart::Data(d.to_vec()),
+    })
+}

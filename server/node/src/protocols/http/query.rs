@@ -1,0 +1,134 @@
+//! Reads the parameters of a request.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use axum::http::Uri;
+use mainstay_engine::Lsn;
+use mainstay_status::format::time::{parse_duration, parse_moment};
+
+use crate::service::{Failure, ReadAt};
+
+/// The parameters after the `?` of an address.
+#[derive(Debug)]
+pub(crate) struct Query(Vec<(String, Vec<u8>)>);
+
+impl Query {
+    /// Reads the parameters. An unknown one is an error, because it would otherwise have no effect.
+    pub(crate) fn new(uri: &Uri, known: &[&str]) -> Result<Self, Failure> {
+        let Self(pairs) = Self::all(uri);
+        match pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) {
+            None => Ok(Self(pairs)),
+            Some((name, _)) if known.is_empty() => Err(Failure::bad(format!("unknown parameter {name:?}"))),
+            Some((name, _)) => Err(Failure::bad(format!("unknown parameter {name:?}; expected {}", known.join(", ")))),
+        }
+    }
+
+    /// Reads the parameters, whatever their names are. A text with a stray `%` stands for itself.
+    pub(crate) fn all(uri: &Uri) -> Self {
+        let bytes = |text: &str| decode(&text.replace('+', " ")).unwrap_or_else(|| text.into());
+        let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        Self(pairs.map(|(name, value)| (String::from_utf8_lossy(&bytes(name)).into_owned(), bytes(value))).collect())
+    }
+
+    /// Returns a parameter that can contain any bytes.
+    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(n, _)| n == name).map(|(_, value)| &value[..])
+    }
+
+    /// Adds or replaces a parameter.
+    pub(super) fn set(&mut self, name: &str, value: Vec<u8>) {
+        self.0.retain(|(n, _)| n != name);
+        self.0.push((name.to_owned(), value));
+    }
+
+    fn get<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {
+        let text = self.bytes(name).map(String::from_utf8_lossy);
+        text.map(|text| parse(&text).map_err(|e| Failure::bad(format!("{name}={text}: {e}")))).transpose()
+    }
+
+    /// Whether a parameter is `true`, or is given without a value.
+    pub(crate) fn switch(&self, name: &str) -> Result<bool, Failure> {
+        let parse = |text: &str| Ok(text.is_empty() || text.parse().map_err(|_| "expected true or false")?);
+        Ok(self.get(name, parse)?.unwrap_or(false))
+    }
+
+    /// Returns what the parameters `stale`, `max_lag`, `settled` and `lsn` require of a read.
+    pub(super) fn read_at(&self) -> Result<ReadAt, Failure> {
+        let max_lag = self.duration("max_lag")?;
+        let settled = self.switch("settled")?;
+        let stale = self.switch("stale")? || max_lag.is_some();
+        if settled && stale {
+            return Err(Failure::bad("a settled read takes neither stale nor max_lag"));
+        }
+        Ok(ReadAt { stale, max_lag, settled, lsn: self.number("lsn")?.map(Lsn), ..ReadAt::default() })
+    }
+
+    /// Returns a duration such as `5s`.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Failure> {
+        self.get(name, parse_duration)
+    }
+
+    /// Returns a whole number.
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
+        self.get(name, |text| text.parse().map_err(|_| "expected a whole number of at most 64 bits".to_owned()))
+    }
+
+    /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
+    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
+        self.get(name, parse_moment)
+    }
+}
+
+impl fmt::Display for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (n, (name, value)) in self.0.iter().enumerate() {
+            let value: String = url::form_urlencoded::byte_serialize(value).collect();
+            write!(f, "{}{name}={value}", if n == 0 { "" } else { "&" })?;
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a percent-encoded text. Returns `None` if a `%` has no two hexadecimal digits.
+pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, after)) = rest.split_first() {
+        rest = after;
+        if *first != b'%' {
+            out.push(*first);
+            continue;
+        }
+        let ([high, low], after) = rest.split_first_chunk()?;
+        let digit = |c: u8| char::from(c).to_digit(16);
+        out.push(u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()?);
+        rest = after;
+    }
+    Some(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_percent_encoded() {
+        assert_eq!(decode("a%2Fb%00%ff+c/d").unwrap(), b"a/b\x00\xff+c/d");
+        for bad in ["%", "%1", "%+1", "%zz"] {
+            assert_eq!(decode(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn unknown_and_malformed_parameters_are_rejected() {
+        let uri = |text: &str| text.parse::<Uri>().unwrap();
+        let query = Query::new(&uri("/x?ttl=1m%2030s"), &["ttl"]).unwrap();
+        assert_eq!(query.duration("ttl").unwrap(), Some(Duration::from_secs(90)));
+        assert_eq!(Query::new(&uri("/x"), &["ttl"]).unwrap().duration("ttl").unwrap(), None);
+        assert!(Query::new(&uri("/x?tll=1m"), &["ttl"]).unwrap_err().message.contains("expected ttl"));
+        assert!(Query::new(&uri("/x?ttl=1"), &["ttl"]).unwrap().duration("ttl").is_err());
+    }
+}

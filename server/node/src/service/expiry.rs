@@ -1,0 +1,70 @@
+//! The primary deletes the keys that [`mainstay_engine::expiry`] finds due, several times a second.
+
+use std::time::Duration;
+
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::expiry::{Expiry, INDEX, index_key, indexed_key};
+use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, Result};
+use tokio_util::sync::CancellationToken;
+
+use super::stamps::mark_expired;
+use super::{RoleChecks, Service};
+
+/// Time between two scans of the index.
+pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Service {
+    /// Deletes expired keys and the keys of leases that have ended, whenever this node is the primary, until `end` is canceled.
+    pub async fn delete_expired_keys(self, end: CancellationToken) {
+        tokio::select! {
+            () = end.cancelled() => {}
+            () = self.scan_index() => {}
+            () = self.end_due_leases() => {}
+        }
+    }
+
+    /// Counts the keys that expire if the time moves forward by `skipped`, up to `max`. Reads from the disk.
+    pub(crate) fn count_expiring(store: &Store, skipped: Duration, max: usize) -> Result<usize> {
+        let view = store.view();
+        let now = store.time().0;
+        let then = now.saturating_add(u64::try_from(skipped.as_micros()).unwrap_or(u64::MAX));
+        let mut count = 0;
+        for entry in view.scan(Keyspace::SYSTEM, &index_key(INDEX, now, b""), &index_key(INDEX, then, b""), false) {
+            let entry = entry?;
+            count += usize::from(!view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(&entry)?)?);
+            if count == max {
+                break;
+            }
+        }
+        Ok(count)
+    }
+
+    async fn scan_index(&self) {
+        let mut expiry = Expiry::default();
+        let mut failures = 0u32;
+        loop {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
+            let deleted = tokio::select! {
+                deleted = delete_all_due(store, epoch, &mut expiry) => deleted,
+                () = self.driver.until_role_ends(epoch) => Ok(()),
+            };
+            failures = if deleted.is_ok() { 0 } else { failures.saturating_add(1) };
+            // A single failure is normal when another node becomes the primary.
+            if let (Err(e), 2) = (deleted, failures) {
+                tracing::warn!(error = %e, "cannot delete expired keys; trying again until it succeeds");
+            }
+        }
+    }
+}
+
+async fn delete_all_due(store: &Store, epoch: Epoch, expiry: &mut Expiry) -> Result<()> {
+    while let Some(last) = tokio::task::block_in_place(|| expiry.delete_due(store, epoch, &mark_expired))? {
+        if store.applied().reached(last).await.is_err() {
+            // The store is closing.
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,351 @@
+//! Leases: keys that exist only as long as a client keeps their lease alive.
+//!
+//! The store has the leases and an index of their keys. Only the primary's memory says when they end, so keeping a lease
+//! alive writes nothing, and every lease has its full time to live again after a failover.
+
+mod stored;
+mod timers;
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use mainstay_engine::batch::Batch;
+use mainstay_engine::expiry::SCANS_PER_PASS;
+use mainstay_engine::store::{Newest, Store, WriteId};
+use mainstay_engine::tree::View;
+use mainstay_engine::{Epoch, Error, Lsn};
+use tokio::task::block_in_place;
+
+use super::expiry::SCAN_INTERVAL;
+use super::{Abort, Class, Code, Decided, Demand, Failure, ReadAt, Service};
+use crate::limits::Limit;
+use crate::net::MESSAGE_BYTES_MAX;
+use crate::service::RoleChecks;
+use stored::Grant;
+pub(super) use stored::{attach, put};
+pub use stored::{detach, exists};
+pub(super) use timers::Timers;
+use timers::{LEASES_MAX, Locked, Timer};
+
+/// Shortest time to live. With less, a busy machine could lose its leases.
+const TTL_MIN: Duration = Duration::from_secs(1);
+/// Longest time to live of a new lease in the native protocol.
+const NATIVE_TTL_MAX: Duration = Duration::from_secs(86_400);
+/// Longest time to live, as in etcd.
+pub const LEASE_TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
+/// Time in which a new lease must be written.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of leases that the primary ends before it waits for their records to commit.
+const ENDS_AT_ONCE: usize = 64;
+
+/// The user who has created a lease, as a hash of its name, if that user is limited to prefixes.
+pub type Owner = Option<NonZeroU64>;
+
+/// A lease, as a client sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The number that names the lease.
+    pub id: u64,
+    /// Time until the lease ends if nothing keeps it alive.
+    pub ttl: Duration,
+}
+
+/// The details of a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseState {
+    /// The full time to live.
+    pub ttl: Duration,
+    /// Time until the lease ends if nothing keeps it alive.
+    pub remaining: Duration,
+    /// Its keys, if they were asked for.
+    pub keys: Vec<Vec<u8>>,
+}
+
+/// The result of revoking a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Revoked {
+    /// The lease has ended, and its keys are deleted.
+    Ended,
+    /// The lease did not exist.
+    Unknown,
+    /// Nothing was changed, because the caller may not delete this key.
+    Forbidden(Vec<u8>),
+}
+
+/// Returns the failure of a call that needs a lease that has ended.
+pub(super) fn gone() -> Failure {
+    let text = "the lease does not exist; it has ended, and its keys were deleted";
+    Failure::new(Code::LeaseGone, Class::NeverRetry, text)
+}
+
+impl Service {
+    fn timers(&self, epoch: Epoch) -> Result<Locked<'_>, Failure> {
+        self.leases.of(epoch).ok_or_else(Failure::epoch_ended)
+    }
+
+    /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
+    /// not wait for replicas that are behind, which could take longer than a lease lives.
+    async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
+        self.view_for(ReadAt::default(), Some(&[])).await
+    }
+
+    /// Creates a lease, with a random ID if `id` is 0. The result is `None` if the ID is in use.
+    ///
+    /// # Errors
+    /// The time to live is too short or too long, there are too many leases, or the errors of [`Service::transact`].
+    pub async fn grant_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Decided<Option<Lease>>, Failure> {
+        if !(TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
+            return Err(Failure::bad("the time to live of a lease must be from 1 to 9 billion seconds"));
+        }
+        let (store, epoch) = self.until_writable().await?;
+        // The clients of etcd expect a positive i64.
+        let id = if id == 0 { (store.env().rng.next_u64() >> 1).max(1) } else { id };
+        // Count the lease before the write. Otherwise, many calls at once could exceed the limit.
+        if !self.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT, owner) {
+            let text = format!(
+                "the cluster can have {LEASES_MAX} leases, and a user with prefixes half of what others leave; revoke some, \
+                 or use one lease for several keys"
+            );
+            return Err(Failure::at_limit(Limit::Leases, text));
+        }
+        let grant = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
+            let is_new = stored::grant(newest.view(), batch, id, Grant { ttl, owner })?;
+            if is_new {
+                // On a full disk, new leases must not use up the space for deletes.
+                store.check_disk_space()?;
+            }
+            Ok(is_new.then_some(Lease { id, ttl }))
+        };
+        let granted = self.transact(Demand::control(), grant).await;
+        if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
+            timers.remove(id, Lsn::ZERO);
+            if let Ok(Decided { result: Some(_), lsn, .. }) = granted {
+                timers.get_or_start(id, Timer { granted: lsn, ends: Some(self.driver.now() + ttl), owner });
+            }
+        }
+        granted
+    }
+
+    /// Creates a lease for a native client. If `id` is not 0 and that lease exists, keeps it alive instead.
+    ///
+    /// # Errors
+    /// Those of [`Service::grant_lease`].
+    pub async fn ensure_lease(&self, id: u64, ttl: Duration, owner: Owner) -> Result<Lease, Failure> {
+        if id == 0 && !(TTL_MIN..=NATIVE_TTL_MAX).contains(&ttl) {
+            return Err(Failure::bad("the time to live of a lease must be from one second to one day"));
+        }
+        if let Some(lease) = self.grant_lease(id, ttl, owner).await?.result {
+            return Ok(lease);
+        }
+        let ending = || Failure::new(Code::NotReady, Class::NotExecuted, "the lease is just ending; try again shortly");
+        self.renew_lease(id).await?.result.ok_or_else(ending)
+    }
+
+    /// Gives a lease its full time to live again.
+    ///
+    /// # Errors
+    /// `LeaseGone` if the lease has ended, or this node is not the primary.
+    pub async fn keep_lease_alive(&self, id: u64) -> Result<Lease, Failure> {
+        self.renew_lease(id).await?.result.ok_or_else(gone)
+    }
+
+    /// The same as [`Service::keep_lease_alive`], but the result is `None` if the lease has ended.
+    ///
+    /// # Errors
+    /// This node is not the primary, or reading failed.
+    pub async fn renew_lease(&self, id: u64) -> Result<Decided<Option<Lease>>, Failure> {
+        // Make sure that no other primary can have ended the lease.
+        let (view, epoch) = self.lease_view().await?;
+        let renewed = self.with_timer(epoch, id, |ttl, timer| {
+            *timer.ends.as_mut()? = self.driver.now() + ttl;
+            Some(Lease { id, ttl })
+        })?;
+        Ok(Decided { result: renewed.flatten(), lsn: view.lsn(), epoch })
+    }
+
+    /// Calls `with` with the time to live and the timer of a lease, if it exists.
+    fn with_timer<T>(
+        &self,
+        epoch: Epoch,
+        id: u64,
+        with: impl FnOnce(Duration, &mut Timer) -> T,
+    ) -> Result<Option<T>, Failure> {
+        // Read the store while holding the lock. Otherwise the lease could end in between.
+        let mut timers = self.timers(epoch)?;
+        let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
+        let now = self.driver.now();
+        Ok(found.map(|(granted, Grant { ttl, owner })| {
+            with(ttl, timers.get_or_start(id, Timer { granted, ends: Some(now + ttl), owner }))
+        }))
+    }
+
+    /// Describes a lease. The result is `None` if it has ended.
+    ///
+    /// # Errors
+    /// This node is not the primary, reading failed, or the keys do not fit into a message.
+    pub async fn lease_state(&self, id: u64, with_keys: bool) -> Result<Decided<Option<LeaseState>>, Failure> {
+        let (view, epoch) = if with_keys { self.view(ReadAt::default()).await? } else { self.lease_view().await? };
+        let mut state = self.with_timer(epoch, id, |ttl, timer| {
+            let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
+            LeaseState { ttl, remaining, keys: Vec::new() }
+        })?;
+        if let Some(state) = state.as_mut().filter(|_| with_keys) {
+            let mut bytes = 0;
+            let counted = |key: Result<Vec<u8>, Error>| {
+                let key = key.map_err(|e| self.read_failed(e))?;
+                bytes += key.len() + size_of::<Vec<u8>>();
+                if bytes > MESSAGE_BYTES_MAX {
+                    let text = "the keys of the lease do not fit into a message; ask without the keys";
+                    return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                }
+                Ok(key)
+            };
+            state.keys = block_in_place(|| stored::keys(&view, id).map(counted).collect::<Result<_, _>>())?;
+        }
+        Ok(Decided { result: state, lsn: view.lsn(), epoch })
+    }
+
+    /// Whether a lease belongs to `owner`, or has only keys that `allowed` accepts, as far as this node has applied the log. An
+    /// empty lease of another owner is closed: a foreign key would keep that owner from revoking it.
+    ///
+    /// # Errors
+    /// This node has no data, or reading failed.
+    pub fn lease_is_open_to(&self, id: u64, owner: Owner, allowed: impl Fn(&[u8]) -> bool) -> Result<bool, Failure> {
+        let view = self.local_view()?;
+        let found = stored::find(&view, id).map_err(|e| self.read_failed(e))?;
+        let Some((_, grant)) = found.filter(|(_, grant)| grant.owner != owner) else { return Ok(true) };
+        block_in_place(|| {
+            let mut is_open = grant.owner.is_none();
+            for key in stored::keys(&view, id) {
+                is_open = allowed(&key.map_err(|e| self.read_failed(e))?);
+                if !is_open {
+                    break;
+                }
+            }
+            Ok(is_open)
+        })
+    }
+
+    /// Returns the IDs of all leases.
+    ///
+    /// # Errors
+    /// This node is not the primary, or reading failed.
+    pub async fn lease_ids(&self) -> Result<Decided<Vec<u64>>, Failure> {
+        let (view, epoch) = self.lease_view().await?;
+        let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, grant)| grant.map(|_| id)).transpose());
+        let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(|e| self.read_failed(e))?;
+        Ok(Decided { result: ids, lsn: view.lsn(), epoch })
+    }
+
+    /// Ends a lease, and returns when its keys are deleted. If there is `allowed`, it must accept each of these keys.
+    ///
+    /// # Errors
+    /// This node is not the primary, or the outcome is unknown. It is safe to repeat the call.
+    pub async fn revoke_lease(
+        &self,
+        id: u64,
+        allowed: Option<impl Fn(&[u8]) -> bool>,
+    ) -> Result<Decided<Revoked>, Failure> {
+        let begin = |newest: &Newest, batch: &mut Batch| -> Result<_, Abort> {
+            let view = newest.view();
+            let revoked = if exists(view, id)? { Revoked::Ended } else { Revoked::Unknown };
+            if let Some(allowed) = &allowed
+                && let Some(key) = stored::keys(view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key)))
+            {
+                return Ok((Revoked::Forbidden(key?), true));
+            }
+            Ok((revoked, stored::end(view, batch, id, Lsn::MAX)?))
+        };
+        let Decided { result: (result, mut is_done), mut lsn, epoch } = self.transact(Demand::control(), begin).await?;
+        let ended = lsn;
+        if !is_done && let Some(mut timers) = self.leases.of(epoch) {
+            // The deletion must continue if this call is dropped.
+            timers.get_or_start(id, Timer { granted: ended, ends: None, owner: None });
+        }
+        while !is_done {
+            let next =
+                self.transact(Demand::control(), |newest, batch| Ok(stored::end(newest.view(), batch, id, ended)?));
+            let next = next.await.map_err(|e: Failure| {
+                let text = format!("the lease has ended, but some of its keys may remain for a moment: {e}");
+                Failure::new(Code::Indeterminate, Class::Indeterminate, text)
+            })?;
+            is_done = next.result;
+            lsn = next.lsn;
+        }
+        if result == Revoked::Ended
+            && let Some(mut timers) = self.leases.of(epoch)
+        {
+            timers.remove(id, ended);
+        }
+        Ok(Decided { result, lsn, epoch })
+    }
+
+    /// Ends leases that were not kept alive, whenever this node is the primary.
+    pub(super) async fn end_due_leases(&self) {
+        let mut loaded = Epoch(0);
+        let mut scans = 0u32;
+        let mut failures = 0u32;
+        loop {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            let Ok((store, epoch, start)) = self.driver.require_primary() else { continue };
+            if store.applied().get() < start {
+                // The store may not have all leases yet.
+                continue;
+            }
+            scans = scans.wrapping_add(1);
+            let scan = async {
+                // Repeat this from time to time to find leases whose grant was not acknowledged.
+                if epoch != loaded || scans.is_multiple_of(SCANS_PER_PASS) {
+                    block_in_place(|| self.start_timers(store, epoch))?;
+                    loaded = epoch;
+                }
+                self.end_due(store, epoch).await
+            };
+            let ended = tokio::select! {
+                ended = scan => ended,
+                () = self.driver.until_role_ends(epoch) => Ok(()),
+            };
+            failures = if ended.is_ok() { 0 } else { failures.saturating_add(1) };
+            // A single failure is normal when another node becomes the primary.
+            if let (Err(e), 2) = (ended, failures) {
+                tracing::warn!(error = %e, "cannot end leases; trying again until it succeeds");
+            }
+        }
+    }
+
+    /// Gives each lease in the store that has no timer its full time to live.
+    fn start_timers(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
+        for lease in stored::all(&store.view()) {
+            let (id, granted, grant) = lease?;
+            let (ends, owner) = (grant.map(|g| self.driver.now() + g.ttl), grant.and_then(|g| g.owner));
+            self.timers(epoch)?.get_or_start(id, Timer { granted, ends, owner });
+        }
+        Ok(())
+    }
+
+    /// Writes one record for each lease that is due. A lease with more keys, or with a key that cannot be read, stays due.
+    async fn end_due(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
+        let due = self.timers(epoch)?.due(self.driver.now());
+        let end = |&(id, granted): &(u64, Lsn)| {
+            let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
+            self.decide_and_append(store, epoch, WriteId::default(), end)
+        };
+        let mut outcome = Ok(());
+        for leases in due.chunks(ENDS_AT_ONCE) {
+            let ended: Vec<_> = block_in_place(|| leases.iter().map(end).collect());
+            let last = ended.iter().flatten().map(|done| done.depends_on).max().unwrap_or_default();
+            if store.applied().reached(last).await.is_err() {
+                // The store is closing.
+                break;
+            }
+            for ((id, granted), ended) in leases.iter().zip(ended) {
+                match ended.and_then(|done| done.result) {
+                    Ok(true) => self.timers(epoch)?.remove(*id, *granted),
+                    Ok(false) => {}
+                    Err(failure) => outcome = Err(failure),
+                }
+            }
+        }
+        outcome
+    }
+}

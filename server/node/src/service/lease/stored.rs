@@ -1,0 +1,159 @@
+//! Leases in the system keyspace, and the index of their keys.
+//!
+//! One record ends a lease and deletes its keys. If they are too many, that record leaves a note, and any primary can
+//! continue from there. No write can use the lease or its ID meanwhile.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError};
+use mainstay_engine::codec::Cursor;
+use mainstay_engine::expiry::{add_index_entry, index_key, indexed_key};
+use mainstay_engine::limits::KEY_BYTES_MAX;
+use mainstay_engine::tree::{Entry, View};
+use mainstay_engine::value::Value;
+use mainstay_engine::{Error, Lsn};
+
+use super::Owner;
+use crate::service::metadata::EtcdField;
+use crate::service::system_keys::SystemKey;
+use crate::service::{Write, prefix_end};
+
+/// First byte of the key of a lease. Its value is the time to live in milliseconds, and its metadata the owner, if it has one.
+const LIVE: u8 = SystemKey::Lease as u8;
+/// First byte of the note of a lease that has ended. Its value is the index key at which the deletion continues.
+const ENDED: u8 = SystemKey::EndedLease as u8;
+/// First byte of the index of the keys of a lease.
+const KEYS: u8 = SystemKey::LeaseKey as u8;
+
+/// Maximum number of keys that one record deletes, and its size in bytes. Other writes wait while the keys are read.
+const RECORD_KEYS: usize = 10_000;
+const RECORD_BYTES: usize = 4 << 20;
+
+fn lease_key(kind: u8, id: u64) -> Vec<u8> {
+    index_key(kind, id, b"")
+}
+
+/// A lease that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grant {
+    pub(super) ttl: Duration,
+    pub(super) owner: Owner,
+}
+
+fn decode(envelope: &[u8]) -> Result<Grant, Error> {
+    let value = Value::decode(envelope)?;
+    let mut data = Cursor::new(value.data);
+    let ttl = Duration::from_millis(data.u64()?);
+    data.finish()?;
+    Ok(Grant { ttl, owner: value.metadata.first_chunk().and_then(|bytes| NonZeroU64::new(u64::from_le_bytes(*bytes))) })
+}
+
+/// Whether a transaction can give keys to this lease.
+///
+/// # Errors
+/// Reading failed.
+pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
+    Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
+}
+
+/// Returns the LSN of a lease's grant, and the lease.
+pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> {
+    view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
+}
+
+/// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
+pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
+    view.scan(Keyspace::SYSTEM, &[LIVE], &[ENDED + 1], false).map(|entry| {
+        let entry = entry?;
+        let mut key = Cursor::new(&entry.key);
+        let grant = (key.u8()? == LIVE).then(|| decode(&entry.envelope)).transpose()?;
+        Ok((u64::from_be_bytes(key.array()?), entry.lsn, grant))
+    })
+}
+
+/// Adds a new lease. Returns false if the ID is in use.
+pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner }: Grant) -> Result<bool, Error> {
+    if exists(view, id)? || view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))?.is_some() {
+        return Ok(false);
+    }
+    let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).to_le_bytes();
+    let owner = owner.map(|owner| owner.get().to_le_bytes());
+    let value = Value { metadata: owner.as_ref().map_or(&[], |bytes| bytes), ..Value::plain(&millis) };
+    batch.put_with(Keyspace::SYSTEM, &lease_key(LIVE, id), &value)?;
+    Ok(true)
+}
+
+/// Adds a native put of a key that is deleted when the lease ends.
+pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u64) -> Result<(), LimitError> {
+    write.may_be_lost = false;
+    let mut metadata = Vec::new();
+    EtcdField::next(None, id).write(&mut metadata);
+    write.batch.put_with(Keyspace::USER, key, &Value { metadata: &metadata, ..Value::plain(value) })?;
+    attach(&mut write.batch, key, id)?;
+    let condition = Condition { keyspace: Keyspace::SYSTEM, key: lease_key(LIVE, id), expect: Expect::Exists };
+    if write.conditions.last() != Some(&condition) {
+        write.conditions.push(condition);
+    }
+    Ok(())
+}
+
+/// Gives a key that this batch puts to a lease, unless `id` is 0.
+pub(in crate::service) fn attach(batch: &mut Batch, key: &[u8], id: u64) -> Result<(), LimitError> {
+    if id == 0 { Ok(()) } else { add_index_entry(batch, KEYS, id, key) }
+}
+
+/// Removes a key that this batch changes from the index of a lease, unless `id` is 0. The entry would have no effect, but it
+/// would stay as long as the lease.
+///
+/// # Errors
+/// The batch is full.
+pub fn detach(batch: &mut Batch, key: &[u8], id: u64) -> Result<(), LimitError> {
+    if id != 0 {
+        let entry = index_key(KEYS, id, key);
+        // The entry of a longer key has only its start, and may belong to another key.
+        if entry.len() < KEY_BYTES_MAX {
+            batch.delete_in(Keyspace::SYSTEM, &entry)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the key of an index entry, unless a later record has changed the key.
+fn attached_key(view: &View, entry: &Entry) -> Result<Option<Vec<u8>>, Error> {
+    let key = indexed_key(entry)?;
+    Ok((view.get_with(Keyspace::USER, &key, |lsn, _| lsn)? == Some(entry.lsn)).then_some(key))
+}
+
+/// Iterates over the keys of a lease.
+pub(super) fn keys(view: &View, id: u64) -> impl Iterator<Item = Result<Vec<u8>, Error>> {
+    let entries = view.scan_prefix(Keyspace::SYSTEM, &lease_key(KEYS, id), false);
+    entries.filter_map(|entry| entry.and_then(|entry| attached_key(view, &entry)).transpose())
+}
+
+/// Ends a lease unless it was granted after `up_to`, or continues to delete its keys. Returns whether nothing is left to do.
+pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result<bool, Error> {
+    let index = lease_key(KEYS, id);
+    let note = lease_key(ENDED, id);
+    let mut start = index.clone();
+    if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
+        batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
+    } else if let Some(found) = view.get(Keyspace::SYSTEM, &note)? {
+        start = start.max(Value::decode(&found.envelope)?.data.to_vec());
+        batch.delete_in(Keyspace::SYSTEM, &note)?;
+    } else {
+        return Ok(true);
+    }
+    for (count, entry) in view.scan(Keyspace::SYSTEM, &start, &prefix_end(&index), false).enumerate() {
+        let entry = entry?;
+        if count >= RECORD_KEYS || batch.encoded_len() >= RECORD_BYTES {
+            batch.put_with(Keyspace::SYSTEM, &note, &Value::plain(&entry.key))?;
+            return Ok(false);
+        }
+        batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
+        if let Some(key) = attached_key(view, &entry)? {
+            batch.delete(&key)?;
+        }
+    }
+    Ok(true)
+}

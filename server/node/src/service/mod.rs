@@ -1,0 +1,161 @@
+//! Executes the operations on keys, independently of the protocol.
+//!
+//! It relies on the replication driver to know whether this node is the primary.
+
+mod drop_history;
+mod expiry;
+mod failure;
+mod history;
+mod lease;
+pub mod metadata;
+mod read;
+mod role;
+pub(crate) mod stamps;
+mod state;
+pub mod system_keys;
+pub mod watch;
+mod write;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use mainstay_engine::log::Slot;
+use mainstay_engine::watermark::Watermark;
+use mainstay_replication::driver::Driver;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::config::Config;
+use crate::metrics::{Metrics, Request};
+use crate::net::{Arrivals, ReplyBudget};
+
+pub(crate) use failure::blocking;
+pub use failure::{Class, Code, Current, Failure, without_advice};
+pub use history::{History, KeyChange, Selection};
+pub use lease::{
+    LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
+};
+pub use mainstay_engine::batch::prefix_end;
+pub(crate) use read::not_arrived;
+pub use read::{Entry, Range, ReadAt};
+pub(crate) use role::RoleChecks;
+pub use system_keys::is_client_write;
+pub use watch::{Change, Changed};
+pub(crate) use write::Archiving;
+pub use write::{
+    Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
+    deadline, put_next_version,
+};
+
+/// Time that a client has to take an answer while others wait for memory.
+const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for the results of scans and watches, which a program may process slowly.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
+const SCANS_MAX: usize = 256;
+
+/// Serves client operations on one node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Service(Arc<Parts>);
+
+impl std::ops::Deref for Service {
+    type Target = Parts;
+
+    fn deref(&self) -> &Parts {
+        &self.0
+    }
+}
+
+/// What the clones of a [`Service`] share.
+#[derive(Debug)]
+pub struct Parts {
+    driver: Arc<Driver>,
+    archived: Watermark,
+    limits: Arc<write::Limits>,
+    sessions: Arc<write::Sessions>,
+    range_deletes: Mutex<write::RangeDeletes>,
+    leases: Arc<lease::Timers>,
+    scans: Arc<Semaphore>,
+    arrivals: Arrivals,
+    answers: ReplyBudget,
+    streams: ReplyBudget,
+    feed: Arc<watch::Feed>,
+    /// Retains the log for watches that start in the past.
+    retained: Arc<Mutex<Option<Slot>>>,
+    stamps: Arc<stamps::Stamps>,
+    /// Set on a standby that has never had all archived writes.
+    refuses_stale_reads: Arc<AtomicBool>,
+    metrics: Metrics,
+}
+
+impl Service {
+    /// Creates the service of a node. `archived` is the archiver's watermark.
+    #[must_use]
+    pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark) -> Self {
+        let memory_limit = config.memory_limit;
+        Self(Arc::new(Parts {
+            driver,
+            archived,
+            limits: Arc::new(write::Limits::new(config)),
+            sessions: Arc::default(),
+            range_deletes: Mutex::default(),
+            leases: Arc::default(),
+            scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            arrivals: Arrivals::new(memory_limit),
+            answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
+            // Twice as much, because a program may keep several scans open while it does something else.
+            streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
+            feed: Arc::default(),
+            retained: Arc::default(),
+            stamps: Arc::default(),
+            refuses_stale_reads: Arc::default(),
+            metrics: Metrics::default(),
+        }))
+    }
+
+    /// What this node counts and times.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// What reads and writes know about the links of the cluster.
+    pub(crate) fn stamps(&self) -> &stamps::Stamps {
+        &self.stamps
+    }
+
+    /// The requests on all ports that have not arrived completely.
+    #[must_use]
+    pub fn arrivals(&self) -> &Arrivals {
+        &self.arrivals
+    }
+
+    /// The answers that clients have not taken yet, without those in [`Self::streams`].
+    #[must_use]
+    pub fn answers(&self) -> &ReplyBudget {
+        &self.answers
+    }
+
+    /// The results of scans and watches that clients have not taken yet.
+    #[must_use]
+    pub fn streams(&self) -> &ReplyBudget {
+        &self.streams
+    }
+
+    /// Counts and times a request.
+    ///
+    /// # Errors
+    /// Those of the request.
+    pub async fn counted<T>(
+        &self,
+        request: Request,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let began = self.driver.now();
+        let result = work.await;
+        let took = self.driver.now().saturating_sub(began);
+        self.metrics.finished(request, took, result.as_ref().err().map(|f| f.code));
+        result
+    }
+}

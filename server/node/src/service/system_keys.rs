@@ -1,0 +1,110 @@
+//! The kinds of keys in the system keyspace. `server/node/FORMATS.md` describes their contents.
+
+use std::sync::Arc;
+
+use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
+use mainstay_engine::record::{Kind, Record};
+use mainstay_engine::store::Store;
+use mainstay_engine::value::Value;
+use mainstay_engine::{Epoch, Error, Lsn};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Failure, blocking};
+
+/// What a key in the system keyspace belongs to. The number is the first byte of the key, and the compiler rejects a
+/// number that is used twice. So a scan for one kind never finds another one.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub enum SystemKey {
+    /// A repository that was created.
+    Repository = mainstay_engine::db::REPOSITORY_KEY,
+    /// The settings for backups that nodes without their own use.
+    BackupSettings = mainstay_backup::settings::KEY[0],
+    /// A value that lost against a write in a linked cluster.
+    Conflict = b'c',
+    /// A key that expires.
+    Expiry = mainstay_engine::expiry::INDEX,
+    /// What the last failovers in mode `async` have lost.
+    FailoverLosses = b'f',
+    /// The request to give up the history before this key's version.
+    DropHistory = b'h',
+    /// An invitation to link another cluster.
+    Invitation = b'i',
+    /// A key that is deleted with its lease.
+    LeaseKey = b'k',
+    /// A lease.
+    Lease = b'l',
+    /// A lease that has ended, but whose keys are not deleted yet.
+    EndedLease = b'm',
+    /// A link to another cluster.
+    Link = b'n',
+    /// What a linked cluster knows about itself and its group.
+    LinkState = b'o',
+    /// The revision up to which a client of etcd has compacted.
+    CompactRevision = b'p',
+    /// How far a link has read.
+    LinkPosition = b'q',
+    /// The results of increments.
+    Increments = b'r',
+    /// The result of an exactly-once write. Only the engine uses it.
+    Session = b's',
+    /// A token of a user.
+    Token = b't',
+    /// A user.
+    User = b'u',
+    /// The result of the last test restore.
+    TestRestore = b'v',
+    /// The salt of a user's password.
+    Salt = b'w',
+    /// The records of the last recoveries.
+    Recoveries = b'x',
+    /// The history of the recovery objectives that is not in the repository yet.
+    Objectives = b'y',
+}
+
+/// Returns a value that the cluster has stored for itself. `None` if there is none, or if it cannot be decoded.
+pub(crate) async fn read_json<T: DeserializeOwned>(
+    store: &Arc<Store>,
+    key: &'static [u8],
+) -> Result<Option<T>, Failure> {
+    let store = Arc::clone(store);
+    let found = blocking(move || Ok(store.get(Keyspace::SYSTEM, key)?)).await?;
+    Ok(found.and_then(|found| serde_json::from_slice(Value::decode(&found.envelope).ok()?.data).ok()))
+}
+
+/// Stores such a value, without admission and without waiting for the commit. Fails if this node is not the primary of `epoch`.
+pub(crate) async fn write_json(
+    store: &Arc<Store>,
+    epoch: Epoch,
+    key: &'static [u8],
+    value: &(impl Serialize + Sync),
+) -> Result<Lsn, Failure> {
+    let data = serde_json::to_vec(value).map_err(|e| Failure::bad(e.to_string()))?;
+    let store = Arc::clone(store);
+    blocking(move || {
+        let mut batch = Batch::new();
+        batch.put_with(Keyspace::SYSTEM, key, &Value::plain(&data)).map_err(Error::from)?;
+        Ok(store.append(epoch, &batch, &[])?.lsn)
+    })
+    .await
+}
+
+/// Whether a client has written a record. The node itself also changes keys: when they expire, when their lease ends, and for a link.
+#[must_use]
+pub fn is_client_write(record: &Record<'_>) -> bool {
+    let all = || ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten();
+    let is_any = |key: &[u8], kinds: &[SystemKey]| kinds.iter().any(|kind| key.first() == Some(&(*kind as u8)));
+    let is_own = |op: Op<'_>| match op {
+        Op::Delete { keyspace: Keyspace::SYSTEM, key } => {
+            is_any(key, &[SystemKey::Expiry, SystemKey::Lease, SystemKey::EndedLease])
+        }
+        Op::Put { keyspace: Keyspace::SYSTEM, key, .. } => is_any(key, &[SystemKey::LinkPosition, SystemKey::Link]),
+        _ => false,
+    };
+    let changes_key = |op: Op<'_>| {
+        let (Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. }) = op;
+        keyspace == Keyspace::USER
+    };
+    all().any(changes_key) && !all().any(is_own)
+}

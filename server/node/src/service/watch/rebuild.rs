@@ -1,0 +1,45 @@
+//! Rebuilds changes from the versions in the tree, for records that this node's log lacks.
+//!
+//! A replica that has fetched the data has no log up to the revision that its first reads return. The tree has the effect of each
+//! record on each key, but not its operations or their order. That is enough only for [effects](super::effects).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstay_engine::batch::Keyspace;
+use mainstay_engine::store::Store;
+use mainstay_engine::{Error, Lsn};
+
+use super::change::{Change, Changed, KeyRange, Stored};
+use crate::service::read::oldest_readable;
+
+/// Maximum memory of the rebuilt changes of a watch, in bytes. They are one page, because each page would read the whole range.
+const BYTES_MAX: usize = 4 << 20;
+
+/// Returns the changes of a range from LSN `first` to `last`, or `None` if the tree may lack some or they are too large.
+pub(super) fn rebuild(store: &Store, range: &KeyRange, first: Lsn, last: Lsn) -> Result<Option<Vec<Change>>, Error> {
+    let view = store.view();
+    if first <= view.history_floor().0 || first < oldest_readable(store) {
+        return Ok(None);
+    }
+    let mut changes = BTreeMap::new();
+    let mut total = 0;
+    for found in view.changes(Keyspace::USER, &range.start, &range.end) {
+        let found = found?;
+        if !(first..=last).contains(&found.lsn) {
+            continue;
+        }
+        let bytes = size_of::<Change>() + found.key.len() + found.envelope.as_ref().map_or(0, Vec::len);
+        total += bytes;
+        if total > BYTES_MAX {
+            return Ok(None);
+        }
+        let change = changes.entry(found.lsn).or_insert_with(|| Change { lsn: found.lsn, ..Change::default() });
+        change.bytes += bytes;
+        change.operations.push(match found.envelope {
+            Some(envelope) => Changed::Put(found.key.into(), Stored::decode(&Bytes::from(envelope))?),
+            None => Changed::Delete(found.key.into()),
+        });
+    }
+    Ok(Some(changes.into_values().collect()))
+}

@@ -1,0 +1,299 @@
+//! Admission: every check that comes before a write or a transaction, and every wait that holds it back.
+//!
+//! A failure here always means that nothing was written \[I1\]. To add a check, add it to [`Service::admit`], and say in
+//! [`Source`] whom it applies to.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mainstay_engine::Epoch;
+use mainstay_engine::store::{Store, WriteId};
+use mainstay_replication::driver::RoleName;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::backlog::Backlog;
+use super::session;
+use crate::config::Config;
+use crate::limits::Limit;
+use crate::service::{Class, Code, Failure, RoleChecks, Service};
+
+/// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
+/// are rejected, not queued.
+const WRITES_BYTES_MIN: u64 = 64 << 20;
+/// Size with which a small write counts, in KiB. So there is also a limit for the number of writes.
+const WRITE_KIB_MIN: usize = 16;
+/// Maximum number of writes that wait for the archive. They are committed, so they must not keep others from writing.
+const ARCHIVE_WAITS_MAX: usize = 4096;
+/// Maximum time that a write waits for another node to take over.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that the replicas or the archive hold back a write. Clients wait longer by default, so they learn that nothing
+/// was written.
+const HOLD_MAX: Duration = Duration::from_secs(4);
+
+/// Why a restored node holds back writes for the archive, and what to do.
+pub(super) const UNDECIDED: &str = "this restored node archives nothing until it is the successor of the old cluster. If that \
+                                    cluster is gone, start this node with --take-over; `mainstay status` says what it waits for";
+
+/// What the archive can do for writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Archiving {
+    /// Nothing: the node has no repository, or is a trial.
+    Off,
+    /// Nothing yet: the node is restored, and may become the successor of its cluster.
+    Undecided,
+    /// It archives them while this node is the primary.
+    On,
+}
+
+/// Where a write comes from. This alone decides which checks apply to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// A client changes keys. All checks apply.
+    Client,
+    /// A link pulls keys from another cluster. That is how a joining cluster gets its data, and a link limits its own memory.
+    Link,
+    /// An operator changes users. This does not wait for the archive: it must always be possible to revoke a token.
+    Users,
+    /// A change of a lease, a link or a revision. It waits for its commit anyway, so neither `max_lag` nor the archive holds it
+    /// back: a client must be able to release its lock.
+    Control,
+}
+
+impl Source {
+    const fn waits_for_replicas(self) -> bool {
+        !matches!(self, Self::Control)
+    }
+
+    const fn waits_for_archive(self) -> bool {
+        matches!(self, Self::Client | Self::Link)
+    }
+}
+
+/// What admission needs to know about a write.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand {
+    source: Source,
+    bytes: usize,
+    deadline: Instant,
+    /// Whether the client wants to wait until the write is archived.
+    pub(super) needs_archive: bool,
+    pub(super) is_empty: bool,
+    pub(super) id: WriteId,
+}
+
+impl Demand {
+    /// Describes a small write of [`Source::Control`].
+    #[must_use]
+    pub fn control() -> Self {
+        Self::new(Source::Control, 0, super::deadline(None))
+    }
+
+    /// Describes a write of about this many bytes. It is not executed after the deadline.
+    #[must_use]
+    pub fn new(source: Source, bytes: usize, deadline: Instant) -> Self {
+        Self { source, bytes, deadline, needs_archive: false, is_empty: false, id: WriteId::default() }
+    }
+}
+
+/// The permission to append a write now. The holder must not wait before it does.
+#[derive(Debug)]
+pub(crate) struct Admitted<'a> {
+    pub(super) store: &'a Store,
+    /// The epoch in which this node is the primary.
+    pub(super) epoch: Epoch,
+    pub(super) deadline: Instant,
+    pub(super) permits: Permits,
+}
+
+/// A write counts towards the limits of the node as long as it has these.
+#[derive(Debug)]
+pub(super) struct Permits {
+    _memory: Option<OwnedSemaphorePermit>,
+    pub(super) archive_wait: Option<OwnedSemaphorePermit>,
+}
+
+/// The limits of a node's writes.
+#[derive(Debug)]
+pub(in crate::service) struct Limits {
+    /// One permit for each KiB of unacknowledged writes.
+    memory: Arc<Semaphore>,
+    archive_waits: Arc<Semaphore>,
+    archiving: Mutex<Archiving>,
+    /// Whether the repository has a base backup from which a restore reaches what this node archives.
+    pub(super) has_base: watch::Sender<bool>,
+    /// Set if writes wait for an archive that is behind.
+    backlog: Mutex<Option<Backlog>>,
+    /// Whether `backlog` is set, so that writes need not lock it.
+    has_backlog: AtomicBool,
+}
+
+impl Limits {
+    /// Unacknowledged writes may use as much memory as the store.
+    pub(in crate::service) fn new(config: &Config) -> Self {
+        let kib = usize::try_from(config.memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
+        Self {
+            memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
+            archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
+            archiving: Mutex::new(Archiving::Off),
+            has_base: watch::Sender::new(false),
+            backlog: Mutex::default(),
+            has_backlog: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn archiving(&self) -> Archiving {
+        *self.archiving.lock()
+    }
+
+    /// Checks a write without looking at the state of the node, and counts it as waiting.
+    fn reserve(&self, demand: &Demand) -> Result<Permits, Failure> {
+        if demand.is_empty {
+            return Err(Failure::bad("the write contains no operation"));
+        }
+        let archive_wait = demand.needs_archive.then(|| self.reserve_archive_wait()).transpose()?;
+        let kib = u32::try_from((demand.bytes / 1024 + 1).max(WRITE_KIB_MIN)).unwrap_or(u32::MAX);
+        let memory = (demand.source != Source::Link).then(|| Arc::clone(&self.memory).try_acquire_many_owned(kib));
+        let memory = memory
+            .transpose()
+            .map_err(|_| Failure::at_limit(Limit::Writes, "too many writes are waiting; try again shortly"))?;
+        Ok(Permits { _memory: memory, archive_wait })
+    }
+
+    fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        if self.archiving() == Archiving::Off {
+            let text = "the server has no repository of its own, so it cannot acknowledge a write as archived; use another level";
+            return Err(Failure::new(Code::NoRepository, Class::NeverRetry, text));
+        }
+        let text = "too many writes are waiting for the archive; try again later, or use another level";
+        Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| Failure::at_limit(Limit::ArchiveWaits, text))
+    }
+}
+
+fn overloaded(text: &str) -> Failure {
+    Failure::new(Code::Overloaded, Class::NotExecuted, text)
+}
+
+impl Service {
+    /// Says whether this node archives, and how far writes may be ahead of the archive.
+    pub(crate) fn set_archive(&self, archiving: Archiving, enforced_rpo: Option<Duration>) {
+        let mut backlog = self.limits.backlog.lock();
+        if backlog.as_ref().map(Backlog::rpo) != enforced_rpo {
+            *backlog = enforced_rpo.map(Backlog::new);
+        }
+        self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
+        *self.limits.archiving.lock() = archiving;
+    }
+
+    /// Says whether the repository has a base backup from which a restore reaches what this node archives.
+    pub(crate) fn set_has_base(&self, has_base: bool) {
+        self.limits.has_base.send_replace(has_base);
+    }
+
+    /// Waits until this node can append some writes. They wait together, and each has its own result.
+    pub(crate) async fn admit(&self, demands: &[Demand]) -> Vec<Result<Admitted<'_>, Failure>> {
+        let reserved: Vec<_> = demands.iter().map(|demand| self.limits.reserve(demand)).collect();
+        if reserved.iter().all(Result::is_err) {
+            return reserved.into_iter().filter_map(Result::err).map(Err).collect();
+        }
+        let bytes = |applies: fn(Source) -> bool| -> usize {
+            demands.iter().zip(&reserved).filter(|(d, r)| r.is_ok() && applies(d.source)).map(|(d, _)| d.bytes).sum()
+        };
+        let ready = async {
+            let (store, epoch) = self.until_writable().await?;
+            if demands.iter().any(|demand| demand.source == Source::Client) {
+                self.stamps.until_started(store).await?;
+            }
+            // If flush and compaction cannot keep up, delay all writes a little, so that none has to stop.
+            let delay = store.pace(bytes(|_| true));
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            self.until_replicas_allow(epoch, bytes(Source::waits_for_replicas)).await?;
+            self.until_archive_allows(store, epoch, bytes(Source::waits_for_archive)).await?;
+            Ok((store, epoch))
+        };
+        let ready: Result<_, Failure> = ready.await;
+        let now = Instant::now();
+        let decide = |(demand, permits): (&Demand, Result<Permits, Failure>)| {
+            let permits = permits?;
+            let (store, epoch) = ready.clone()?;
+            if demand.deadline <= now {
+                let text = "the client's timeout expired before this node could execute the write";
+                return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+            }
+            // Even a write that changes nothing answers from the data, for example when a condition fails.
+            // A repeated write only gets its first answer again.
+            if demand.source == Source::Client
+                && let Err(joining) = self.stamps.check_joined(|| store.view())
+                && !session::is_in_log(store, epoch, demand.id)
+            {
+                return Err(joining);
+            }
+            Ok(Admitted { store, epoch, deadline: demand.deadline, permits })
+        };
+        demands.iter().zip(reserved).map(decide).collect()
+    }
+
+    /// Returns the store and the epoch if this node is the primary. Waits while it hands over to another node. The failure then
+    /// names the new primary, so the client can send the write there.
+    pub(in crate::service) async fn until_writable(&self) -> Result<(&Store, Epoch), Failure> {
+        if self.driver.role().borrow().is_handing_over {
+            let mut role = self.driver.role();
+            let decided = role.wait_for(|r| !r.is_handing_over && r.role != RoleName::Candidate && r.primary.is_some());
+            let _ = timeout(HAND_OVER_TIMEOUT, decided).await;
+        }
+        if self.driver.role().borrow().is_handing_over {
+            // Otherwise the next primary might never catch up.
+            let text = "the primary waits until the next one has caught up; try again shortly";
+            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+        }
+        let (store, epoch, _) = self.driver.require_primary()?;
+        Ok((store, epoch))
+    }
+
+    /// Waits while the replicas are `max_lag` behind.
+    async fn until_replicas_allow(&self, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
+        if bytes == 0 || !self.driver.holds_writes() {
+            return Ok(());
+        }
+        if timeout(HOLD_MAX, self.driver.until_writes_are_free()).await.is_err() {
+            let text =
+                "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
+            return Err(overloaded(text));
+        }
+        let (_, now, _) = self.driver.require_primary()?;
+        if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
+    }
+
+    /// Waits until the archive has room for writes of this size, and counts them in its backlog.
+    async fn until_archive_allows(&self, store: &Store, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
+        if bytes == 0 || !self.limits.has_backlog.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let end = Instant::now() + HOLD_MAX;
+        loop {
+            let archived = self.archived.get();
+            let last = store.log().last().lsn;
+            if self.limits.backlog.lock().as_mut().is_none_or(|b| b.try_add(bytes, last, archived, Instant::now())) {
+                return Ok(());
+            }
+            let progress = tokio::select! {
+                progress = timeout_at(end, self.archived.reached(archived.next())) => progress,
+                () = self.driver.until_role_ends(epoch) => {
+                    return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, "this node is no longer the primary"));
+                }
+            };
+            if !matches!(progress, Ok(Ok(_))) {
+                if self.limits.archiving() == Archiving::Undecided {
+                    let text = format!("recovery.enforce_rpo holds back writes, and {UNDECIDED}");
+                    return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+                }
+                let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
+                return Err(overloaded(text));
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Executes the writes that read first: those with conditions, leases, rewrites or increments, and repeated ones.
+
+use std::collections::HashSet;
+use std::str;
+
+use mainstay_engine::batch::{Batch, Condition, Keyspace};
+use mainstay_engine::store::{Newest, Store};
+use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Epoch, Error, Position, expiry};
+
+use super::Rejected;
+use super::acknowledge::unknown;
+use super::request::Results;
+use super::session::{self, Attempt};
+use super::transaction::etcd_field;
+use crate::service::metadata::Portable;
+use crate::service::stamps::{Clock, add_part};
+use crate::service::system_keys::SystemKey;
+use crate::service::{Abort, Class, Code, Current, Failure, Service, Write, lease, lease_exists, put_next_version};
+
+/// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
+const CURRENT_VALUE_MAX: usize = 4096;
+/// First byte of the key in the system keyspace that has the [`Results`] of a session's last write.
+const RESULTS: u8 = SystemKey::Increments as u8;
+
+impl Service {
+    /// Appends a write that reads first, unless an earlier attempt has appended it.
+    pub(super) fn append_as_transaction(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        write: &Write,
+        attempt: Attempt,
+    ) -> Result<(Position, Results), Rejected> {
+        let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
+            if attempt == Attempt::Unknown
+                && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
+            {
+                return Ok((Some(position), earlier_results(newest, write, &position)?));
+            }
+            let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
+            Ok((None, execute(newest, write, clock, store.session_expiry(newest.time()), batch)?))
+        })?;
+        let mut depends_on = Some((epoch, done.depends_on));
+        // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
+        if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(depends_on_data) {
+            let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
+            depends_on = Some((epoch, fence.map_err(|e| self.append_failed(e))?.lsn));
+        }
+        let (earlier, results) = done.result.map_err(|failure| Rejected { failure, depends_on })?;
+        let empty = || Failure::bad("the write contains no operation");
+        Ok((done.position.or(earlier).ok_or_else(empty)?, results))
+    }
+}
+
+/// Whether a write was refused because of the state of a key or a lease.
+const fn depends_on_data(failure: &Failure) -> bool {
+    matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone)
+}
+
+/// Checks the conditions of a write, and fills the batch. Its results are stored until `expiry`.
+fn execute(
+    newest: &Newest,
+    write: &Write,
+    clock: Option<Clock>,
+    expiry: CommitTs,
+    batch: &mut Batch,
+) -> Result<Results, Abort> {
+    for (number, condition) in (0..).zip(&write.conditions) {
+        match newest.check(std::slice::from_ref(condition)) {
+            Err(Error::ConditionFailed(_)) => return Err(Abort::Refused(not_met(newest, number, condition)?)),
+            other => other?,
+        }
+    }
+    batch.clone_from(&write.batch);
+    let skipped = rewrite(newest, write, batch)?;
+    let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
+    let results = Results { incremented: sums.collect::<Result<_, _>>()?, skipped };
+    // A write needs a record for its acknowledgement, even if all its keys were skipped.
+    if write.has_results() && (write.id.session != 0 || batch.is_empty()) {
+        let numbers = results.incremented.iter().copied().chain(results.skipped.iter().map(|n| i64::from(*n)));
+        let data: Vec<u8> = numbers.flat_map(i64::to_le_bytes).collect();
+        batch.put_with(
+            Keyspace::SYSTEM,
+            &results_key(write.id.session),
+            &Value { expiry: Some(expiry), metadata: &[], data: &data },
+        )?;
+    }
+    Ok(results)
+}
+
+pub(super) fn results_key(session: u64) -> Vec<u8> {
+    expiry::index_key(RESULTS, session, b"")
+}
+
+/// Returns the results that an earlier attempt of a write has stored at `position`.
+fn earlier_results(newest: &Newest, write: &Write, position: &Position) -> Result<Results, Abort> {
+    // Renewed results have a higher LSN.
+    let Some(found) = newest.get(Keyspace::SYSTEM, &results_key(write.id.session))?.filter(|f| f.lsn >= position.lsn)
+    else {
+        if write.increments.is_empty() {
+            return Ok(Results::default());
+        }
+        return Err(Abort::Refused(unknown(position, "its results are not available")));
+    };
+    let mut numbers = Value::decode(&found.envelope)?.data.as_chunks().0.iter().map(|n| i64::from_le_bytes(*n));
+    let incremented = numbers.by_ref().take(write.increments.len()).collect();
+    Ok(Results { incremented, skipped: numbers.filter_map(|n| u32::try_from(n).ok()).collect() })
+}
+
+/// Returns the failure for a condition that is not met, with the state of its key.
+fn not_met(newest: &Newest, number: u32, condition: &Condition) -> Result<Failure, Error> {
+    if condition.keyspace == Keyspace::SYSTEM {
+        return Ok(lease::gone());
+    }
+    let read = |lsn, envelope: &[u8]| {
+        Value::decode(envelope).map(|v| (lsn, (v.data.len() <= CURRENT_VALUE_MAX).then(|| v.data.to_vec())))
+    };
+    let found = newest.get_with(condition.keyspace, &condition.key, read)?.transpose()?;
+    let text = match &found {
+        Some((version, _)) => format!("a condition is not met: the key has a value with version {version}"),
+        None => "a condition is not met: the key does not exist".to_owned(),
+    };
+    let (version, value) = found.unwrap_or_default();
+    let current = Some(Box::new(Current { condition: number, version, value }));
+    Ok(Failure { current, ..Failure::new(Code::ConditionFailed, Class::NeverRetry, text) })
+}
+
+/// Adds the rewrites of a write. Returns the numbers of those whose lease has ended.
+fn rewrite(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Vec<u32>, Error> {
+    let mut skipped = Vec::new();
+    // Only the last rewrite of a key counts. An earlier one would leave the key in the index of its lease.
+    let mut seen = HashSet::new();
+    let mut is_last: Vec<bool> = write.rewrites.iter().rev().map(|r| seen.insert(&r.key)).collect();
+    is_last.reverse();
+    for ((number, rewrite), is_last) in (0..).zip(&write.rewrites).zip(is_last) {
+        let Portable { lease, fields } = &rewrite.metadata;
+        if *lease != 0 && !lease_exists(newest.view(), *lease)? {
+            skipped.push(number);
+        } else if is_last {
+            let value = Value { expiry: rewrite.expiry, metadata: fields, data: &rewrite.value };
+            put_next_version(batch, &rewrite.key, value, etcd_field(newest, &rewrite.key)?, *lease)?;
+        }
+    }
+    Ok(skipped)
+}
+
+/// Adds an increment as a put. Returns the new number. `clock` is set in a linked cluster.
+fn increment(newest: &Newest, key: &[u8], by: i64, clock: Option<Clock>, batch: &mut Batch) -> Result<i64, Abort> {
+    let read = |envelope: &[u8]| -> Result<_, Abort> {
+        let value = Value::decode(envelope)?;
+        Ok((add(value.data, by).map_err(Abort::Refused)?, value.expiry, Portable::of(value.metadata)?.fields))
+    };
+    // An earlier operation of the same write may have changed the key.
+    let found = match batch.iter().filter_map(|op| op.change_of(Keyspace::USER, key)).last() {
+        Some(envelope) => envelope.map(read),
+        None => newest.get_with(Keyspace::USER, key, |_, envelope| read(envelope))?,
+    };
+    let (sum, expiry, metadata) = found.transpose()?.unwrap_or((by, None, Vec::new()));
+    if let Some(clock) = clock
+        && add_part(clock, newest, key, by, batch)?
+    {
+        return Ok(sum);
+    }
+    expiry::put_value(batch, key, &Value { expiry, metadata: &metadata, data: sum.to_string().as_bytes() })?;
+    Ok(sum)
+}
+
+/// Adds to a number that is stored as text.
+fn add(number: &[u8], by: i64) -> Result<i64, Failure> {
+    let Some(number) = str::from_utf8(number).ok().and_then(|text| text.parse::<i64>().ok()) else {
+        let text = "the value is not a whole number of 64 bits, so it cannot be incremented";
+        return Err(Failure::new(Code::NotANumber, Class::NeverRetry, text));
+    };
+    number.checked_add(by).ok_or_else(|| {
+        let text = "the result of the increment does not fit into 64 bits; the number was not changed";
+        Failure::new(Code::NotANumber, Class::NeverRetry, text)
+    })
+}

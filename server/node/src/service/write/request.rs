@@ -1,0 +1,256 @@
+//! A write as a client requests it: its operations, its conditions, and what it waits for.
+
+use std::time::Duration;
+
+use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace};
+use mainstay_engine::store::WriteId;
+use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Error, Lsn, expiry};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Demand, Source};
+use crate::service::metadata::Portable;
+use crate::service::{Class, Code, Failure, lease};
+
+/// Maximum wait for an acknowledgement if the client does not set a timeout.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum timeout that a client can set.
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of increments in a write. Other writers wait while the numbers are read.
+const INCREMENTS_MAX: usize = 100;
+
+/// The condition for acknowledging a write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ack {
+    /// The write is committed by the rule of the cluster's mode. With `max_lag`, it may only be on the primary's disk.
+    #[default]
+    Committed,
+    /// The write is on the primary's disk.
+    Local,
+    /// The write is committed and in the archive.
+    Archived,
+}
+
+impl Ack {
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Ack::Committed => "committed",
+            Ack::Local => "local",
+            Ack::Archived => "archived",
+        }
+    }
+}
+
+/// One operation of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation<'a> {
+    /// Sets a key: key, value, time to live.
+    Put(&'a [u8], &'a [u8], Option<Duration>),
+    /// Sets a key that is deleted when a lease ends: key, value, lease.
+    PutLeased(&'a [u8], &'a [u8], u64),
+    /// Sets a key to a value that was read earlier or elsewhere, as etcd's clients would: see [`super::put_next_version`].
+    Rewrite {
+        /// The key.
+        key: &'a [u8],
+        /// The value.
+        value: &'a [u8],
+        /// The time to live.
+        ttl: Option<Duration>,
+        /// The lease, or 0. If it has ended, the operation is skipped.
+        lease: u64,
+        /// The fields of the value's metadata.
+        fields: &'a [u8],
+    },
+    /// Adds to the number in a key.
+    Increment(&'a [u8], i64),
+    /// Deletes a key.
+    Delete(&'a [u8]),
+    /// Deletes all keys from the first one up to, but not including, the second one.
+    DeleteRange(&'a [u8], &'a [u8]),
+}
+
+/// Returns the moment when a client with this timeout stops waiting. `None` means the default timeout.
+#[must_use]
+pub fn deadline(timeout: Option<Duration>) -> Instant {
+    Instant::now() + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
+}
+
+/// See [`Operation::Rewrite`].
+#[derive(Debug)]
+pub(super) struct Rewrite {
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+    pub(super) expiry: Option<CommitTs>,
+    pub(super) metadata: Portable,
+}
+
+/// What the operations of a write return; see [`super::Written`].
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    pub(super) incremented: Vec<i64>,
+    pub(super) skipped: Vec<u32>,
+}
+
+/// A write request.
+#[derive(Debug)]
+pub struct Write {
+    source: Source,
+    pub(in crate::service) batch: Batch,
+    pub(in crate::service) conditions: Vec<Condition>,
+    /// The numbers to increment, and by how much.
+    pub(super) increments: Vec<(Vec<u8>, i64)>,
+    pub(super) rewrites: Vec<Rewrite>,
+    pub(super) ack: Ack,
+    /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
+    pub(in crate::service) may_be_lost: bool,
+    /// Whether the client waits until no failover can lose it, in every mode.
+    pub(super) waits_for_replicas: bool,
+    /// When the client stops waiting. The write is not executed after that.
+    deadline: Instant,
+    pub(super) id: WriteId,
+    /// See [`Write::set_unanswered`].
+    pub(super) unanswered: u32,
+    /// Set if the write deletes a range: who has sent it.
+    pub(super) range_deleter: Option<String>,
+}
+
+impl Write {
+    /// Creates a write without operations. If `id` contains a session, the write is executed only once, even if the
+    /// client sends it several times. See [`deadline`].
+    #[must_use]
+    pub fn new(conditions: Vec<Condition>, ack: Ack, deadline: Instant, id: WriteId) -> Self {
+        let mut write = Self {
+            source: Source::Client,
+            batch: Batch::new(),
+            conditions: Vec::new(),
+            increments: Vec::new(),
+            rewrites: Vec::new(),
+            ack,
+            may_be_lost: ack == Ack::Committed,
+            waits_for_replicas: false,
+            deadline,
+            id,
+            unanswered: 0,
+            range_deleter: None,
+        };
+        for condition in &conditions {
+            let (kind, value) = match &condition.expect {
+                Expect::Exists => (b'e', &[][..]),
+                Expect::Absent => (b'a', &[][..]),
+                Expect::Version(lsn) => (b'v', &lsn.0.to_le_bytes()[..]),
+                Expect::Value(value) => (b'=', &value[..]),
+            };
+            write.note(kind, &condition.key, value);
+        }
+        write.conditions = conditions;
+        write
+    }
+
+    /// Lets the acknowledgement wait until no failover can lose the write.
+    pub fn wait_for_replicas(&mut self) {
+        self.ack = if self.ack == Ack::Local { Ack::Committed } else { self.ack };
+        (self.may_be_lost, self.waits_for_replicas) = (false, true);
+    }
+
+    /// Says how many earlier attempts of this write may still be on their way. If the data refuses this one, they are never executed.
+    pub const fn set_unanswered(&mut self, attempts: u32) {
+        self.unanswered = attempts;
+    }
+
+    /// Says who has sent the write, for the event of a range delete. Call this after the last operation was added.
+    pub fn set_caller(&mut self, describe: impl FnOnce() -> String) {
+        self.range_deleter = self.range_deleter.take().map(|_| describe());
+    }
+
+    /// Creates a write that changes users or tokens.
+    pub(crate) fn of_users(batch: Batch) -> Self {
+        let write = Self::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
+        // A revoked token must not return with a failover.
+        Self { source: Source::Users, batch, may_be_lost: false, ..write }
+    }
+
+    /// Also replaces a system key. The write fails with `LEASE_GONE` if that no longer has this version.
+    pub(crate) fn replace_system_key(&mut self, key: &[u8], version: Lsn, value: &Value<'_>) -> Result<(), Error> {
+        self.conditions.push(Condition {
+            keyspace: Keyspace::SYSTEM,
+            key: key.to_vec(),
+            expect: Expect::Version(version),
+        });
+        Ok(self.batch.put_with(Keyspace::SYSTEM, key, value).map(drop)?)
+    }
+
+    /// Adds a part of the request to its fingerprint. Nodes store it, so the same request must always get the same one. Times to
+    /// live do not count: a client may shorten them with each attempt.
+    fn note(&mut self, kind: u8, key: &[u8], value: &[u8]) {
+        if self.id.session != 0 {
+            let parts = [&[kind][..], key, value];
+            self.id.request = parts.iter().fold(self.id.request, |sum, part| xxh3_64_with_seed(part, sum)).max(1);
+        }
+    }
+
+    /// Whether it has operations that read the current values.
+    pub(super) const fn has_results(&self) -> bool {
+        !self.increments.is_empty() || !self.rewrites.is_empty()
+    }
+
+    pub(super) fn demand(&self) -> Demand {
+        let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
+        let increments = self.increments.iter().map(|(key, _)| key.len());
+        let bytes = self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>();
+        let mut demand = Demand::new(self.source, bytes, self.deadline);
+        demand.needs_archive = self.ack == Ack::Archived;
+        demand.is_empty = self.batch.is_empty() && !self.has_results();
+        demand.id = self.id;
+        demand
+    }
+
+    /// Adds an operation. Times to live start at `now`, which must not be later than the commit timestamp.
+    ///
+    /// # Errors
+    /// The operation exceeds a limit.
+    pub fn add(&mut self, op: Operation<'_>, now: CommitTs) -> Result<(), Failure> {
+        match op {
+            Operation::Put(key, value, _) | Operation::Rewrite { key, value, lease: 0, .. } => {
+                self.note(b'p', key, value)
+            }
+            Operation::PutLeased(key, value, _) | Operation::Rewrite { key, value, .. } => self.note(b'l', key, value),
+            Operation::Increment(key, by) => self.note(b'i', key, &by.to_le_bytes()),
+            Operation::Delete(key) => self.note(b'd', key, b""),
+            Operation::DeleteRange(start, end) => self.note(b'r', start, end),
+        }
+        let after = |ttl: Duration| CommitTs(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
+        let added = match op {
+            Operation::Put(key, data, ttl) => {
+                expiry::put_value(&mut self.batch, key, &Value { expiry: ttl.map(after), metadata: &[], data })
+            }
+            Operation::Rewrite { key, value, ttl, lease, fields } => {
+                let malformed =
+                    |_| Failure::bad("the metadata of a put is not a list of fields; pass it as it was read");
+                let metadata = Portable { lease, ..Portable::of(fields).map_err(malformed)? };
+                self.rewrites.push(Rewrite {
+                    key: key.to_vec(),
+                    value: value.to_vec(),
+                    expiry: ttl.map(after),
+                    metadata,
+                });
+                Ok(())
+            }
+            Operation::PutLeased(key, value, lease) => lease::put(self, key, value, lease),
+            Operation::Increment(key, by) => {
+                if self.increments.len() >= INCREMENTS_MAX {
+                    let text = format!("a write can have at most {INCREMENTS_MAX} increments; use several writes");
+                    return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
+                }
+                self.increments.push((key.to_vec(), by));
+                Ok(())
+            }
+            Operation::Delete(key) => self.batch.delete(key).map(drop),
+            Operation::DeleteRange(start, end) => {
+                self.range_deleter.get_or_insert_with(|| "a client".to_owned());
+                self.batch.delete_range(start, end).map(drop)
+            }
+        };
+        added.map_err(|e| Failure::new(Code::Limit, Class::NeverRetry, e.to_string()))
+    }
+}

@@ -1,0 +1,170 @@
+//! Transactions: a function reads the newest state and fills a batch, and no other write comes in between.
+//!
+//! The newest state includes records that are not committed yet, so transactions on one key do not wait for each other. But
+//! no client may learn of such a record \[I2\]: a result or a refusal leaves only when all that it depends on is committed.
+
+use mainstay_engine::batch::{Batch, Keyspace, LimitError};
+use mainstay_engine::codec::Malformed;
+use mainstay_engine::store::{Newest, Store, Transacted, WriteId};
+use mainstay_engine::value::Value;
+use mainstay_engine::{Epoch, Error, Lsn, expiry};
+
+use super::admit::{Admitted, Demand};
+use super::request::Results;
+use crate::service::metadata::EtcdField;
+use crate::service::read::CONFIRM_TIMEOUT;
+use crate::service::{Ack, Appended, Class, Code, Failure, ReadAt, RoleChecks, Service, lease};
+
+/// Why the function of a transaction has stopped. Nothing is written.
+#[derive(Debug)]
+pub enum Abort<E = Failure> {
+    /// Reading failed, or the batch exceeds a limit.
+    Store(Error),
+    /// The state does not allow the request.
+    Refused(E),
+}
+
+impl<E> From<Error> for Abort<E> {
+    fn from(e: Error) -> Self {
+        Self::Store(e)
+    }
+}
+
+impl<E> From<LimitError> for Abort<E> {
+    fn from(e: LimitError) -> Self {
+        Self::Store(e.into())
+    }
+}
+
+impl<E> From<Malformed> for Abort<E> {
+    fn from(e: Malformed) -> Self {
+        Self::Store(e.into())
+    }
+}
+
+/// The final result of a transaction.
+#[derive(Debug)]
+pub struct Decided<T> {
+    /// What the function returned.
+    pub result: T,
+    /// LSN of the record that the transaction wrote, or else of the state that it read.
+    pub lsn: Lsn,
+    /// The epoch in which this node was the primary.
+    pub epoch: Epoch,
+}
+
+/// Adds a put that continues the history of a key for etcd's clients. `previous` belongs to the current value. The caller
+/// has checked that `lease` is 0 or [exists](crate::service::lease_exists).
+///
+/// # Errors
+/// The put exceeds a limit.
+pub fn put_next_version(
+    batch: &mut Batch,
+    key: &[u8],
+    value: Value<'_>,
+    previous: Option<EtcdField>,
+    lease: u64,
+) -> Result<(), LimitError> {
+    let mut metadata = value.metadata.to_vec();
+    EtcdField::next(previous, lease).write(&mut metadata);
+    expiry::put_value(batch, key, &Value { metadata: &metadata, ..value })?;
+    if let Some(previous) = previous.filter(|p| p.lease != lease) {
+        lease::detach(batch, key, previous.lease)?;
+    }
+    lease::attach(batch, key, lease)
+}
+
+/// Returns etcd's field of a key, if the key exists.
+pub(super) fn etcd_field(newest: &Newest, key: &[u8]) -> Result<Option<EtcdField>, Error> {
+    let read = |lsn, envelope: &[u8]| EtcdField::read(Value::decode(envelope)?.metadata, lsn);
+    Ok(newest.get_with(Keyspace::USER, key, read)?.transpose()?)
+}
+
+impl Service {
+    /// Runs a transaction and waits until its result is final.
+    ///
+    /// `decide` gets an empty batch, and nothing is written if it stays empty. It may run several times, and only its last
+    /// run counts. Other writes wait for it, so it should be quick.
+    ///
+    /// # Errors
+    /// The refusal of `decide`, or a failure. Its class is `Indeterminate` if the batch may have been written.
+    pub async fn transact<T, E: From<Failure>>(
+        &self,
+        demand: Demand,
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
+    ) -> Result<Decided<T>, E> {
+        let Admitted { store, epoch, deadline, permits } = self.admit(&[demand]).await.remove(0)?;
+        // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
+        let done = self.decide_and_append(store, epoch, WriteId::default(), |newest, batch| {
+            Ok((decide(newest, batch)?, newest.view().lsn()))
+        })?;
+        match done.position {
+            Some(position) => {
+                let appended = Appended {
+                    position,
+                    epoch,
+                    deadline,
+                    results: Results::default(),
+                    may_be_lost: false,
+                    waits_for_replicas: false,
+                    ack: Ack::Committed,
+                    permits,
+                };
+                self.until_acknowledged(appended).await?;
+            }
+            None => self.until_final(epoch, done.depends_on).await?,
+        }
+        let (result, read_at) = done.result?;
+        Ok(Decided { result, lsn: done.position.map_or(read_at, |p| p.lsn), epoch })
+    }
+
+    /// Runs a transaction without waiting for its commit.
+    pub(in crate::service) fn decide_and_append<T, E: From<Failure>>(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        id: WriteId,
+        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
+    ) -> Result<Transacted<Result<T, E>>, Failure> {
+        let done = store.transact(id, epoch, |newest| {
+            let mut batch = Batch::new();
+            match decide(newest, &mut batch) {
+                Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
+                Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
+                    Ok(batch) => Ok((Some(batch), Ok(result))),
+                    Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
+                    Err(Abort::Store(e)) => Err(e),
+                },
+                Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
+                Err(Abort::Store(e)) => Err(e),
+            }
+        });
+        done.map_err(|e| self.append_failed(e))
+    }
+
+    /// Converts the error of an append or a transaction.
+    pub(crate) fn append_failed(&self, e: Error) -> Failure {
+        match e {
+            Error::Record(_) => Failure::epoch_ended(),
+            e => self.read_failed(e),
+        }
+    }
+
+    /// Waits until the result of a transaction that wrote nothing is final: the records that it depends on are committed,
+    /// and no other primary can have written newer ones.
+    pub(super) async fn until_final(&self, epoch: Epoch, depends_on: Lsn) -> Result<(), Failure> {
+        let applied = tokio::time::timeout(CONFIRM_TIMEOUT, self.driver.require_store()?.applied().reached(depends_on));
+        let committed = tokio::select! {
+            biased;
+            in_time = applied => matches!(in_time, Ok(Ok(_))),
+            () = self.driver.until_role_ends(epoch) => false,
+        };
+        if !committed {
+            let text = "the write was not executed because of an earlier write, which is not committed yet; try again";
+            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
+        }
+        // In another epoch, other records may have replaced those that the transaction read.
+        let (_, now) = self.view(ReadAt::default()).await?;
+        if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
+    }
+}

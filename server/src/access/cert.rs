@@ -1,0 +1,241 @@
+//! `mainstay cert`: create the certificates for TLS. It needs no running node.
+
+use std::io::Write;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use mainstay_client::Tls;
+use mainstay_node::codes::Exit;
+use mainstay_node::net::{ADMIN_UNIT, NODE_UNIT, read};
+use mainstay_status::format::time::parse_units;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    SanType,
+};
+use serde::Serialize;
+
+use crate::failure::{Hint, usage};
+use crate::{Global, output};
+
+const DAY: Duration = Duration::from_secs(86_400);
+/// Certificates are valid a little earlier, because clocks differ.
+const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+/// Maximum length of a common name.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Create certificates for TLS
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mainstay cert create-ca
+  mainstay cert create-node node1 --host db1.example.com,10.0.0.1
+  mainstay cert create-client alice --admin")]
+pub enum CertCommand {
+    /// Create a CA, which signs all other certificates
+    #[command(name = "create-ca")]
+    Ca(CreateCaArgs),
+    /// Create the certificate of a node
+    #[command(name = "create-node")]
+    Node(CreateNodeArgs),
+    /// Create the certificate of a client or an administrator
+    #[command(name = "create-client")]
+    Client(CreateClientArgs),
+}
+
+#[derive(Debug, Args)]
+struct Place {
+    /// Directory of the CA; the new files are written there, too
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    dir: PathBuf,
+}
+
+/// Create a CA, which signs all other certificates
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cert create-ca
+  mainstay cert create-ca --dir /secure/certs")]
+pub struct CreateCaArgs {
+    #[command(flatten)]
+    place: Place,
+    /// How long the certificate is valid: days, or a duration such as 12w
+    #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = days)]
+    days: u32,
+}
+
+/// Create the certificate of a node
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cert create-node node1
+  mainstay cert create-node node2 --host db2.example.com,10.0.0.2
+
+Mainstay nodes and clients that trust the CA accept the certificate at any address. Other programs, such as curl, need --host.")]
+pub struct CreateNodeArgs {
+    /// Name of the node, used for the names of the files
+    name: String,
+    /// Host names and IPs at which other programs reach the node
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    host: Vec<String>,
+    #[command(flatten)]
+    place: Place,
+    /// How long the certificate is valid: days, or a duration such as 12w
+    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    days: u32,
+}
+
+/// Create the certificate of a client or an administrator
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cert create-client alice --admin
+  mainstay cert create-client billing --days 90")]
+pub struct CreateClientArgs {
+    /// Name of the client
+    name: String,
+    /// The client may do everything, on every node
+    #[arg(long)]
+    admin: bool,
+    #[command(flatten)]
+    place: Place,
+    /// How long the certificate is valid: days, or a duration such as 12w
+    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    days: u32,
+}
+
+fn days(text: &str) -> Result<u32, String> {
+    parse_units(text, DAY, 1..=36_500).map(|days| days as u32)
+}
+
+#[derive(Serialize)]
+struct Created {
+    certificate: String,
+    key: String,
+    expires: String,
+}
+
+pub(crate) fn run(global: &Global, command: CertCommand) -> anyhow::Result<Exit> {
+    let (created, advice) = match command {
+        CertCommand::Ca(args) => (create_ca(&args)?, "\nkeep the key secret: it can create administrators"),
+        CertCommand::Node(args) => (create_node(&args)?, ""),
+        CertCommand::Client(args) => (create_client(&args)?, ""),
+    };
+    output::print(global.output, &created, || {
+        let day = created.expires.get(..10).unwrap_or_default();
+        format!("created {} and {}, valid until {day}{advice}", created.certificate, created.key)
+    })?;
+    Ok(Exit::Ok)
+}
+
+fn create_ca(args: &CreateCaArgs) -> anyhow::Result<Created> {
+    let key = KeyPair::generate()?;
+    // CAs need different names. Otherwise, a certificate of another CA looks like a forged one of this CA.
+    let id: String =
+        CertificateParams::default().key_identifier(&key).iter().take(4).map(|b| format!("{b:02x}")).collect();
+    let mut params = params(&format!("Mainstay CA {id}"), None, args.days)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let certificate = params.self_signed(&key)?;
+    write(&args.place.dir, "ca", &certificate.pem(), &key, args.days)
+}
+
+fn create_node(args: &CreateNodeArgs) -> anyhow::Result<Created> {
+    let mut params = params(&args.name, Some(NODE_UNIT), args.days)?;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.subject_alt_names = vec![SanType::DnsName(Tls::NODE_NAME.try_into()?)];
+    for host in args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty()) {
+        let malformed = |_| usage(format!("--host {host}: expected a host name or an IP, without a port"));
+        let has_port = host.contains(':') && host.parse::<IpAddr>().is_err();
+        params.subject_alt_names.push(match host.parse() {
+            Ok(ip) => SanType::IpAddress(ip),
+            Err(_) if has_port => return Err(malformed(rcgen::Error::InvalidNameType)),
+            Err(_) => SanType::DnsName(host.try_into().map_err(malformed)?),
+        });
+    }
+    sign(&args.place.dir, &args.name, params, args.days)
+}
+
+fn create_client(args: &CreateClientArgs) -> anyhow::Result<Created> {
+    let mut params = params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    sign(&args.place.dir, &args.name, params, args.days)
+}
+
+fn end(days: u32) -> Timestamp {
+    Timestamp::now().saturating_add(DAY * days).unwrap_or(Timestamp::MAX)
+}
+
+/// Returns the settings that all certificates have in common.
+fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<CertificateParams> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || " .-_@".contains(c);
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(allowed) || name.starts_with(['.', '-']) {
+        return Err(usage(format!("{name:?} is not a name: use up to 64 letters, digits, and . - _ @")));
+    }
+    let time = |t: Timestamp| {
+        let since_1970 = Duration::from_secs(u64::try_from(t.as_second()).unwrap_or(0));
+        rcgen::date_time_ymd(1970, 1, 1) + since_1970
+    };
+    let mut params = CertificateParams::default();
+    params.not_before = time(Timestamp::now() - CLOCK_DIFFERENCE);
+    params.not_after = time(end(days));
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    if let Some(unit) = unit {
+        params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+    }
+    Ok(params)
+}
+
+/// Signs a certificate with the CA in `dir`, and writes it there.
+fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow::Result<Created> {
+    let read = |file: &str| {
+        let path = dir.join(file);
+        let bytes = read(&path).map_err(|e| Hint {
+            what: format!("{e:#}"),
+            next: "run `mainstay cert create-ca` first, or give the directory of the CA with --dir".to_owned(),
+            exit: Exit::Failed,
+        })?;
+        String::from_utf8(bytes).with_context(|| format!("{} is not in PEM format", path.display()))
+    };
+    let ca_key = KeyPair::from_pem(&read("ca.key")?).context("ca.key is malformed")?;
+    let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, ca_key).context("ca.crt is malformed")?;
+    let key = KeyPair::generate()?;
+    let certificate = params.signed_by(&key, &issuer)?;
+    write(dir, name, &certificate.pem(), &key, days)
+}
+
+/// Creates a file with this text and mode. Never overwrites one.
+#[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
+pub(crate) fn create_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    file.and_then(|mut f| f.write_all(text.as_bytes()).and_then(|()| f.sync_all()))
+        .with_context(|| format!("cannot create {}", path.display()))
+}
+
+/// Writes `NAME.crt` and `NAME.key`. Never overwrites a file.
+#[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
+fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) -> anyhow::Result<Created> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    let paths = [format!("{name}.crt"), format!("{name}.key")].map(|file| dir.join(file));
+    let [cert_path, key_path] = &paths;
+    for path in &paths {
+        if path.exists() {
+            let next = "choose another name, or move the old files away".to_owned();
+            return Err(Hint { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into());
+        }
+    }
+    create_file(key_path, &key.serialize_pem(), 0o600)?;
+    create_file(cert_path, certificate, 0o644)?;
+    Ok(Created {
+        certificate: cert_path.display().to_string(),
+        key: key_path.display().to_string(),
+        expires: end(days).strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
+    })
+}

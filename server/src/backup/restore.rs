@@ -1,0 +1,554 @@
+//! `mainstay restore`: restore a data directory from a repository. The plan goes to stderr, except
+//! in a dry run: a closed stdout must not stop a restore halfway.
+
+mod keys;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use clap::{ArgGroup, Args};
+use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
+use mainstay_backup::archive::time_offset;
+use mainstay_backup::plan::is_wrong_time;
+use mainstay_backup::recovery::Recovery;
+use mainstay_backup::restore::Phase;
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan};
+use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
+use mainstay_node::archive::StoredSettings;
+use mainstay_node::codes::Exit;
+use mainstay_node::config::parse_timeline;
+use mainstay_status::format::{size, text, time};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+use super::wait::{Wait, Wanted, archive_end};
+use super::{RateArgs, RepositoryArgs};
+use crate::Global;
+use crate::drill::signals::interruptible;
+use crate::failure::Hint;
+use crate::output::{self, Format};
+use crate::progress::Progress;
+use keys::print_and_remove;
+pub(crate) use keys::{mark_output_as_incomplete, prints_keys};
+
+/// Time between two updates of the progress of planning. Most plans are ready before the first one.
+const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
+/// What the operator must know before starting a node that replaces its cluster.
+const SUCCESSOR_ADVICE: [&str; 3] = [
+    "this node replaces the old cluster; if that stopped less than a minute ago, add --take-over, so that it archives at once",
+    "for a trial, or if the old cluster is still running, do not start this node; restore with --new-cluster instead",
+    "if it has links, newer values return from there; `mainstay undo` repairs all linked clusters",
+];
+
+/// Restore a data directory from a repository, as of a point in time
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").required(true).args(["to_latest", "to_time", "to_lsn", "to_restore_point", "before"]))]
+#[command(after_help = "\
+Examples:
+  mainstay restore --repository file:///var/backups/mainstay --data ./restored --to-latest
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-time -10m --dry-run
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-time 2026-11-23T10:00:00Z
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-lsn 1042
+  mainstay backup restore-point migration  # names a moment for the next example
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-restore-point migration
+  mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
+  mainstay restore --repository s3://bucket/prod --data ./clone --before user/17 --new-cluster
+  mainstay restore --repository s3://bucket/prod --before user/ --prefix user/ | mainstay import - --if-absent
+
+The command prints how to start the restored node. If the old cluster keeps running, use --new-cluster or --prefix.
+
+The directory must be empty or not exist. A node accepts it only after all its data is verified. If a restore was
+interrupted, run the same command again: it continues with the tables and the log that it has verified.
+
+If the target is after the end of the archive and the cluster may be running, the command waits for it: up to
+40 s for a time, 10 s for an LSN, and 3 s for newer changes with --before.")]
+pub struct RestoreArgs {
+    /// The repository.
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// Directory to create, or an empty one, such as a mount point [default with --prefix: a temporary one]
+    #[arg(long, value_name = "DIR", required_unless_present = "prefix")]
+    data: Option<PathBuf>,
+    /// Restore to the end of the archive
+    #[arg(long)]
+    to_latest: bool,
+    /// Restore to the last record committed at or before this time: 2026-11-23T10:00:00Z, -15m, '10
+    /// minutes ago', @UNIXTIME
+    #[arg(long, value_name = "TIME", value_parser = time::parse_moment, allow_hyphen_values = true)]
+    to_time: Option<u64>,
+    /// Restore to exactly this record
+    #[arg(long, value_name = "LSN")]
+    to_lsn: Option<u64>,
+    /// Restore to this restore point, as shown by `backup list`
+    #[arg(long, value_name = "NAME", conflicts_with = "timeline")]
+    to_restore_point: Option<String>,
+    /// Restore to the moment before the last change of this key, or before the last range delete under this prefix
+    #[arg(long, value_name = "KEY")]
+    before: Option<String>,
+    /// Print the keys with this prefix as JSON Lines for `mainstay import`, then remove the restored data
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["new_cluster", "instant"])]
+    prefix: Option<String>,
+    /// Timeline, as shown by `backup list`; default: the newest one
+    #[arg(long, value_name = "ID", value_parser = parse_timeline)]
+    timeline: Option<TimelineId>,
+    /// Give the restored data a new cluster ID; needed if the old cluster keeps running
+    #[arg(long)]
+    new_cluster: bool,
+    /// When the old cluster failed; without it, the recorded RPO and RTO are upper bounds
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["new_cluster", "prefix"])]
+    failed_at: Option<u64>,
+    /// Leave the tables in the repository: the node starts at once, and fetches them while it runs
+    #[arg(long)]
+    instant: bool,
+    #[command(flatten)]
+    rate: RateArgs,
+    /// Show the plan; restore nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Write nothing to the repository, not even a pin; for `drill run restore`
+    #[arg(long, hide = true, conflicts_with = "instant")]
+    read_only: bool,
+    /// Use the archive as it is now, even if a running cluster may be about to add the target
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl RestoreArgs {
+    fn target(&self) -> Target<'_> {
+        let time = self.to_time.map(|us| Target::Time(CommitTs(us)));
+        let lsn = self.to_lsn.map(|lsn| Target::Lsn(Lsn(lsn)));
+        let named = self.to_restore_point.as_deref().map(Target::Point).or(self.before.as_deref().map(Target::Before));
+        time.or(lsn).or(named).unwrap_or(Target::Latest)
+    }
+
+    /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
+    async fn plan_when_archived(&self, repository: &Repository, format: Format) -> anyhow::Result<RestorePlan> {
+        if self.no_wait {
+            return self.plan(repository).await;
+        }
+        let end = || archive_end(repository, self.timeline);
+        if self.before.is_some() {
+            // If the last change is not archived yet, the search would find an older one.
+            let now_us = time::now_us();
+            let wait = Wait::start(Wanted::Changes, end().await?, format);
+            while wait.pause().await && end().await?.is_some_and(|end_us| end_us < now_us) {}
+            if let Some(end_us) = end().await?.filter(|end_us| *end_us < now_us && format == Format::Table) {
+                output::eprint(format!(
+                    "warning: the archive ends at {}, so a later change of the key is not found; check the time of the target",
+                    time::utc(end_us)
+                ));
+            }
+            return self.plan(repository).await;
+        }
+        let mut planned = self.plan(repository).await;
+        if is_not_archived(&planned) {
+            let wait = Wait::start(self.to_time.map_or(Wanted::Record, Wanted::Time), end().await?, format);
+            while is_not_archived(&planned) && wait.pause().await {
+                planned = self.plan(repository).await;
+            }
+        }
+        if is_not_archived(&planned) && self.to_time.is_some_and(|us| us > time::now_us()) {
+            let next = "that time is in the future; choose an earlier one, or use --to-latest".to_owned();
+            return planned.map_err(|e| Hint { what: e.to_string(), next, exit: Exit::Failed }.into());
+        }
+        planned
+    }
+
+    /// Plans the restore, and shows progress if that takes long.
+    async fn plan(&self, repository: &Repository) -> anyhow::Result<RestorePlan> {
+        let mut progress: Option<Progress> = None;
+        let show = async {
+            loop {
+                tokio::time::sleep(PLANNING_PROGRESS).await;
+                let names = repository.access().await.map_or(0, |access| access.names_listed());
+                progress.get_or_insert_with(|| Progress::names("locate")).update(names, 0, String::new);
+            }
+        };
+        let planned = tokio::select! {
+            planned = Box::pin(plan(repository, self.target(), self.timeline)) => planned,
+            never = show => never,
+        };
+        progress.inspect(Progress::clear);
+        planned.map_err(|e| match e {
+            UnknownTarget(what) => {
+                let listed = if self.before.is_some() { "base backups" } else { "restore points" };
+                let next = format!("check the spelling; `mainstay backup list` shows the {listed}");
+                Hint { what, next, exit: Exit::NotFound }.into()
+            }
+            e => e.into(),
+        })
+    }
+}
+
+/// Whether planning failed because the target lies after the end of the archive.
+fn is_not_archived(planned: &anyhow::Result<RestorePlan>) -> bool {
+    planned.as_ref().is_err_and(|e| matches!(e.downcast_ref(), Some(AfterArchive { .. } | NotArchived { .. })))
+}
+
+#[derive(Serialize)]
+struct RestoreReport<'a> {
+    plan: &'a RestorePlan,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    estimated_download_seconds: Option<f64>,
+    #[serde(flatten)]
+    restored: Option<Summary>,
+    /// By how much the cluster's time was ahead of the repository's at the end of the archive. Only with `--read-only`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_offset_us: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct Summary {
+    data: String,
+    start_command: String,
+    /// Where that command differs from what the old cluster had.
+    start_note: Option<String>,
+    /// The mode of the old cluster, as arguments for `cluster mode`.
+    mode: Option<String>,
+    /// A `Db` has written the data, and can open it.
+    #[serde(skip)]
+    is_embedded: bool,
+    lsn: u64,
+    commit_ts_us: u64,
+    commit_time: String,
+    epoch: u64,
+    cluster: String,
+    timeline: String,
+    first_lsn: u64,
+    records: u64,
+    bytes: u64,
+    /// Size of the tables that are still in the repository.
+    remote_bytes: u64,
+    seconds: f64,
+    phases: Phases,
+    /// The objectives that the backed-up cluster has stored.
+    rpo_objective_s: Option<f64>,
+    rto_objective_s: Option<f64>,
+}
+
+/// Duration of each phase in seconds.
+#[derive(Serialize)]
+struct Phases {
+    locate: f64,
+    fetch: f64,
+    replay: f64,
+    open: f64,
+}
+
+#[expect(clippy::disallowed_methods, reason = "measures this process for its operator; nothing depends on it")]
+fn clock() -> Instant {
+    Instant::now()
+}
+
+pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Exit> {
+    let prints_keys = args.prefix.is_some();
+    let done = match args.data.clone() {
+        Some(data) => until_interrupted(global, args, &data).await,
+        None => keys::in_temporary_directory(async |data| until_interrupted(global, args, data).await).await,
+    };
+    if done.is_err() && prints_keys {
+        keys::mark_output_in_time().await;
+    }
+    done
+}
+
+async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
+    let stop = CancellationToken::new();
+    match interruptible(&stop, Box::pin(restore(global, args, data, &stop))).await {
+        Some((done @ Ok(_), _) | (done, false)) => done,
+        Some((Err(_), true)) | None => Err(Hint {
+            what: "the restore was interrupted".to_owned(),
+            next: "run the same command again to continue it".to_owned(),
+            exit: Exit::Interrupted,
+        }
+        .into()),
+    }
+}
+
+/// Prints the plan and its predicted time. Returns the plan, which changes if an object is unusable.
+async fn dry_run(format: Format, repository: &Repository, plan: RestorePlan) -> anyhow::Result<RestorePlan> {
+    let (plan, estimate) = plan.rehearse(repository).await?;
+    let outcome = RestoreReport {
+        plan: &plan,
+        estimated_download_seconds: Some(estimate.seconds),
+        restored: None,
+        time_offset_us: None,
+    };
+    output::print(format, &outcome, || {
+        let time = size::millis((estimate.seconds * 1000.0) as u64);
+        let rate = size::bytes(estimate.download_rate as u64);
+        let latency = estimate.latency.as_millis();
+        format!(
+            "{plan}\n  estimate  about {time} to download, at the {rate}/s and {latency} ms a request that were measured now\n\
+             nothing was restored (dry run)"
+        )
+    })?;
+    Ok(plan)
+}
+
+async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &CancellationToken) -> anyhow::Result<Exit> {
+    let (started, began_us) = (clock(), time::now_us());
+    let repository = args.rate.limit(args.repository.open()?).with_patience(stop.clone(), |error, left| {
+        output::eprint(format!(
+            "waiting for the repository, for up to {} more min: {error}",
+            left.as_secs().div_ceil(60)
+        ));
+    });
+    let planning = async {
+        let planned = args.plan_when_archived(&repository, global.output).await;
+        if args.to_time.is_some() {
+            warn_about_time(&repository, &planned, args.timeline).await;
+        }
+        if args.dry_run { dry_run(global.output, &repository, planned?).await } else { planned }
+    };
+    let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
+    let exit = |plan: &RestorePlan| if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
+    if args.dry_run {
+        return Ok(exit(&plan));
+    }
+    if global.output == Format::Table {
+        output::eprint(plan.to_string());
+    }
+    let locate = started.elapsed();
+    let settings = Arc::new(Mutex::new(None));
+    let found = Arc::clone(&settings);
+    let options = RestoreOptions {
+        inspect: Arc::new(move |data| *found.lock() = StoredSettings::restored(data)),
+        new_cluster: args.new_cluster.then(new_cluster),
+        progress: show_progress(),
+        instant: args.instant,
+        read_only: args.read_only,
+        stop: stop.clone(),
+        ..RestoreOptions::default()
+    };
+    let existed = data.is_dir();
+    let (followed, restored) = mainstay_backup::restore(&repository, &plan, data, &options).await?;
+    if followed != plan && global.output == Format::Table {
+        output::eprint(format!("the plan has changed: {followed}"));
+    }
+    let (exit, plan) = (exit(&followed), followed);
+    if let Some(prefix) = args.prefix {
+        if global.output == Format::Json {
+            plan.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
+        }
+        let keys = print_and_remove(data.to_owned(), prefix, existed, stop.clone()).await?;
+        output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
+        return Ok(exit);
+    }
+    let settings = settings.lock().take();
+    if !args.new_cluster {
+        leave_record(
+            data,
+            Recovery { failed_us: args.failed_at, began_us, ..Recovery::of_restore(&plan, &restored, time::now_us()) },
+            settings.as_ref(),
+        );
+    }
+    let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref());
+    let time_offset_us =
+        if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
+    let text = text(&restored, args.new_cluster);
+    output::print(
+        global.output,
+        &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored), time_offset_us },
+        || text,
+    )?;
+    Ok(exit)
+}
+
+/// Leaves the record of the recovery for the node. A restore must not fail because of it.
+fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
+    // A cluster still archives while its clients are cut off, so such a time may be right.
+    if let Some(us) = recovery.failed_us.filter(|us| us.saturating_add(1_000_000) < recovery.kept_until_us) {
+        output::eprint(format!(
+            "warning: the restored data has writes from after --failed-at {}, and the RTO will count from then; if that time is \
+             wrong, restore again before you start the node",
+            time::utc_seconds(us)
+        ));
+    }
+    if let Err(e) = StoredSettings::with_objectives(settings, recovery).leave_in(&*Env::real().fs, data) {
+        output::eprint(format!("warning: the node will not be able to say what this recovery has cost: {e}"));
+    }
+}
+
+/// Warns if the time of the cluster was wrong at the target. If that was not found, a wrong time may be the reason.
+async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<RestorePlan>, timeline: Option<TimelineId>) {
+    let at_end = async {
+        let latest = plan(repository, Target::Latest, timeline).await.ok()?;
+        time_offset(repository, latest.cluster, latest.timeline).await.ok()?.filter(|us| is_wrong_time(*us))
+    };
+    let (place, offset_us) = match planned {
+        Ok(plan) => ("there", plan.time_offset_us),
+        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. })) => return,
+        Err(_) => ("at the end of the archive", at_end.await),
+    };
+    let Some(offset_us) = offset_us else { return };
+    let difference = size::millis(offset_us.unsigned_abs() / 1000);
+    let what = match offset_us > 0 {
+        true => "ahead of the clock of the repository",
+        false => "behind the clock of the repository, unless those writes were archived or copied that late",
+    };
+    output::eprint(format!(
+        "warning: this may be another moment than you mean: {place}, the time of the cluster was {difference} {what}"
+    ));
+}
+
+/// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
+///
+/// The command lacks `--take-over`. That flag matters only if the old cluster wrote within the last minute, and so may be running.
+fn start_command(
+    args: &RestoreArgs,
+    data: &Path,
+    repository: &Repository,
+    settings: Option<&StoredSettings>,
+) -> String {
+    let word = |path: &Path| text::shell_word(&path.to_string_lossy());
+    let mut command = format!("mainstay server --data {}", word(data));
+    if !args.new_cluster {
+        command += &format!(" --repository {}", text::shell_word(repository.address()));
+    }
+    if let Some(file) = args.repository.key.file().filter(|_| !args.new_cluster || args.instant) {
+        command += &format!(" --key-file {}", word(file));
+    }
+    command + &settings.filter(|_| !args.new_cluster).map(|s| s.flags(repository.address())).unwrap_or_default()
+}
+
+fn new_cluster() -> ClusterId {
+    let env = Env::real();
+    ClusterId(u128::from(env.rng.next_u64()) << 64 | u128::from(env.rng.next_u64()))
+}
+
+fn show_progress() -> Arc<dyn Fn(Phase, u64, u64) + Send + Sync> {
+    let shown: Mutex<Option<(Phase, Progress)>> = Mutex::new(None);
+    Arc::new(move |phase, done, total| {
+        let mut shown = shown.lock();
+        if shown.as_ref().is_none_or(|(p, _)| *p != phase) {
+            if let Some((_, old)) = shown.take() {
+                old.clear();
+            }
+            let progress = match phase {
+                Phase::Fetch => Progress::bytes("fetch", total),
+                Phase::Replay => Progress::records("replay", total),
+                Phase::Finish => return,
+            };
+            *shown = Some((phase, progress));
+        }
+        if let Some((_, progress)) = shown.as_mut() {
+            progress.update(done, total, String::new);
+        }
+    })
+}
+
+fn summarize(
+    args: &RestoreArgs,
+    data: &Path,
+    repository: &Repository,
+    locate: Duration,
+    r: &Restored,
+    settings: Option<&StoredSettings>,
+) -> Summary {
+    let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
+    Summary {
+        start_command: start_command(args, data, repository, settings),
+        start_note: settings.filter(|_| !args.new_cluster).and_then(|s| s.omissions(repository.address())),
+        mode: settings.and_then(StoredSettings::mode).map(str::to_owned),
+        is_embedded: !args.instant && settings.is_some_and(StoredSettings::is_embedded),
+        rpo_objective_s: objective("recovery.rpo"),
+        rto_objective_s: objective("recovery.rto"),
+        data: data.display().to_string(),
+        lsn: r.lsn.0,
+        commit_ts_us: r.ts.0,
+        commit_time: time::utc(r.ts.0),
+        epoch: r.epoch.0,
+        cluster: r.cluster.to_string(),
+        timeline: r.timeline.to_string(),
+        first_lsn: r.first_lsn.0,
+        records: r.records,
+        bytes: r.bytes,
+        remote_bytes: r.remote_bytes,
+        seconds: (locate + r.fetch + r.replay + r.finish).as_secs_f64(),
+        phases: Phases {
+            locate: locate.as_secs_f64(),
+            fetch: r.fetch.as_secs_f64(),
+            replay: r.replay.as_secs_f64(),
+            open: r.finish.as_secs_f64(),
+        },
+    }
+}
+
+fn text(l: &Summary, is_trial: bool) -> String {
+    let Phases { locate, fetch, replay, open } = l.phases;
+    let mut lines = vec![
+        format!(
+            "restored {} to LSN {} ({}), {} records replayed, {} fetched, in {:.2} s \
+             (locate {locate:.2}, fetch {fetch:.2}, replay {replay:.2}, open {open:.2})",
+            l.data,
+            l.lsn,
+            l.commit_time,
+            l.records,
+            size::bytes(l.bytes),
+            l.seconds,
+        ),
+        format!("new timeline {} begins at LSN {}; run it with `{}`", l.timeline, l.first_lsn, l.start_command),
+    ];
+    if l.is_embedded {
+        lines.push("or open it with Db::open; once a node has run there, only nodes can use it".to_owned());
+    }
+    if is_trial {
+        lines
+            .push("it is a trial: it takes no backups and runs no hook until it gets a --repository of its own".into());
+    } else {
+        lines.extend(l.start_note.clone());
+        lines.push(match l.mode.as_deref() {
+            Some("quorum") => "the old cluster had mode quorum, as this one has".to_owned(),
+            Some(mode) => format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"),
+            None => "the mode is quorum; the backup does not say which one the old cluster had".to_owned(),
+        });
+        lines.extend(SUCCESSOR_ADVICE.map(str::to_owned));
+    }
+    if l.remote_bytes > 0 {
+        let bytes = size::bytes(l.remote_bytes);
+        lines.push(format!("{bytes} are still in the repository; the node fetches them while it runs"));
+    }
+    lines.push("if the cluster has users, they are suspended until you run `mainstay user confirm`".to_owned());
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        args: RestoreArgs,
+    }
+
+    fn parse(more: &[&str]) -> Result<String, clap::Error> {
+        let all = [&["x", "--repository", "file:///r", "--data", "d"], more].concat();
+        TestCli::try_parse_from(all).map(|j| format!("{:?}", j.args.target()))
+    }
+
+    #[test]
+    fn exactly_one_target_is_required() {
+        for (flags, target) in [
+            (&["--to-latest"][..], Target::Latest),
+            (&["--to-lsn", "7"], Target::Lsn(Lsn(7))),
+            (&["--to-time", "@7"], Target::Time(CommitTs(7))),
+            (&["--to-restore-point", "p"], Target::Point("p")),
+            (&["--before", "k"], Target::Before("k")),
+        ] {
+            assert_eq!(parse(flags).unwrap(), format!("{target:?}"));
+        }
+        assert!(parse(&["--to-time", "-15m"]).unwrap().starts_with("Time("));
+        assert!(parse(&[]).is_err());
+        assert!(parse(&["--to-latest", "--to-lsn", "7"]).is_err());
+        assert!(parse(&["--to-time", "2026-11-23T10:00:00"]).unwrap_err().to_string().contains("append Z"));
+        assert!(parse(&["--to-latest", "--timeline", "xyz"]).is_err());
+    }
+}

@@ -1,0 +1,140 @@
+//! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
+
+use clap::Args;
+use mainstay_backup::verify::{AcceptedGap, missing_end};
+use mainstay_backup::{Finding, Repository, Verified, verify};
+use mainstay_engine::{Lsn, TimelineId};
+use mainstay_node::codes::Exit;
+use mainstay_node::config::parse_timeline;
+use mainstay_status::format::size;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::{ClusterRepositoryArgs, RateArgs};
+use crate::observe::status::{ask, primary};
+use crate::progress::Progress;
+use crate::{DEFAULT_ENDPOINT, Global, output};
+
+/// Check that the objects in a repository are there and undamaged
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay backup verify
+  mainstay backup verify --repository s3://bucket/prod
+  mainstay backup verify --repository s3://bucket/prod --sample 10%
+
+Without --repository, this verifies the repository of the running cluster. Only then, or with --endpoints, it also
+notices that the newest log objects are missing. With --sample, it still checks that every object exists,
+but reads only a random part of the data, a different one each time.
+
+Gaps are reported, but are not an error: records that were never archived, or whose loss the cluster has repaired
+with a base backup.
+
+Exit code 4 if an object is damaged or missing.")]
+pub struct VerifyArgs {
+    #[command(flatten)]
+    pub(super) repository: ClusterRepositoryArgs,
+    /// Percentage of the data to read, such as 10%
+    #[arg(long, value_name = "PERCENT", default_value = "100%", value_parser = parse_share)]
+    sample: f64,
+    #[command(flatten)]
+    rate: RateArgs,
+}
+
+/// Parses a percentage. Returns a number from 0 to 1.
+fn parse_share(text: &str) -> Result<f64, String> {
+    let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
+    let percent = number.filter(|n| (0.0..=100.0).contains(n));
+    percent.map(|n| n / 100.0).ok_or_else(|| "expected a percentage, such as 10%".to_owned())
+}
+
+#[derive(Serialize)]
+struct VerifyReport<'a> {
+    repository: &'a str,
+    #[serde(flatten)]
+    verified: &'a Verified,
+    seconds: f64,
+}
+
+pub(crate) async fn run(global: &Global, args: VerifyArgs) -> anyhow::Result<Exit> {
+    let repository = args.rate.limit(args.repository.open_to_look(global).await?);
+    let archived = archived_by_cluster(global, &args.repository, &repository).await;
+    let progress = Mutex::new(Progress::bytes("verify", 0));
+    let update = |done, total| progress.lock().update(done, total, String::new);
+    let verified = verify(&repository, args.sample, update).await;
+    let progress = progress.into_inner();
+    progress.clear();
+    let seconds = progress.seconds();
+    let mut verified = verified?;
+    if let Some((timeline, lsn)) = archived {
+        verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
+    }
+    let outcome = VerifyReport { repository: repository.url(), verified: &verified, seconds };
+    output::print(global.output, &outcome, || text(&outcome))?;
+    Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
+}
+
+/// Returns up to where a running cluster has archived into this repository, if the user has named such a cluster.
+async fn archived_by_cluster(
+    global: &Global,
+    args: &ClusterRepositoryArgs,
+    repository: &Repository,
+) -> Option<(TimelineId, Lsn)> {
+    if args.repository.is_some() && global.endpoints == [DEFAULT_ENDPOINT] {
+        return None;
+    }
+    let answers = ask(global).await.ok()?;
+    let (_, status) = primary(&answers)?;
+    let archive = status.archive.as_ref()?;
+    let is_same =
+        archive.address == repository.address() || archive.address.is_empty() && archive.repository == repository.url();
+    Some((parse_timeline(&status.timeline).ok()?, Lsn(archive.archived_lsn))).filter(|_| is_same)
+}
+
+fn text(o: &VerifyReport<'_>) -> String {
+    let Verified { bases, objects, objects_read, bytes_read, findings, accepted_gaps } = o.verified;
+    let mut out = format!(
+        "{}: {bases} base backups, {objects} log objects and tables; read {objects_read} of them, {}, in {:.1} s\n",
+        o.repository,
+        size::bytes(*bytes_read),
+        o.seconds
+    );
+    for gap in accepted_gaps {
+        let AcceptedGap { timeline, first_lsn, last_lsn } = gap;
+        out.push_str(&format!(
+            "accepted gap: LSN {first_lsn}-{last_lsn} of timeline {timeline} are not in the archive, so you cannot restore to \
+             a moment within them\n"
+        ));
+    }
+    for f in findings {
+        out.push_str(&format!("{} {}\n", f.object, f.problem));
+    }
+    out.push_str(&match findings.len() {
+        0 if objects_read == objects => "no damage".to_owned(),
+        0 => "nothing is missing, and there is no damage in the sample".to_owned(),
+        // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
+        n => {
+            let is_reused = |f: &Finding| !f.object.starts_with("wal/") && f.problem.starts_with("is damaged");
+            let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
+            format!(
+                "problems found: {n}; {delete}take a new base backup with `mainstay backup create`, so that restores do not need \
+                 the objects above"
+            )
+        }
+    });
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_is_a_percentage() {
+        assert_eq!(parse_share("10%"), Ok(0.1));
+        assert_eq!(parse_share("100"), Ok(1.0));
+        for wrong in ["101%", "-1", "x", "", "NaN"] {
+            assert!(parse_share(wrong).is_err(), "{wrong}");
+        }
+    }
+}

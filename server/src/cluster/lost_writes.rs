@@ -1,0 +1,262 @@
+//! `mainstay cluster lost-writes`: writes that nodes had and the cluster continued without.
+
+use std::io::Write;
+use std::path::Path;
+
+use clap::Args;
+use mainstay_client::{Change, Client, LostChanges, LostWrites, Operation};
+use mainstay_node::codes::Exit;
+use mainstay_status::format::time;
+use mainstay_status::recovery::{self, Described};
+use serde::Serialize;
+
+use crate::data::export::{write_delete, write_put};
+use crate::failure::{Hint, usage};
+use crate::observe::status::ask;
+use crate::{Global, connect, output};
+
+/// Maximum number of files in one export. They are read at the same time.
+const EXPORT_MAX: usize = 1000;
+
+/// List or export writes that a failover lost
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster lost-writes                        # on all nodes
+  mainstay cluster lost-writes --export > lost.jsonl  # their keys and values
+  mainstay import lost.jsonl                          # write them again
+
+COMMITTED says what clients were told about these writes:
+  never      the outcome was unknown; the client may have repeated the write since
+  possibly   in mode async, or after `promote --accept-loss`: the write may have been acknowledged
+
+Check an export before you import it: an import overwrites newer values of the same keys. A line with
+\"delete\":true deletes a key. Atomic writes are not imported atomically.
+
+Exit code 3 if a node does not answer or a file is damaged: there may be more lost writes.")]
+pub struct LostWritesArgs {
+    /// Only these files, by name or path [default: all]
+    #[arg(value_name = "FILE")]
+    files: Vec<String>,
+    /// Print the writes as JSON Lines, in the format that `mainstay import` reads
+    #[arg(long)]
+    export: bool,
+}
+
+#[derive(Serialize)]
+struct Report {
+    lost: Vec<Lost>,
+    /// Nodes that could not be read, and why.
+    unknown: Vec<Unknown>,
+    /// They can have lost writes that no node has.
+    recoveries: Vec<Described>,
+}
+
+#[derive(Serialize)]
+struct Unknown {
+    addr: String,
+    why: String,
+}
+
+#[derive(Serialize)]
+struct Lost {
+    node: u64,
+    #[serde(skip)]
+    addr: String,
+    /// Time of the last write.
+    time: String,
+    first_lsn: Option<u64>,
+    last_lsn: Option<u64>,
+    writes: Option<u64>,
+    committed: &'static str,
+    path: String,
+    damage: Option<String>,
+}
+
+impl Lost {
+    fn new(node: u64, addr: &str, l: LostWrites) -> Self {
+        let known = |n| (!l.whole_data).then_some(n);
+        Self {
+            node,
+            addr: addr.to_owned(),
+            time: time::utc(l.commit_ts_us),
+            first_lsn: known(l.first_lsn),
+            last_lsn: known(l.last_lsn),
+            writes: known(l.writes),
+            committed: if l.committed { "possibly" } else { "never" },
+            path: l.path,
+            damage: Some(l.damage).filter(|d| !d.is_empty()),
+        }
+    }
+
+    fn name(&self) -> &str {
+        name(&self.path)
+    }
+
+    /// Whether the file is a whole old data directory, which cannot be exported.
+    const fn is_whole_data(&self) -> bool {
+        self.writes.is_none()
+    }
+}
+
+fn name(path: &str) -> &str {
+    Path::new(path).file_name().and_then(|n| n.to_str()).unwrap_or(path)
+}
+
+pub(crate) async fn run(global: &Global, args: LostWritesArgs) -> anyhow::Result<Exit> {
+    let client = connect::client(global)?;
+    let mut report = gather(global, &client).await?;
+    if !args.files.is_empty() {
+        report.lost.retain(|l| args.files.iter().any(|f| name(f) == l.name()));
+        if let Some(missing) = args.files.iter().find(|f| !report.lost.iter().any(|l| l.name() == name(f))) {
+            let next = "`mainstay cluster lost-writes` lists the files".to_owned();
+            let what = format!("none of the nodes that answered has {missing}");
+            return Err(Hint { what, next, exit: Exit::NotFound }.into());
+        }
+    }
+    let is_whole = if args.export {
+        export(&client, &report).await?
+    } else {
+        output::print(global.output, &report, || text(&report))?;
+        report.lost.iter().all(|l| l.damage.is_none())
+    };
+    Ok(if is_whole && report.unknown.is_empty() { Exit::Ok } else { Exit::Warnings })
+}
+
+async fn gather(global: &Global, client: &Client) -> anyhow::Result<Report> {
+    let mut report = Report { lost: Vec::new(), unknown: Vec::new(), recoveries: Vec::new() };
+    let mut diagnoses = Vec::new();
+    for (addr, status) in ask(global).await? {
+        let found = match &status {
+            Ok(s) if s.role == "witness" => continue,
+            Ok(s) => {
+                // The first release does not know this call, and has no recoveries.
+                diagnoses.extend(client.diagnose(&addr, u64::MAX).await.ok());
+                client.lost_writes(&addr).await.map(|files| (s.node_id, files)).map_err(|e| e.to_string())
+            }
+            Err(e) => Err(e.clone()),
+        };
+        match found {
+            Ok((node, files)) => report.lost.extend(files.into_iter().map(|l| Lost::new(node, &addr, l))),
+            Err(why) => report.unknown.push(Unknown { addr, why }),
+        }
+    }
+    report.recoveries = recovery::collect(Vec::new(), &diagnoses);
+    report.lost.sort_by(|a, b| (a.node, &a.time).cmp(&(b.node, &b.time)));
+    Ok(report)
+}
+
+fn text(r: &Report) -> String {
+    let mut out = Vec::new();
+    if r.lost.is_empty() {
+        let none = match (r.recoveries.is_empty(), r.unknown.is_empty()) {
+            (true, true) => "no lost writes",
+            (true, false) => "no lost writes on the nodes that answer",
+            (false, _) => {
+                "the nodes that answer have nothing to export, but a recovery can lose writes that none of them has"
+            }
+        };
+        out.push(none.to_owned());
+    } else {
+        let row = |l: &Lost| {
+            let lsns = l.first_lsn.zip(l.last_lsn).map_or_else(|| "?".to_owned(), |(a, b)| format!("{a} to {b}"));
+            let writes = l.writes.map_or_else(|| "?".to_owned(), |n| n.to_string());
+            vec![l.node.to_string(), l.time.clone(), lsns, writes, l.committed.to_owned(), l.path.clone()]
+        };
+        out.push(output::table(&["node", "time", "lsn", "writes", "committed", "file"], r.lost.iter().map(row)));
+    }
+    out.extend(r.recoveries.iter().map(|r| format!("{}: {}", time::utc_seconds(r.record.began_us), r.text)));
+    out.extend(notes(r));
+    out.join("\n\n")
+}
+
+/// Returns notes that the list does not show.
+fn notes(r: &Report) -> Vec<String> {
+    let damaged =
+        r.lost.iter().filter_map(|l| Some(format!("node {}: {} is damaged: {}", l.node, l.path, l.damage.as_ref()?)));
+    let whole = r.lost.iter().filter(|l| l.is_whole_data()).map(|l| {
+        format!(
+            "node {}: {} contains all old data of the node, because the lost writes could not be separated; to read it, \
+             run `mainstay server --data` with this directory and other ports on that machine, then `mainstay export`",
+            l.node, l.path
+        )
+    });
+    let unknown = r.unknown.iter().map(|u| format!("{} may have lost writes: {}", u.addr, u.why));
+    damaged.chain(whole).chain(unknown).collect()
+}
+
+/// A file that is being read.
+struct Source<'a> {
+    lost: &'a Lost,
+    changes: LostChanges,
+    next: Option<Change>,
+}
+
+impl Source<'_> {
+    /// Reads the next change. Returns false if the file cannot be read to its end.
+    async fn advance(&mut self) -> bool {
+        let read = self.changes.next().await;
+        let failed =
+            read.as_ref().err().map(|e| format!("node {}: {} ends early: {e}", self.lost.node, self.lost.path));
+        self.next = read.ok().flatten();
+        failed.map(output::eprint).is_none()
+    }
+
+    fn position(&self) -> Option<(u64, u64)> {
+        self.next.as_ref().map(|c| (c.epoch, c.lsn))
+    }
+}
+
+/// Prints all writes in log order. A write that several nodes lost is printed once. Returns false
+/// if something could not be read.
+async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
+    if report.lost.len() > EXPORT_MAX {
+        return Err(usage(format!("there are {} files; choose at most {EXPORT_MAX} of them", report.lost.len())));
+    }
+    notes(report).iter().for_each(output::eprint);
+    let mut is_whole = !report.lost.iter().any(Lost::is_whole_data);
+    let mut sources = Vec::new();
+    for lost in report.lost.iter().filter(|l| !l.is_whole_data()) {
+        match client.read_lost_writes(&lost.addr, lost.name()).await {
+            Ok(changes) => {
+                let mut source = Source { lost, changes, next: None };
+                is_whole &= source.advance().await;
+                sources.push(source);
+            }
+            Err(e) => {
+                output::eprint(format!("node {}: cannot read {}: {e}", lost.node, lost.path));
+                is_whole = false;
+            }
+        }
+    }
+    let mut out = output::stdout();
+    let mut writes = 0u64;
+    while let Some(first) = sources.iter().filter_map(Source::position).min() {
+        let mut change = None;
+        for source in sources.iter_mut().filter(|s| s.position() == Some(first)) {
+            change = source.next.take();
+            is_whole &= source.advance().await;
+        }
+        if let Some(change) = change {
+            write_change(&mut out, &change)?;
+            writes += 1;
+        }
+    }
+    out.flush()?;
+    output::eprint(format!("exported {writes} lost writes"));
+    Ok(is_whole)
+}
+
+fn write_change(out: &mut impl Write, change: &Change) -> std::io::Result<()> {
+    for operation in &change.operations {
+        match operation {
+            Operation::Put { key, value, ttl_ms } => {
+                let expiry_us = if *ttl_ms == 0 { 0 } else { change.commit_ts_us.saturating_add(ttl_ms * 1000) };
+                write_put(out, key, value, expiry_us, &mainstay_client::Metadata::default())?;
+            }
+            Operation::Delete { key } => write_delete(out, key, None)?,
+            Operation::DeleteRange { start, end } => write_delete(out, start, Some(end))?,
+        }
+    }
+    Ok(())
+}

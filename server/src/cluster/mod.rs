@@ -1,0 +1,445 @@
+//! `mainstay cluster`: members, commit mode, and the choice of the primary. The nodes decide
+//! whether a change is safe. Recovery from a failure does not need these commands.
+
+mod correct_time;
+mod drop_history;
+mod lost_writes;
+mod prefer_zones;
+mod votes;
+
+use clap::{Args, Subcommand};
+use mainstay_client::LossPolicy;
+use mainstay_node::codes::Exit;
+use mainstay_node::config::{check_bound, parse_loss, parse_max_lag};
+use mainstay_proto::v1::StatusResponse;
+use mainstay_replication::policy::MaxLag;
+use mainstay_status::format::{size, time};
+use mainstay_status::max_lag::{max_lag_message, max_lag_of};
+use serde::Serialize;
+
+use super::failure::usage;
+use super::observe::status::ask;
+use super::{Global, connect, output};
+use lost_writes::LostWritesArgs;
+use votes::{AddVoterArgs, ReplaceArgs, SpareAfterArgs};
+
+/// Show and change the members, the commit mode and the primary
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster members
+  mainstay cluster mode sync --min-in-sync 2
+  mainstay cluster switchover --to 3
+  mainstay cluster remove 4
+  mainstay cluster replace 2 --with 4
+  mainstay cluster lost-writes
+
+A cluster replaces a failed primary by itself, and takes nodes back when they return. To add a node, start
+it with `mainstay server --join HOST:PORT`.")]
+pub enum ClusterCommand {
+    /// List the nodes of the cluster
+    #[command(after_help = "\
+Examples:
+  mainstay cluster members
+  mainstay cluster members --endpoints b:7400  # one node of the cluster is enough")]
+    Members,
+    /// Change the replication mode: synchronous, quorum, semi-synchronous or asynchronous
+    Mode(ModeArgs),
+    /// Remove a node; you can switch it off once the command has finished
+    Remove(RemoveArgs),
+    /// Make a learner or a spare a voter
+    AddVoter(AddVoterArgs),
+    /// Replace a voter with another node, and remove it
+    Replace(ReplaceArgs),
+    /// Set how long a voter must be down before a spare replaces it
+    SpareAfter(SpareAfterArgs),
+    /// Move the primary role to another node without losing a write
+    Switchover(SwitchoverArgs),
+    /// Choose the zones in which the primary runs
+    PreferZones(prefer_zones::PreferZonesArgs),
+    /// Make a node primary although acknowledged writes may be missing
+    Promote(PromoteArgs),
+    /// Correct the time of the cluster if it differs from the clocks of its machines
+    CorrectTime(correct_time::CorrectTimeArgs),
+    /// Free the disk space of deleted and overwritten values now; `undo` can no longer bring them back
+    DropHistory(drop_history::DropHistoryArgs),
+    /// List or export writes that a failover lost
+    LostWrites(LostWritesArgs),
+    /// No longer needed: a node with damaged data fetches it from the others by itself
+    #[command(hide = true)]
+    #[command(after_help = "\
+Examples:
+  mainstay status  # shows whether a node still fetches data")]
+    Reseed(ReseedArgs),
+}
+
+impl ClusterCommand {
+    /// Whether the command changes whichever cluster answers first.
+    pub(crate) const fn needs_one_cluster(&self) -> bool {
+        match self {
+            Self::Mode(_)
+            | Self::Remove(_)
+            | Self::AddVoter(_)
+            | Self::Replace(_)
+            | Self::SpareAfter(_)
+            | Self::Switchover(_)
+            | Self::PreferZones(_)
+            | Self::CorrectTime(_)
+            | Self::DropHistory(_) => true,
+            // With a node, it also chooses between two clusters.
+            Self::Promote(args) => args.node.is_none(),
+            Self::Members | Self::LostWrites(_) | Self::Reseed(_) => false,
+        }
+    }
+}
+
+/// The arguments of the first release. They have no effect.
+#[derive(Debug, Args)]
+pub struct ReseedArgs {
+    /// Client address of the node
+    #[arg(long, value_name = "HOST:PORT")]
+    node: String,
+    /// No effect
+    #[arg(long)]
+    accept_fewer: bool,
+    /// No effect
+    #[arg(long)]
+    yes: bool,
+    /// No effect
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<String>,
+}
+
+/// Change the replication mode: synchronous, quorum, semi-synchronous or asynchronous
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster mode quorum                          # on a majority of the nodes
+  mainstay cluster mode sync --min-in-sync 2            # on every node that keeps up, and on at least 2
+  mainstay cluster mode semi-sync:1                     # on the primary and any one replica
+  mainstay cluster mode async                           # on the primary; a failover can lose writes
+  mainstay cluster mode async --loss auto --max-lag 5s  # fails over by itself, and loses at most 5 s")]
+pub struct ModeArgs {
+    /// sync, quorum, semi-sync:K or async
+    mode: String,
+    /// Mode sync: minimum number of copies of an acknowledged write [default: unchanged, initially 1]
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<u32>,
+    /// Mode async: limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB
+    #[arg(long, value_name = "BOUND", value_parser = parse_max_lag, conflicts_with = "min_in_sync")]
+    max_lag: Option<MaxLag>,
+    /// Mode async: with auto, the cluster fails over without an operator and loses up to --max-lag [default: unchanged, initially never]
+    #[arg(long, value_name = "POLICY", value_parser = parse_loss)]
+    loss: Option<bool>,
+}
+
+/// Remove a node
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster remove 4
+
+To remove the primary, first run `mainstay cluster switchover`.")]
+pub struct RemoveArgs {
+    /// ID of the node
+    node: u64,
+}
+
+/// Move the primary role to another node without losing a write
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster switchover  # to the most suitable node
+  mainstay cluster switchover --to 3")]
+pub struct SwitchoverArgs {
+    /// ID of the next primary [default: the most suitable node]
+    #[arg(long, value_name = "N")]
+    to: Option<u64>,
+}
+
+/// Make a node primary although acknowledged writes may be missing
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cluster promote --accept-loss                   # a missing node may hold committed writes
+  mainstay cluster promote --accept-loss --destroyed 1,3   # these nodes never come back
+  mainstay cluster promote --exercise --node standby:7400  # practice with a standby; the cluster is not affected
+
+The cluster elects a primary by itself if it can do so without losing writes. Use this command only if too
+many nodes are gone. If you can, start them again instead: then nothing is lost. If a node returns later, it
+saves the writes that the cluster lost: see `mainstay cluster lost-writes`.")]
+pub struct PromoteArgs {
+    /// Client address of the node to promote [default: the node with the newest log]
+    #[arg(long, value_name = "HOST:PORT")]
+    node: Option<String>,
+    /// Accept that acknowledged writes are lost; a new timeline starts
+    #[arg(long, required_unless_present = "exercise")]
+    accept_loss: bool,
+    /// Make a standby the primary of a separate cluster, which never writes to the repository
+    #[arg(long, requires = "node", conflicts_with_all = ["accept_loss", "destroyed"])]
+    exercise: bool,
+    /// Nodes that are lost forever, with their disks; they are removed from the cluster
+    #[arg(long, value_name = "ID,…", value_delimiter = ',')]
+    destroyed: Vec<u64>,
+    /// When the old primary or cluster failed; without it, the recorded RPO and RTO are upper bounds
+    #[arg(long, value_name = "TIME", value_parser = time::parse_failure, allow_hyphen_values = true)]
+    #[arg(conflicts_with = "exercise")]
+    failed_at: Option<u64>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Serialize)]
+struct Member {
+    node: u64,
+    part: String,
+    primary: bool,
+    addr: String,
+    peer_addr: String,
+    zone: Option<String>,
+    round_trip_ms: Option<f64>,
+    /// Unknown without a primary.
+    caught_up: Option<bool>,
+}
+
+#[derive(Serialize)]
+struct Members {
+    members: Vec<Member>,
+}
+
+/// The result of a change.
+#[derive(Default, Serialize)]
+struct Changed<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mode: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removed: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    primary: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Promoted {
+    addr: String,
+    epoch: u64,
+    lossy: bool,
+}
+
+pub(crate) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Result<Exit> {
+    match command {
+        ClusterCommand::Members => members(global).await,
+        ClusterCommand::Mode(args) => mode(global, args).await,
+        ClusterCommand::Remove(args) => {
+            connect::client(global)?.remove_member(args.node).await?;
+            print(global, Changed { removed: Some(args.node), ..Changed::default() }, || {
+                format!("node {} has left the cluster and can be switched off", args.node)
+            })
+        }
+        ClusterCommand::AddVoter(args) => votes::add_voter(global, args).await,
+        ClusterCommand::Replace(args) => votes::replace(global, args).await,
+        ClusterCommand::SpareAfter(args) => votes::spare_after(global, args).await,
+        ClusterCommand::Switchover(args) => {
+            let primary = connect::patient_client(global)?.switch_over(args.to.unwrap_or(0)).await?;
+            print(global, Changed { primary: Some(primary), ..Changed::default() }, || {
+                format!("node {primary} is primary")
+            })
+        }
+        ClusterCommand::PreferZones(args) => prefer_zones::run(global, args).await,
+        ClusterCommand::Promote(args) => promote(global, args).await,
+        ClusterCommand::CorrectTime(args) => correct_time::run(global, args).await,
+        ClusterCommand::DropHistory(args) => drop_history::run(global, args).await,
+        ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
+        ClusterCommand::Reseed(args) => {
+            output::eprint(format!(
+                "nothing was changed: node {} fetches its data from the others by itself when it is damaged, or when you \
+                 start it with an empty directory",
+                args.node
+            ));
+            Ok(Exit::Ok)
+        }
+    }
+}
+
+async fn mode(global: &Global, args: ModeArgs) -> anyhow::Result<Exit> {
+    let client = connect::client(global)?;
+    let answers = mainstay_status::ask(&client).await;
+    let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    // A flag that is left out keeps its value, unless the mode changes. Plain `async` removes the bound.
+    let now = known.max_by_key(|s| (s.epoch, s.role == "primary")).filter(|s| s.mode == args.mode);
+    let bound = now.and_then(|s| s.bounded_loss).filter(|_| args.max_lag.is_some() || args.loss.is_some());
+    let accepts_loss = args.loss.unwrap_or(bound.is_some_and(|b| b.automatic));
+    let max_lag = args.max_lag.or_else(|| max_lag_of(&bound?.max_lag?));
+    check_bound(args.mode.parse().ok(), max_lag, accepts_loss).map_err(usage)?;
+    let (loss, name) = if accepts_loss { (LossPolicy::Auto, "auto") } else { (LossPolicy::Never, "never") };
+    match max_lag {
+        Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
+        None if args.mode == "sync" && args.min_in_sync.is_none() => {
+            if let Some(min_in_sync) = kept_minimum(&connect::primary_status(global).await?) {
+                client.set_mode(&args.mode, min_in_sync).await?;
+            }
+        }
+        None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
+    }
+    print(global, Changed { mode: Some(&args.mode), ..Changed::default() }, || {
+        let bound = match max_lag {
+            Some(max_lag) => format!(" with --loss {name} --max-lag {max_lag}"),
+            None if args.mode == "async" => " without a bound and without an automatic failover".to_owned(),
+            None => String::new(),
+        };
+        format!(
+            "the cluster now runs in mode {}{bound}; if the nodes set another replication.mode (--mode), --loss or \
+             --max-lag, remove it before they restart",
+            args.mode
+        )
+    })
+}
+
+/// Returns the minimum for a plain `cluster mode sync`, or `None` if any request might change the present one.
+fn kept_minimum(primary: &StatusResponse) -> Option<u32> {
+    match (&*primary.mode, primary.min_in_sync) {
+        // Releases up to 0.3.0 do not report it.
+        ("sync", 0) => None,
+        ("sync", present) => Some(present),
+        _ => Some(1),
+    }
+}
+
+fn print(global: &Global, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
+    output::print(global.output, &value, text)?;
+    Ok(Exit::Ok)
+}
+
+async fn members(global: &Global) -> anyhow::Result<Exit> {
+    let answers = ask(global).await?;
+    let answers = answers.iter().filter_map(|(_, r)| r.as_ref().ok());
+    let newest = answers.max_by_key(|s: &&StatusResponse| (s.epoch, s.role == "primary"));
+    let member = |m: &mainstay_proto::v1::Member| Member {
+        node: m.node_id,
+        part: m.part.clone(),
+        primary: m.is_primary,
+        addr: m.client_addr.clone(),
+        peer_addr: m.peer_addr.clone(),
+        zone: Some(m.zone.clone()).filter(|zone| !zone.is_empty()),
+        round_trip_ms: m.round_trip_us.map(|us| us as f64 / 1000.0),
+        caught_up: m.caught_up,
+    };
+    let members = Members { members: newest.into_iter().flat_map(|s| &s.members).map(member).collect() };
+    output::print(global.output, &members, || {
+        let row = |m: &Member| {
+            let part = if m.primary { "primary".to_owned() } else { m.part.clone() };
+            let caught_up = m.caught_up.map_or("-", |yes| if yes { "yes" } else { "no" });
+            let zone = m.zone.as_deref().unwrap_or("-").to_owned();
+            let round_trip = m.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
+            vec![m.node.to_string(), part, m.addr.clone(), m.peer_addr.clone(), caught_up.to_owned(), zone, round_trip]
+        };
+        output::table(
+            &["node", "part", "addr", "peer addr", "caught up", "zone", "round trip"],
+            members.members.iter().map(row),
+        )
+    })?;
+    Ok(Exit::Ok)
+}
+
+async fn exercise(global: &Global, addr: String, yes: bool) -> anyhow::Result<Exit> {
+    if !output::confirm("End following the cluster, and make this standby a separate one?", yes)? {
+        output::eprint("nothing was changed");
+        return Ok(Exit::Failed);
+    }
+    let epoch = connect::client(global)?.promote_as_exercise(&addr).await?.epoch;
+    let promoted = Promoted { addr, epoch, lossy: false };
+    print(global, &promoted, || {
+        format!("{} is primary of a separate cluster. Delete its data when you are done", promoted.addr)
+    })
+}
+
+/// Says what a standby lacks, unless it is known to read its repository.
+fn without_repository(s: &StatusResponse) -> Option<String> {
+    let standby = s.standby.as_ref()?;
+    let problem = match (&*standby.last_error, standby.lag_ms) {
+        // It looks every second.
+        ("", Some(..3000)) => return None,
+        ("", Some(ms)) => format!("has last reached the end of the archive {} ago", size::millis(ms)),
+        ("", None) => "has not reached the end of the archive yet".to_owned(),
+        (error, _) => format!("cannot follow the archive ({error})"),
+    };
+    let tables = s.remote_data.as_ref().map_or_else(String::new, |remote| {
+        format!(", and cannot read {} of its tables without the repository", size::bytes(remote.bytes))
+    });
+    Some(format!("{problem}. It has the writes up to {}{tables}", time::utc(s.commit_ts_us)))
+}
+
+async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
+    if let (true, Some(node)) = (args.exercise, &args.node) {
+        return exercise(global, node.clone(), args.yes).await;
+    }
+    let nodes = match args.node {
+        Some(node) => vec![node],
+        None => {
+            let answers = ask(global).await?.into_iter();
+            let mut reachable: Vec<_> = answers.filter_map(|(addr, r)| Some((addr, r.ok()?))).collect();
+            if let Some((addr, _)) = reachable.iter().find(|(_, s)| s.role == "primary") {
+                return Err(usage(format!(
+                    "{addr} is primary; `mainstay cluster switchover` moves the role without losing a write"
+                )));
+            }
+            reachable.sort_by_key(|(_, s)| std::cmp::Reverse((s.last_epoch, s.durable_lsn)));
+            reachable.into_iter().map(|(addr, _)| addr).collect()
+        }
+    };
+    let without = match &args.destroyed[..] {
+        [] => String::new(),
+        gone => format!(" and nodes {gone:?} never come back"),
+    };
+    let client = connect::client(global)?;
+    if let Some(first) = nodes.first()
+        && let Some(warning) = client.status(first).await.ok().as_ref().and_then(without_repository)
+    {
+        output::eprint(format!("warning: {first} {warning}"));
+    }
+    let question = format!("Accept that acknowledged writes are lost forever{without}?");
+    if !output::confirm(&question, args.yes)? {
+        output::eprint("nothing was changed");
+        return Ok(Exit::Failed);
+    }
+    let mut first_error = None;
+    for addr in nodes {
+        let promoted = match args.failed_at {
+            Some(us) => client.promote_after(&addr, us, &args.destroyed).await,
+            None => client.promote(&addr, args.accept_loss, &args.destroyed).await,
+        };
+        match promoted {
+            Ok(p) => {
+                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy };
+                let loss = match p.lossy {
+                    true => {
+                        "; a new timeline started, and acknowledged writes may be missing\n\
+                         if the cluster has users, they are suspended until you run `mainstay user confirm`"
+                    }
+                    false => "",
+                };
+                return print(global, &promoted, || {
+                    format!("{} is primary of epoch {}{loss}", promoted.addr, promoted.epoch)
+                });
+            }
+            Err(e) => first_error = first_error.or(Some(e)),
+        }
+    }
+    Err(first_error.map_or_else(|| anyhow::anyhow!("none of the nodes that answered can be promoted"), Into::into))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_change_to_mode_sync_never_lowers_the_minimum() {
+        let kept = |mode: &str, min_in_sync| {
+            kept_minimum(&StatusResponse { mode: mode.into(), min_in_sync, ..Default::default() })
+        };
+        assert_eq!(
+            [kept("sync", 2), kept("sync", 0), kept("quorum", 0), kept("quorum", 1)],
+            [Some(2), None, Some(1), Some(1)]
+        );
+    }
+}

@@ -1,0 +1,154 @@
+//! `mainstay delete`: delete a key or a range of keys. Deleting a range needs a confirmation or
+//! `--yes`.
+
+use anyhow::Context;
+use clap::{ArgGroup, Args};
+use mainstay_client::{Client, Scan, Write, Written};
+use mainstay_node::codes::Exit;
+use serde::Serialize;
+
+use super::bulk::Bulk;
+use super::keys::{Keys, KeysArgs};
+use super::put::{AckLevel, ConditionArgs, show};
+use crate::failure::usage;
+use crate::notation::Notation;
+use crate::{Global, connect, output};
+
+/// Maximum number of keys in one write, if a range has to be deleted in several writes.
+const PART_KEYS: u64 = 1000;
+/// Such a write gets no further key when its keys have this many bytes.
+const PART_BYTES: usize = 1 << 20;
+
+/// Delete a key, or all keys in a range
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["key", "prefix", "range"]))]
+#[command(after_help = "\
+Examples:
+  mainstay delete greeting
+  mainstay delete lock/job --if-value me
+  mainstay delete --prefix session/ --dry-run  # only count the keys
+  mainstay delete --prefix session/ --yes
+  mainstay delete --range user/100 user/200 --yes
+  mainstay delete --hex 00ff01                 # a binary key")]
+pub struct DeleteArgs {
+    /// The keys.
+    #[command(flatten)]
+    keys: KeysArgs,
+    /// Delete all keys from START up to but not including END; an empty END means the end of the keyspace
+    #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with_all = ["key", "prefix"])]
+    range: Option<Vec<String>>,
+    /// Conditions for the delete.
+    #[command(flatten)]
+    conditions: ConditionArgs,
+    /// Delete a range without asking for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Count the keys; delete nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// When the delete is acknowledged
+    #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
+    ack: AckLevel,
+    /// The notation.
+    #[command(flatten)]
+    notation: Notation,
+}
+
+#[derive(Serialize)]
+struct Counted {
+    dry_run: bool,
+    keys: u64,
+}
+
+pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exit> {
+    let client = connect::client(global)?;
+    let notation = args.notation;
+    let (start, end, question) = match args.range.as_deref() {
+        Some([start, end]) => {
+            let first = notation.decode(start)?;
+            let last = notation.decode(end)?;
+            if !last.is_empty() && last <= first {
+                return Err(usage(format!("--range: END {end:?} is not after START {start:?}")));
+            }
+            (first, last, Some(format!("Delete all keys from {start:?} up to {end:?}?")))
+        }
+        Some(_) => return Err(usage("give --range only once")),
+        None => {
+            let keys = args.keys.keys()?;
+            keys.advice().into_iter().for_each(output::eprint);
+            let (start, end) = keys.range(notation)?;
+            let question = match keys {
+                Keys::One(_) => None,
+                Keys::Prefix("") => Some("Delete ALL keys?".to_owned()),
+                Keys::Prefix(prefix) => Some(format!("Delete all keys that start with {prefix:?}?")),
+            };
+            (start, end, question)
+        }
+    };
+    let is_range = question.is_some();
+    let write = match (is_range, args.conditions.condition(&start, notation)?) {
+        (true, Some(_)) => return Err(usage("conditions need a single KEY, not a range")),
+        (true, None) => Write::new().delete_range(&start[..], &end[..]),
+        (false, Some(condition)) => Write::new().delete(&start[..]).condition(condition),
+        (false, None) => Write::new().delete(&start[..]),
+    };
+    if args.dry_run {
+        let keys = count(&client, start, end).await?;
+        output::print(global.output, &Counted { dry_run: true, keys }, || format!("would delete {keys} keys"))?;
+        return Ok(Exit::Ok);
+    }
+    if let Some(question) = question
+        && !output::confirm(&question, args.yes)?
+    {
+        output::eprint("nothing was deleted");
+        return Ok(Exit::Failed);
+    }
+    let bulk = Bulk::new(client, args.ack);
+    let written = match bulk.write(write).await {
+        // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
+        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, start, &end).await?.ok_or(e)?,
+        written => written?.0,
+    };
+    if is_range {
+        bulk.confirm().await?;
+    }
+    show(global, &written)
+}
+
+/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
+async fn in_parts(bulk: &Bulk, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
+    let mut last = None;
+    let mut deleted = 0u64;
+    let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
+    while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(deleted))? {
+        let write = keys.iter().fold(Write::new(), |write, key| write.delete(&key[..]));
+        last = Some(bulk.write(write).await.with_context(|| partly(deleted))?.0);
+        deleted += keys.len() as u64;
+        start = keys.into_iter().next_back().unwrap_or_default();
+    }
+    output::eprint(format!("deleted {deleted} keys in several writes, because one write cannot delete that many"));
+    Ok(last)
+}
+
+/// Returns the first keys of a range, or `None` if it has no keys.
+async fn next_part(client: &Client, start: &[u8], end: &[u8]) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
+    let mut entries = client.scan(Scan::range(start, end).keys_only().limit(PART_KEYS)).await?;
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    while bytes < PART_BYTES
+        && let Some(entry) = entries.next().await?
+    {
+        bytes += entry.key.len();
+        keys.push(entry.key);
+    }
+    Ok(Some(keys).filter(|keys| !keys.is_empty()))
+}
+
+async fn count(client: &Client, start: Vec<u8>, end: Vec<u8>) -> anyhow::Result<u64> {
+    let mut keys = 0;
+    let mut entries = client.scan(Scan::range(start, end).keys_only()).await?;
+    while entries.next().await?.is_some() {
+        keys += 1;
+    }
+    Ok(keys)
+}

@@ -1,0 +1,129 @@
+//! `mainstay export`: prints keys and values as JSON Lines, in the format that `import` reads. Only
+//! records go to stdout; progress goes to stderr.
+
+use std::io::Write;
+
+use clap::Args;
+use mainstay_client::Metadata;
+use mainstay_node::codes::Exit;
+use mainstay_node::service::prefix_end;
+use mainstay_status::format::size;
+use mainstay_status::format::text::base64;
+use serde::Serialize;
+
+use super::get::ReadArgs;
+use super::keys::PrefixArgs;
+use super::long_scan::LongScan;
+use crate::progress::Progress;
+use crate::{Global, connect, output};
+
+/// Export keys and values as JSON Lines
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay export > all.jsonl
+  mainstay export user/ | zstd > users.jsonl.zst
+  mainstay export --at -5m > then.jsonl
+
+All records are from the same moment. `mainstay import FILE` imports them.")]
+pub struct ExportArgs {
+    /// The keys.
+    #[command(flatten)]
+    prefix: PrefixArgs,
+    /// Read options.
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+/// One record or delete. Bytes that are not UTF-8 go into the `_base64` fields.
+#[derive(Default, Serialize)]
+struct Line<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    #[serde(skip_serializing_if = "is_zero")]
+    expiry_us: u64,
+    /// A string, because many JSON parsers round numbers of 64 bits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metadata_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_base64: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    delete: bool,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
+fn is_zero(n: &u64) -> bool {
+    *n == 0
+}
+
+fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (Some(text), None),
+        Err(_) => (None, Some(base64(bytes))),
+    }
+}
+
+/// Writes a record.
+pub(crate) fn write_put(
+    out: &mut impl Write,
+    key: &[u8],
+    value: &[u8],
+    expiry_us: u64,
+    metadata: &Metadata,
+) -> std::io::Result<()> {
+    let (key, key_base64) = text_or_base64(key);
+    let (value, value_base64) = text_or_base64(value);
+    let lease = (metadata.lease != 0).then(|| metadata.lease.to_string());
+    let metadata_base64 = (!metadata.fields.is_empty()).then(|| base64(&metadata.fields));
+    write_line(
+        out,
+        &Line { key, key_base64, value, value_base64, expiry_us, lease, metadata_base64, ..Line::default() },
+    )
+}
+
+/// Writes the delete of a key or, with `end`, of all keys from `key` up to but not including `end`.
+pub(crate) fn write_delete(out: &mut impl Write, key: &[u8], end: Option<&[u8]>) -> std::io::Result<()> {
+    let (key, key_base64) = text_or_base64(key);
+    let (end, end_base64) = end.map(text_or_base64).unwrap_or_default();
+    write_line(out, &Line { key, key_base64, end, end_base64, delete: true, ..Line::default() })
+}
+
+fn write_line(out: &mut impl Write, line: &Line<'_>) -> std::io::Result<()> {
+    serde_json::to_writer(&mut *out, line)?;
+    out.write_all(b"\n")
+}
+
+pub(crate) async fn run(global: &Global, args: ExportArgs) -> anyhow::Result<Exit> {
+    let prefix = args.prefix.text()?.as_bytes();
+    let end = prefix_end(prefix);
+    let client = connect::client(global)?;
+    let options = connect::read_options(&client, args.read).await?;
+    let mut entries = LongScan::open(&client, prefix, &end, options).await?;
+    let mut out = output::stdout();
+    let mut progress = Progress::bytes("export", 0);
+    let mut records = 0u64;
+    let mut bytes = 0u64;
+    while let Some((entry, metadata)) = entries.next().await? {
+        write_put(&mut out, &entry.key, &entry.value, entry.expiry_us, &metadata)?;
+        records += 1;
+        bytes += (entry.key.len() + entry.value.len()) as u64;
+        if records.is_multiple_of(1024) {
+            progress.update(bytes, 0, || format!("{records} records"));
+        }
+    }
+    out.flush()?;
+    progress.clear();
+    let at = entries.lsn();
+    output::eprint(format!("exported {records} records, {}, as of LSN {at}", size::bytes(bytes)));
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,234 @@
+//! Reads CSV with a header, which identifies the separator and names the fields of a record.
+//!
+//! Quotes are checked strictly. A lenient parser would join the rows after a stray quote into one value without an error.
+
+use std::borrow::Cow;
+
+use clap::Args;
+
+use super::lines::{LINE_BYTES_MAX, Lines};
+use super::record::Record;
+use crate::output;
+
+/// Maximum number of lines in which to look for the header. Spreadsheets often have a title above it.
+const HEADER_LINES_MAX: usize = 10;
+/// Maximum number of columns, as in spreadsheets.
+const COLUMNS_MAX: usize = 16_384;
+/// Maximum number of ignored columns that are named.
+const NAMED_MAX: usize = 10;
+const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
+
+/// Returns the field that a column with an unknown name may be meant for.
+fn resembled(name: &str) -> Option<&'static str> {
+    let name = name.trim().to_lowercase();
+    let starts = [("ttl", "ttl_ms"), ("expir", "expiry_us"), ("delete", "delete")];
+    let by_start = starts.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, field)| field);
+    by_start
+        .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
+}
+
+/// The columns to import from a CSV file.
+#[derive(Clone, Debug, Default, Args)]
+pub(super) struct Columns {
+    /// CSV: the column with the keys; all columns except this and --value-column are ignored
+    #[arg(long, value_name = "NAME", requires = "value_column")]
+    key_column: Option<String>,
+    /// CSV: the column with the values
+    #[arg(long, value_name = "NAME", requires = "key_column")]
+    value_column: Option<String>,
+}
+
+impl Columns {
+    /// Returns the field of a record that the column with this name fills.
+    fn field(&self, name: &str) -> Option<&'static str> {
+        let is_named = |wanted: &str| wanted.eq_ignore_ascii_case(name);
+        match self.key_column.as_deref().zip(self.value_column.as_deref()) {
+            Some((key, _)) if is_named(key) => Some("key"),
+            Some((_, value)) => is_named(value).then_some("value"),
+            None => FIELDS.into_iter().find(|field| is_named(field)),
+        }
+    }
+}
+
+/// The layout of a CSV file.
+#[derive(Debug)]
+pub(super) struct Header {
+    separator: char,
+    /// Whether the header has spaces around its names. Then spaces around all fields are padding.
+    is_padded: bool,
+    names: Vec<String>,
+    /// For each column, the field of a record that it fills.
+    fields: Vec<Option<&'static str>>,
+}
+
+impl Header {
+    /// Finds the header in the current line or shortly after it.
+    pub(super) fn find(lines: &mut Lines, columns: &Columns) -> Result<Self, String> {
+        let first: String = lines.text.trim().chars().take(80).collect();
+        for skipped in 0..HEADER_LINES_MAX {
+            if let Some(header) = [',', ';', '\t', '|'].into_iter().find_map(|s| Self::parse(&lines.text, s, columns)) {
+                if skipped > 0 {
+                    output::eprint(format!("ignoring the lines above the CSV header in line {}", lines.number));
+                }
+                return header.check(columns);
+            }
+            if !lines.advance_to_record()? {
+                break;
+            }
+        }
+        let key = columns.key_column.as_deref().unwrap_or("key");
+        let value = columns.value_column.as_deref().unwrap_or("value");
+        Err(format!(
+            "{first:?} is neither a JSON object nor a CSV header with the columns {key:?} and {value:?}; add a header, or \
+             choose its columns with --key-column and --value-column"
+        ))
+    }
+
+    fn parse(line: &str, separator: char, columns: &Columns) -> Option<Self> {
+        let mut row = Row::default();
+        row.add_line(line, separator, true).ok().filter(|is_complete| *is_complete)?;
+        let names = row.fields;
+        let fields: Vec<_> = names.iter().map(|name| columns.field(name.trim())).collect();
+        let has = |wanted| fields.iter().flatten().any(|field| field.starts_with(wanted));
+        let is_padded = line
+            .trim_end_matches(['\r', '\n'])
+            .split(separator)
+            .any(|name| name.trim() != name && columns.field(name.trim().trim_matches('"')).is_some());
+        (has("key") && (has("value") || has("delete"))).then_some(Self { separator, is_padded, names, fields })
+    }
+
+    fn check(self, columns: &Columns) -> Result<Self, String> {
+        let mut ignored = Vec::new();
+        for (name, field) in self.names.iter().zip(&self.fields) {
+            let meant = resembled(name).filter(|_| field.is_none());
+            match (meant, columns.key_column.is_some()) {
+                // Keys that should expire or be deleted would stay.
+                (Some(meant), false) => {
+                    return Err(format!(
+                        "the CSV header has the unknown column {name:?}; name it {meant:?} if you mean that, or give it another \
+                         name to have it ignored"
+                    ));
+                }
+                (None, false) if field.is_none() && !name.trim().is_empty() => ignored.push(format!("{name:?}")),
+                (Some(_), true) => ignored.push(format!("{name:?}")),
+                _ => {}
+            }
+            if field.is_some() && self.fields.iter().filter(|other| *other == field).count() > 1 {
+                return Err(format!("the CSV header has the column {name:?} twice"));
+            }
+        }
+        if !ignored.is_empty() {
+            let more = if ignored.len() > NAMED_MAX { ", …" } else { "" };
+            ignored.truncate(NAMED_MAX);
+            output::eprint(format!("ignoring the CSV columns {}{more}", ignored.join(", ")));
+        }
+        Ok(self)
+    }
+
+    /// Reads the row that starts in the current line. Returns `None` if it is empty or repeats the header.
+    pub(super) fn read(&self, lines: &mut Lines) -> Result<Option<Record<'static>>, String> {
+        let mut row = Row::default();
+        let mut bytes = 0;
+        while !row.add_line(&lines.text, self.separator, self.is_padded)? {
+            bytes += lines.text.len();
+            if bytes > LINE_BYTES_MAX || !lines.advance()? {
+                return Err("a quote in this CSV row is not closed".to_owned());
+            }
+        }
+        let row = row.fields;
+        if row == self.names {
+            output::eprint(format!("ignoring line {}, which repeats the CSV header", lines.number));
+            return Ok(None);
+        }
+        if row.iter().all(String::is_empty) {
+            return Ok(None);
+        }
+        let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        if row.iter().skip(named).any(|text| !text.is_empty()) {
+            let separator = self.separator;
+            return Err(format!(
+                "the CSV row has more fields than the header; put quotes around a text with {separator:?}"
+            ));
+        }
+        self.record(row).map(Some)
+    }
+
+    fn record(&self, row: Vec<String>) -> Result<Record<'static>, String> {
+        let mut record = Record::default();
+        let mut has_value = false;
+        for (field, text) in self.fields.iter().zip(row) {
+            let Some(field) = *field else { continue };
+            has_value |= field.starts_with("value");
+            // Programs for tables write a column with empty cells as decimal numbers.
+            let whole = || text.trim().split_once('.').filter(|(_, rest)| rest.bytes().all(|b| b == b'0'));
+            let digits = || whole().map_or(text.trim(), |(digits, _)| digits);
+            let number = || digits().parse().map_err(|_| format!("{field:?} is {text:?}, not a whole number"));
+            match field {
+                _ if text.is_empty() => {}
+                "key" => record.key = Some(text.into()),
+                "key_base64" => record.key_base64 = Some(text.into()),
+                "value" => record.value = Some(text.into()),
+                "value_base64" => record.value_base64 = Some(text.into()),
+                "ttl_ms" => record.ttl_ms = Some(number()?),
+                "expiry_us" => record.expiry_us = Some(number()?),
+                _ => {
+                    record.delete = match digits().to_ascii_lowercase().as_str() {
+                        "true" | "1" => true,
+                        "false" | "0" => false,
+                        _ => return Err(format!("{field:?} is {text:?}, not true or false")),
+                    };
+                }
+            }
+        }
+        if has_value && !record.delete && record.value_base64.is_none() {
+            record.value.get_or_insert(Cow::Borrowed(""));
+        }
+        Ok(record)
+    }
+}
+
+/// A row that is being split into fields.
+#[derive(Default)]
+struct Row {
+    fields: Vec<String>,
+    /// The start of a quoted field whose closing quote was not found yet.
+    open: Option<String>,
+}
+
+impl Row {
+    /// Returns false if a quoted field continues in the next line.
+    fn add_line(&mut self, mut rest: &str, separator: char, is_padded: bool) -> Result<bool, String> {
+        let is_padding = |c| is_padded && c == ' ';
+        while self.fields.len() < COLUMNS_MAX {
+            if self.open.is_none()
+                && let Some(inside) = rest.trim_start_matches(is_padding).strip_prefix('"')
+            {
+                self.open = Some(String::new());
+                rest = inside;
+            }
+            if let Some(field) = &mut self.open {
+                let Some((inside, after)) = rest.split_once('"') else {
+                    field.push_str(rest);
+                    return Ok(false);
+                };
+                field.push_str(inside);
+                rest = after;
+                if let Some(after) = rest.strip_prefix('"') {
+                    field.push('"');
+                    rest = after;
+                    continue;
+                }
+            }
+            let split = rest.split_once(separator);
+            let text = split.map_or(rest.trim_end_matches(['\r', '\n']), |(text, _)| text);
+            self.fields.push(match self.open.take() {
+                Some(field) if text.trim().is_empty() => field,
+                Some(_) => return Err("text follows a closing quote; in a quoted CSV field, write \"\" for a quote".to_owned()),
+                None => text.trim_matches(is_padding).to_owned(),
+            });
+            let Some((_, after)) = split else { return Ok(true) };
+            rest = after;
+        }
+        Err(format!("the CSV row has more than {COLUMNS_MAX} fields"))
+    }
+}

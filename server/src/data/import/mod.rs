@@ -1,0 +1,342 @@
+//! `mainstay import`: sends the records of a file in atomic batches, several at a time.
+//! For each key, the last line of the file wins. The import stops at the first error and reports
+//! which lines were imported.
+
+mod absent;
+mod csv;
+mod etcd;
+mod lines;
+mod quota;
+mod read;
+mod record;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use futures::stream::{BoxStream, FuturesUnordered};
+use mainstay_backup::Pace;
+use mainstay_client::{Error, Write, Written};
+use mainstay_node::codes::Exit;
+use mainstay_status::format::size;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::bulk::Bulk;
+use super::put::AckLevel;
+use crate::backup::parse_rate;
+use crate::progress::Progress;
+use crate::{Global, connect, output};
+use csv::Columns;
+use etcd::EtcdArgs;
+use lines::Lines;
+use quota::Queue;
+use read::{Batch, BatchSize, InputError, Reader};
+pub(crate) use record::INCOMPLETE;
+use record::Kind;
+
+/// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
+const IN_FLIGHT_BYTES: u64 = 4 << 20;
+
+/// Import records from a JSON Lines or CSV file, or from a running etcd
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay import users.jsonl
+  mainstay import users.jsonl.zst
+  mainstay import users.jsonl --if-absent
+  mainstay import users.csv --key-column id --value-column email
+  mainstay export --endpoints old:7400 | mainstay import - --endpoints new:7400
+  mainstay import --from etcd://old:2379
+
+Each line is one record: {\"key\":\"a\",\"value\":\"1\"}. For bytes that are not UTF-8, use \"key_base64\"
+and \"value_base64\". \"ttl_ms\" or \"expiry_us\" let a record expire. {\"key\":\"a\",\"delete\":true}
+deletes a key; with \"end\":\"b\", it deletes all keys from a up to but not including b.
+A CSV file needs a header, such as key,value or key;value;ttl_ms.
+
+Each batch is atomic. The import stops at the first error and names the line. You can safely run it again.")]
+pub struct ImportArgs {
+    /// The file, plain or zstd; - reads stdin
+    #[arg(value_name = "FILE", required_unless_present = "from")]
+    file: Option<std::path::PathBuf>,
+    #[command(flatten)]
+    columns: Columns,
+    /// Maximum number of records in a batch; default: 50, or fewer if they have more than 64 KiB
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    batch_records: Option<u32>,
+    /// Maximum number of batches sent at the same time
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
+    parallel: u16,
+    /// Maximum size of keys and values per second, such as 10MiB; default: no limit
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
+    max_rate: Option<u64>,
+    /// Write only keys that do not exist, and delete nothing
+    #[arg(long, conflicts_with = "from")]
+    if_absent: bool,
+    /// When a batch is acknowledged
+    #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
+    ack: AckLevel,
+    #[command(flatten)]
+    etcd: Box<EtcdArgs>,
+}
+
+/// Totals of the acknowledged batches.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+struct Tally {
+    records: u64,
+    expired: u64,
+    /// Number of records that were left out, because the cluster does not have their lease.
+    lease_ended: u64,
+    /// Number of records that `--if-absent` has left out.
+    left_out: u64,
+    bytes: u64,
+    last_lsn: u64,
+    degraded: bool,
+}
+
+#[derive(Serialize)]
+struct Summary {
+    #[serde(flatten)]
+    tally: Tally,
+    seconds: f64,
+    records_per_second: f64,
+}
+
+/// Why an import ended early.
+enum Failure {
+    /// The input is invalid from this line on.
+    Input(InputError),
+    /// A batch failed, or its outcome is unknown.
+    Batch { first_line: u64, last_line: u64, error: Error },
+    /// Ctrl-C.
+    Interrupted,
+}
+
+/// The result of a batch.
+struct Sent {
+    first_line: u64,
+    last_line: u64,
+    tally: Tally,
+    keys: Vec<u64>,
+    result: Result<Written, Error>,
+}
+
+async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent {
+    let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
+    let keys = batch.keys();
+    if if_absent {
+        let result = absent::write(bulk, queue, batch.operations).await.map(|(written, puts, lease_ended)| {
+            tally.left_out = tally.records.saturating_sub(puts as u64);
+            tally.lease_ended = lease_ended as u64;
+            tally.records = puts.saturating_sub(lease_ended) as u64;
+            written
+        });
+        return Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
+    }
+    let mut write = Write::new();
+    let empty = batch.operations.is_empty();
+    for operation in batch.operations {
+        let key = operation.key;
+        write = match operation.kind {
+            Kind::Put { value, ttl, metadata } => write.rewrite(key, value, ttl, &metadata),
+            Kind::Delete => write.delete(key),
+            Kind::DeleteRange(end) => write.delete_range(key, end),
+        };
+    }
+    let result = match empty {
+        // All records had expired.
+        true => Ok(Written::default()),
+        false => queue.write(bulk, write).await.map(|(written, skipped)| {
+            tally.lease_ended = skipped.len() as u64;
+            tally.records = tally.records.saturating_sub(tally.lease_ended);
+            written
+        }),
+    };
+    Sent { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result }
+}
+
+pub(crate) async fn run(global: &Global, args: ImportArgs) -> anyhow::Result<Exit> {
+    let pace = Pace::new(args.max_rate.unwrap_or(0));
+    let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, pace)).await };
+    let bulk = Bulk::new(connect::client(global)?, args.ack);
+    let consumed = Arc::new(AtomicU64::new(0));
+    let (lines, total) = Lines::open(&file, Arc::clone(&consumed))?;
+    let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
+    let reader = Reader { lines, columns: args.columns, size };
+    let (tx, rx) = mpsc::channel(1);
+    tokio::task::spawn_blocking(move || reader.run(&tx));
+    let mut progress = Progress::bytes("import", total);
+    let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
+        let pace = pace.clone();
+        async move {
+            pace.wait(batch.as_ref().map_or(0, |batch| batch.bytes)).await;
+            batch
+        }
+    });
+    let import = Import {
+        bulk: bulk.clone(),
+        if_absent: args.if_absent,
+        parallel: usize::from(args.parallel),
+        input: input.boxed(),
+    };
+    let (tally, failure) = import
+        .run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || format!("{} records", t.records)))
+        .await;
+    progress.clear();
+    // After another failure, waiting would hardly succeed, but the message must not count writes that are in doubt.
+    match failure {
+        None | Some(Failure::Input(_)) => bulk.confirm().await?,
+        Some(Failure::Batch { .. } | Failure::Interrupted) => bulk.check()?,
+    }
+    match failure {
+        None => {
+            let seconds = progress.seconds();
+            let summary = Summary { tally, seconds, records_per_second: tally.records as f64 / seconds.max(1e-9) };
+            output::print(global.output, &summary, || text(&summary))?;
+            Ok(if tally.degraded { Exit::Warnings } else { Exit::Ok })
+        }
+        Some(Failure::Interrupted) => {
+            output::eprint(format!("interrupted: {} records were imported; run it again to import all", tally.records));
+            Ok(Exit::Interrupted)
+        }
+        Some(Failure::Input(error)) => {
+            let imported = tally.records;
+            anyhow::bail!(
+                "line {}: {} (the batch with this line was not imported; the {imported} records before it were)",
+                error.line,
+                error.what
+            )
+        }
+        Some(Failure::Batch { first_line, last_line, error }) => {
+            let imported = tally.records;
+            let what = format!(
+                "lines {first_line} to {last_line} were not acknowledged; all lines before {first_line} were imported ({imported} records in total)"
+            );
+            Err(anyhow::Error::new(error).context(what))
+        }
+    }
+}
+
+fn text(s: &Summary) -> String {
+    let t = &s.tally;
+    let expired = if t.expired > 0 { format!(", {} had expired", t.expired) } else { String::new() };
+    let ended = if t.lease_ended > 0 {
+        format!("; left out {} whose lease has ended or is unknown here", t.lease_ended)
+    } else {
+        String::new()
+    };
+    let left_out =
+        if t.left_out > 0 { format!("; left out {} because of --if-absent", t.left_out) } else { String::new() };
+    let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
+    format!(
+        "imported {} records{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{degraded}",
+        t.records,
+        size::bytes(t.bytes),
+        s.seconds,
+        s.records_per_second,
+        t.last_lsn
+    )
+}
+
+struct Import {
+    bulk: Bulk,
+    if_absent: bool,
+    parallel: usize,
+    input: BoxStream<'static, Result<Batch, InputError>>,
+}
+
+impl Import {
+    /// Sends batches until the input ends or an error occurs, then waits for the batches in flight.
+    async fn run(mut self, mut progress: impl FnMut(&Tally)) -> (Tally, Option<Failure>) {
+        let mut tally = Tally::default();
+        let mut failure: Option<Failure> = None;
+        let queue = Queue::default();
+        let mut in_flight = FuturesUnordered::new();
+        // Hashes of the keys in flight. A batch that shares a key with one of them waits, so that
+        // writes to the same key stay in order. A hash collision only causes an unnecessary wait.
+        let mut keys_in_flight: HashSet<u64> = HashSet::new();
+        let mut waiting: Option<Batch> = None;
+        // A batch that deletes a range may touch any key, so it runs alone.
+        let mut is_range = false;
+        let mut bytes_in_flight = 0;
+        let mut ended = false;
+        let mut tick = tokio::time::interval(Duration::from_millis(200));
+        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        loop {
+            let is_failed = failure.is_some();
+            // The lines before an invalid one are still imported.
+            if matches!(failure, Some(Failure::Batch { .. } | Failure::Interrupted)) {
+                queue.stop.cancel();
+            }
+            let may_run = |b: &Batch| {
+                let is_free = if b.is_range() {
+                    keys_in_flight.is_empty()
+                } else {
+                    b.keys().iter().all(|k| !keys_in_flight.contains(k))
+                };
+                is_free && (keys_in_flight.is_empty() || !is_range)
+            };
+            if let Some(batch) = waiting.take_if(|b| !is_failed && may_run(b)) {
+                is_range = batch.is_range();
+                bytes_in_flight += batch.bytes;
+                keys_in_flight.extend(batch.keys());
+                in_flight.push(send(&self.bulk, &queue, batch, self.if_absent));
+            }
+            if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
+                return (tally, failure);
+            }
+            let room = !is_failed
+                && !ended
+                && waiting.is_none()
+                && in_flight.len() < self.parallel
+                && bytes_in_flight < IN_FLIGHT_BYTES;
+            tokio::select! {
+                Some(sent) = in_flight.next(), if !in_flight.is_empty() => {
+                    sent.keys.iter().for_each(|k| { keys_in_flight.remove(k); });
+                    bytes_in_flight -= sent.tally.bytes;
+                    record_result(sent, &mut tally, &mut failure);
+                }
+                next = self.input.next(), if room => match next {
+                    Some(Ok(batch)) => waiting = Some(batch),
+                    Some(Err(error)) => failure = Some(Failure::Input(error)),
+                    None => ended = true,
+                },
+                _ = &mut interrupt, if !queue.stop.is_cancelled() => failure = Some(Failure::Interrupted),
+                _ = tick.tick() => progress(&tally),
+            }
+        }
+    }
+}
+
+/// Adds an acknowledged batch to the totals, or keeps the failure with the lowest line number.
+fn record_result(sent: Sent, tally: &mut Tally, failure: &mut Option<Failure>) {
+    if matches!(failure, Some(Failure::Interrupted)) && quota::is_refused(&sent.result) {
+        return;
+    }
+    match sent.result {
+        Ok(written) => {
+            tally.records += sent.tally.records;
+            tally.expired += sent.tally.expired;
+            tally.lease_ended += sent.tally.lease_ended;
+            tally.left_out += sent.tally.left_out;
+            tally.bytes += sent.tally.bytes;
+            tally.last_lsn = tally.last_lsn.max(written.lsn);
+            tally.degraded |= written.degraded;
+        }
+        Err(error) => {
+            let earlier = match failure {
+                Some(Failure::Batch { first_line, .. }) => *first_line < sent.first_line,
+                _ => false,
+            };
+            if !earlier {
+                let first_line = sent.first_line;
+                let last_line = sent.last_line;
+                *failure = Some(Failure::Batch { first_line, last_line, error });
+            }
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Slows an import down to the quota of its user. The client retries only within its budget, which many batches at once
+//! use up.
+
+use std::time::Duration;
+
+use mainstay_client::{Error, ErrorClass, Write, Written};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::data::bulk::Bulk;
+
+/// Maximum time for which the first batch in the queue is sent again.
+const PATIENCE: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Whether the quota has refused a write, which was therefore not executed.
+pub(super) fn is_refused<T>(result: &Result<T, Error>) -> bool {
+    result.as_ref().is_err_and(|e| e.code() == "QUOTA_EXCEEDED" && e.class() == ErrorClass::NotExecuted)
+}
+
+/// The batches that the quota has refused. They are sent again one at a time, before any new one.
+#[derive(Default)]
+pub(super) struct Queue {
+    turn: Mutex<()>,
+    /// Makes refused batches give up.
+    pub(super) stop: CancellationToken,
+}
+
+impl Queue {
+    /// Like [`Bulk::write`], but waits for the quota.
+    pub(super) async fn write(&self, bulk: &Bulk, write: Write) -> Result<(Written, Vec<usize>), Error> {
+        drop(self.turn.lock().await);
+        let mut result = bulk.write(write.clone()).await;
+        if !is_refused(&result) {
+            return result;
+        }
+        let _turn = self.turn.lock().await;
+        let end = Instant::now() + PATIENCE;
+        while !self.stop.is_cancelled() {
+            result = bulk.write(write.clone()).await;
+            if !is_refused(&result) || Instant::now() >= end {
+                break;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        result
+    }
+}

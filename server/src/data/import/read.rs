@@ -1,0 +1,277 @@
+//! Reads JSON Lines or CSV, and groups the records into batches of operations. The reader stops at the first invalid line.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::sync::LazyLock;
+
+use mainstay_status::format::time;
+use tokio::sync::mpsc;
+
+use super::csv::{Columns, Header};
+use super::lines::Lines;
+use super::record::{self, Operation};
+
+/// Maximum size of a batch. A larger record gets its own batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchSize {
+    pub(super) records: usize,
+    /// Bytes of keys and values.
+    pub(super) bytes: u64,
+}
+
+impl BatchSize {
+    /// The writes of other clients wait for whole batches, so these are small.
+    pub(super) const DEFAULT: Self = Self { records: 50, bytes: 64 << 10 };
+
+    /// The size for a user who chooses the number of records.
+    pub(super) const fn of_records(records: usize) -> Self {
+        Self { records, bytes: 1 << 20 }
+    }
+}
+
+/// Records that are written atomically.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    /// Number of the first line, starting at 1.
+    pub(super) first_line: u64,
+    /// Number of the last line.
+    pub(super) last_line: u64,
+    /// Number of lines with an operation that has not expired.
+    pub(super) records: u64,
+    /// Number of records that had already expired.
+    pub(super) expired: u64,
+    /// Bytes of keys and values.
+    pub(super) bytes: u64,
+    /// One operation per key: the last one in the batch.
+    pub(super) operations: Vec<Operation>,
+    by_key: HashMap<u64, usize>,
+}
+
+/// The input is invalid at this line.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct InputError {
+    pub(super) line: u64,
+    pub(super) what: String,
+}
+
+/// All batches share a hasher, so that their hashes can be compared.
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+fn hash(key: &[u8]) -> u64 {
+    let mut hasher = HASHER.build_hasher();
+    hasher.write(key);
+    hasher.finish()
+}
+
+impl Batch {
+    /// Returns the hashes of the keys.
+    pub(super) fn keys(&self) -> Vec<u64> {
+        self.by_key.keys().copied().collect()
+    }
+
+    /// Whether this batch deletes a range. Such a batch must not run at the same time as another.
+    pub(super) fn is_range(&self) -> bool {
+        self.operations.first().is_some_and(Operation::is_range)
+    }
+
+    /// Whether `next` must go into a new batch.
+    fn is_full(&self, next: &Operation, size: BatchSize) -> bool {
+        let same = self.by_key.get(&hash(&next.key)).and_then(|i| self.operations.get(*i));
+        let clash = same.is_some_and(|o| o.key != next.key) || next.is_range() || self.is_range();
+        let is_large = self.operations.len() >= size.records || self.bytes + next.bytes() > size.bytes;
+        self.records > 0 && (is_large || clash)
+    }
+
+    fn add(&mut self, line: u64, operation: Operation) {
+        if self.records == 0 {
+            self.first_line = line;
+        }
+        self.last_line = line;
+        self.records += 1;
+        self.bytes += operation.bytes();
+        let at = *self.by_key.entry(hash(&operation.key)).or_insert(self.operations.len());
+        match self.operations.get_mut(at) {
+            Some(earlier) => *earlier = operation,
+            None => self.operations.push(operation),
+        }
+    }
+}
+
+/// Reads an input in batches.
+pub(super) struct Reader {
+    pub(super) lines: Lines,
+    pub(super) columns: Columns,
+    pub(super) size: BatchSize,
+}
+
+impl Reader {
+    /// Sends batches until the input ends, a line is invalid, or the receiver is closed. Blocks.
+    pub(super) fn run(mut self, out: &mpsc::Sender<Result<Batch, InputError>>) {
+        if let Err(error) = self.read(|batch| out.blocking_send(Ok(batch)).is_ok()) {
+            let _ = out.blocking_send(Err(error));
+        }
+    }
+
+    fn read(&mut self, send: impl Fn(Batch) -> bool) -> Result<(), InputError> {
+        let lines = &mut self.lines;
+        let mut batch = Batch::default();
+        let mut header = None;
+        let mut is_first = true;
+        while lines.advance_to_record().map_err(|what| InputError { line: lines.number, what })? {
+            let line = lines.number;
+            let invalid = |what| InputError { line, what };
+            if is_first && lines.text.trim().contains('\r') {
+                let what = r"the lines end with CR alone; use `tr '\r' '\n' < FILE | mainstay import -`";
+                return Err(invalid(what.to_owned()));
+            }
+            if std::mem::take(&mut is_first) && !is_json(&lines.text) {
+                header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
+                continue;
+            }
+            let operation = match &header {
+                None => record::parse(&lines.text, time::now_us()),
+                Some(header) => match header.read(lines).map_err(invalid)? {
+                    Some(row) => record::operation(row, time::now_us()),
+                    None => continue,
+                },
+            };
+            let Some(operation) = operation.map_err(invalid)? else {
+                batch.expired += 1;
+                continue;
+            };
+            if batch.is_full(&operation, self.size) && !send(std::mem::take(&mut batch)) {
+                return Ok(());
+            }
+            batch.add(line, operation);
+        }
+        if batch.records > 0 || batch.expired > 0 {
+            send(batch);
+        }
+        Ok(())
+    }
+}
+
+fn is_json(first_line: &str) -> bool {
+    first_line.trim_start().starts_with(['{', '[']) || first_line.trim() == "null"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::lines::LINE_BYTES_MAX;
+    use super::record::Kind;
+    use super::*;
+
+    fn batches(input: Vec<u8>, is_zstd: bool, records_max: usize) -> Vec<Result<Batch, InputError>> {
+        let lines = match Lines::new(Box::new(std::io::Cursor::new(input)), is_zstd) {
+            Ok(lines) => lines,
+            Err(e) => return vec![Err(InputError { line: 1, what: e.to_string() })],
+        };
+        let reader = Reader { lines, columns: Columns::default(), size: BatchSize::of_records(records_max) };
+        let (tx, mut rx) = mpsc::channel(1);
+        std::thread::scope(|s| {
+            s.spawn(move || reader.run(&tx));
+            let mut all = Vec::new();
+            while let Some(b) = rx.blocking_recv() {
+                all.push(b);
+            }
+            all
+        })
+    }
+
+    fn put(key: &str, value: &str) -> Operation {
+        Operation {
+            key: key.into(),
+            kind: Kind::Put { value: value.into(), ttl: None, metadata: mainstay_client::Metadata::default() },
+        }
+    }
+
+    #[test]
+    fn deletes_stay_in_order_and_a_range_gets_its_own_batch() {
+        let lines = [
+            r#"{"key":"a","value":"1"}"#,
+            r#"{"key":"a","delete":true}"#,
+            r#"{"key":"b","end":"c","delete":true}"#,
+            r#"{"key":"","end":"","delete":true}"#,
+            r#"{"key":"b","value":"2"}"#,
+        ];
+        let all = batches(lines.join("\n").into(), false, 100);
+        let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
+        let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
+        let range = |key, end: &str| of(key, Kind::DeleteRange(end.into()));
+        assert_eq!(operations, [of("a", Kind::Delete), range("b", "c"), range("", ""), vec![put("b", "2")]]);
+    }
+
+    #[test]
+    fn batches_know_their_line_numbers() {
+        let text = "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key\":\"b\",\"value_base64\":\"Mg==\"}\r\n{\"key\":\"c\",\"value\":\"3\"}";
+        let all: Vec<_> = batches(text.into(), false, 2).into_iter().map(Result::unwrap).collect();
+        assert_eq!(all.len(), 2);
+        assert_eq!(all[0].operations, [put("a", "1"), put("b", "2")]);
+        assert_eq!((all[0].first_line, all[0].last_line, all[0].records, all[0].bytes), (1, 3, 2, 4));
+        assert_eq!((all[1].first_line, all[1].last_line, &all[1].operations[..]), (4, 4, &[put("c", "3")][..]));
+    }
+
+    #[test]
+    fn the_last_line_for_a_key_wins() {
+        let text =
+            "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n{\"key\":\"a\",\"value\":\"3\"}\n";
+        let all = batches(text.into(), false, 500);
+        let batch = all.into_iter().next().unwrap().unwrap();
+        assert_eq!((batch.operations.clone(), batch.records), (vec![put("a", "3"), put("b", "2")], 3));
+    }
+
+    #[test]
+    fn an_invalid_line_is_reported_and_its_batch_is_dropped() {
+        let good = "{\"key\":\"a\",\"value\":\"1\"}\n";
+        for (bad, says) in [
+            ("{\"key\":\"a\"}", "missing \"value\""),
+            ("{\"value\":\"a\"}", "missing \"key\""),
+            ("{\"key\":\"\",\"value\":\"a\"}", "empty"),
+            ("{\"key\":\"a\",\"value\":1}", "string"),
+            ("{\"key\":\"a\",\"vlaue\":\"1\"}", "unknown field `vlaue`"),
+            ("{\"key\":\"a\",\"value\":\"1\"", "EOF"),
+            ("nonsense", "column"),
+            ("{\"key\":\"a\",\"value_base64\":\"!\"}", "not base64"),
+            ("{\"key\":\"a\",\"value\":\"1\",\"ttl_ms\":0}", "greater than 0"),
+            ("[1]", "JSON array"),
+            ("{\"key\":\"a\",\"value\":\"1\",\"delete\":true}", "cannot have a value"),
+            ("{\"key\":\"\",\"delete\":true}", "empty"),
+            ("{\"key\":\"b\",\"end\":\"b\",\"delete\":true}", "after"),
+            ("{\"key\":\"a\",\"value\":\"1\",\"end\":\"b\"}", "needs"),
+        ] {
+            let text = format!("{good}{good}{good}{bad}\n{good}");
+            let mut all = batches(text.into(), false, 2);
+            let error = all.pop().unwrap().unwrap_err();
+            assert_eq!(error.line, 4, "{bad}");
+            assert!(error.what.contains(says), "{bad}: {}", error.what);
+            assert!(all.len() <= 1 && all.iter().all(|b| b.as_ref().unwrap().last_line < 3), "{bad}");
+        }
+        let key = format!("{{\"key\":\"{}\",\"value\":\"\"}}", "k".repeat(65_536));
+        assert!(batches(key.into(), false, 2).pop().unwrap().unwrap_err().what.contains("the limit is 65535"));
+    }
+
+    #[test]
+    fn a_line_that_is_too_long_is_rejected() {
+        let all = batches(vec![b' '; LINE_BYTES_MAX + 2], false, 2);
+        assert!(all[0].as_ref().unwrap_err().what.contains("longer than"));
+    }
+
+    #[test]
+    fn zstd_is_detected_by_its_first_bytes() {
+        let text = "{\"key\":\"a\",\"value\":\"1\"}\n";
+        let packed = zstd::encode_all(text.as_bytes(), 0).unwrap();
+        assert_eq!(batches(packed.clone(), false, 2)[0].as_ref().unwrap().operations, [put("a", "1")]);
+        let mut cut = packed;
+        cut.truncate(cut.len() - 3);
+        assert!(batches(cut, true, 2)[0].as_ref().unwrap_err().what.contains("incomplete frame"));
+        assert!(batches(Vec::new(), false, 2).is_empty());
+    }
+
+    #[test]
+    fn a_batch_has_a_maximum_size() {
+        let big = "x".repeat(900 << 10);
+        let line = |k: &str| format!("{{\"key\":\"{k}\",\"value\":\"{big}\"}}\n");
+        let all = batches([line("a"), line("b")].concat().into(), false, 500);
+        assert_eq!(all.iter().map(|b| b.as_ref().unwrap().records).collect::<Vec<_>>(), [1, 1]);
+    }
+}

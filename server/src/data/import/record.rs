@@ -1,0 +1,182 @@
+//! Checks the fields of a record, and converts them to an operation.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use mainstay_client::Metadata;
+use mainstay_status::format::text::unbase64;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+use crate::connect::{check_key, check_value};
+
+/// The operation of a line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Operation {
+    pub(super) key: Vec<u8>,
+    pub(super) kind: Kind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Writes the key.
+    Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
+    /// Deletes the key.
+    Delete,
+    /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
+    DeleteRange(Vec<u8>),
+}
+
+impl Operation {
+    pub(super) fn bytes(&self) -> u64 {
+        let more = match &self.kind {
+            Kind::Put { value, metadata, .. } => value.len() + metadata.fields.len(),
+            Kind::Delete => 0,
+            Kind::DeleteRange(end) => end.len(),
+        };
+        (self.key.len() + more) as u64
+    }
+
+    pub(super) const fn is_range(&self) -> bool {
+        matches!(self.kind, Kind::DeleteRange(_))
+    }
+}
+
+/// The fields of a JSON object or of a CSV row.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Record<'a> {
+    #[serde(borrow)]
+    pub(super) key: Option<Cow<'a, str>>,
+    pub(super) key_base64: Option<Cow<'a, str>>,
+    pub(super) value: Option<Cow<'a, str>>,
+    pub(super) value_base64: Option<Cow<'a, str>>,
+    #[serde(default, deserialize_with = "whole_number")]
+    pub(super) ttl_ms: Option<u64>,
+    #[serde(default, deserialize_with = "whole_number")]
+    pub(super) expiry_us: Option<u64>,
+    lease: Option<Cow<'a, str>>,
+    metadata_base64: Option<Cow<'a, str>>,
+    #[serde(default)]
+    pub(super) delete: bool,
+    pub(super) end: Option<Cow<'a, str>>,
+    pub(super) end_base64: Option<Cow<'a, str>>,
+}
+
+/// Also accepts `3600000.0`, as programs for tables write it.
+fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let Some(number) = Option::<serde_json::Number>::deserialize(deserializer)? else { return Ok(None) };
+    let whole = number.as_u64().or_else(|| number.to_string().strip_suffix(".0")?.parse().ok());
+    whole.map(Some).ok_or_else(|| D::Error::custom(format!("{number} is not a whole number of at least 0")))
+}
+
+/// The last line of a restore that has failed. No release knows its field, so every `import` rejects it.
+pub(crate) const INCOMPLETE: &str = r#"{"error":"the restore has failed, so this output is incomplete"}"#;
+
+/// Parses a line of JSON. Returns `None` if the record has expired.
+pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String> {
+    match line.trim() {
+        "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
+        "{" => return Err("each object must be on one line; use `jq -c . FILE | mainstay import -`".to_owned()),
+        INCOMPLETE => return Err("the restore that printed this input has failed, so keys are missing".to_owned()),
+        line if line.starts_with('[') => return Err(ARRAY.to_owned()),
+        _ => {}
+    }
+    let parsed = serde_json::from_str(line.trim_end()).map_err(|e| {
+        // Remove the line number from the message: it is always 1.
+        let text = e.to_string();
+        format!("{} (column {})", text.split(" at line ").next().unwrap_or_default(), e.column())
+    });
+    parsed.and_then(|record| operation(record, now_us)).map_err(|what| wrong_type(line).unwrap_or(what))
+}
+
+/// The error for a JSON array.
+pub(super) const ARRAY: &str =
+    "this is a JSON array, but each line must be one object; use `jq -c '.[]' FILE | mainstay import -`";
+
+/// Explains a key or a value that is not a string.
+fn wrong_type(line: &str) -> Option<String> {
+    let object: serde_json::Value = serde_json::from_str(line).ok()?;
+    ["key", "value"].into_iter().find_map(|name| match object.get(name)? {
+        serde_json::Value::String(_) => None,
+        serde_json::Value::Null if name == "key" => Some("\"key\" is null".to_owned()),
+        serde_json::Value::Null => {
+            Some("\"value\" is null; write \"\" for an empty value, or \"delete\":true to delete the key".to_owned())
+        }
+        _ => Some(format!("\"{name}\" must be a string; use `jq -c '.{name} |= tostring' FILE | mainstay import -`")),
+    })
+}
+
+/// Returns the operation of a record, or `None` if the record has expired.
+pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, String> {
+    let key = bytes("key", parsed.key, parsed.key_base64)?;
+    let has_end = parsed.end.is_some() || parsed.end_base64.is_some();
+    if parsed.delete {
+        let value = parsed.value.or(parsed.value_base64).or(parsed.lease).or(parsed.metadata_base64);
+        let ttl = parsed.ttl_ms.or(parsed.expiry_us);
+        if value.is_some() || ttl.is_some() {
+            return Err("\"delete\" cannot have a value, a lease or an expiry".to_owned());
+        }
+        if !has_end {
+            check_key(&key)?;
+            return Ok(Some(Operation { key, kind: Kind::Delete }));
+        }
+        let end = bytes("end", parsed.end, parsed.end_base64)?;
+        if !end.is_empty() && end <= key {
+            return Err("\"end\" must be after \"key\"".to_owned());
+        }
+        return Ok(Some(Operation { key, kind: Kind::DeleteRange(end) }));
+    }
+    if has_end {
+        return Err("\"end\" needs \"delete\":true".to_owned());
+    }
+    let value = bytes("value", parsed.value, parsed.value_base64)?;
+    check_key(&key)?;
+    check_value(&value)?;
+    let ttl_ms = match (parsed.ttl_ms, parsed.expiry_us) {
+        (Some(_), Some(_)) => return Err("give only one of \"ttl_ms\" and \"expiry_us\"".to_owned()),
+        (Some(0), None) => return Err("\"ttl_ms\" must be greater than 0".to_owned()),
+        (None, None | Some(0)) => None,
+        (Some(ms), None) => Some(ms),
+        (None, Some(at)) if at <= now_us => return Ok(None),
+        (None, Some(at)) => Some((at - now_us).div_ceil(1000)),
+    };
+    let lease = parsed.lease.map_or(Ok(0), |id| id.parse()).map_err(|_| "\"lease\" is not a decimal number")?;
+    if lease != 0 && ttl_ms.is_some() {
+        return Err("a record cannot have both a lease and an expiry".to_owned());
+    }
+    let fields = bytes("metadata", None, Some(parsed.metadata_base64.unwrap_or_default()))?;
+    let ttl = ttl_ms.map(Duration::from_millis);
+    Ok(Some(Operation { key, kind: Kind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
+}
+
+fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Vec<u8>, String> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_owned().into_bytes()),
+        (None, Some(b)) => unbase64(&b).ok_or_else(|| format!("\"{name}_base64\" is not base64")),
+        (None, None) => Err(format!("missing \"{name}\"")),
+        (Some(_), Some(_)) => Err(format!("give only one of \"{name}\" and \"{name}_base64\"")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_becomes_a_ttl() {
+        let line = |rest: &str| format!("{{\"key\":\"a\",\"value\":\"1\",{rest}}}");
+        let ttl_of = |o: Operation| match o.kind {
+            Kind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
+            other => panic!("{other:?}"),
+        };
+        let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|o| o.map(ttl_of));
+        assert_eq!(ttl("\"ttl_ms\":5"), Ok(Some(Some(5))));
+        assert_eq!(ttl("\"ttl_ms\":3600000.0"), Ok(Some(Some(3_600_000))));
+        assert!(ttl("\"ttl_ms\":1.5").is_err());
+        assert_eq!(ttl("\"expiry_us\":1005000"), Ok(Some(Some(5))));
+        assert_eq!(ttl("\"expiry_us\":999"), Ok(None));
+        assert_eq!(ttl("\"expiry_us\":0"), Ok(Some(None)));
+        assert!(ttl("\"expiry_us\":1,\"ttl_ms\":1").is_err());
+    }
+}

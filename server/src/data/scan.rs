@@ -1,0 +1,100 @@
+//! `mainstay scan`: list keys and values in key order. Prints tab-separated lines with escapes, or
+//! JSON Lines.
+
+use std::io::Write;
+
+use clap::Args;
+use mainstay_client::{Entry, Scan};
+use mainstay_node::codes::Exit;
+use mainstay_status::format::json::json_line;
+use serde::Serialize;
+
+use super::get::ReadArgs;
+use super::keys::{Keys, PrefixArgs};
+use crate::notation::{Json, Notation};
+use crate::output::{self, Format};
+use crate::{Global, connect};
+
+/// List keys and values in key order
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay scan                           # all keys
+  mainstay scan user/ --limit 10
+  mainstay scan --start user/100 --end user/200 --keys-only
+  mainstay scan log/ --reverse --limit 1  # the last key
+  mainstay scan user/ -o json | jq .key
+  mainstay scan --hex 00ff                # keys that start with these bytes")]
+pub struct ScanArgs {
+    /// The keys.
+    #[command(flatten)]
+    prefix: PrefixArgs,
+    /// First key
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["argument", "prefix"])]
+    start: Option<String>,
+    /// Stop before this key
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["argument", "prefix"])]
+    end: Option<String>,
+    /// Maximum number of entries
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// List in reverse order
+    #[arg(long)]
+    reverse: bool,
+    /// Omit the values
+    #[arg(long)]
+    keys_only: bool,
+    /// Read options.
+    #[command(flatten)]
+    read: ReadArgs,
+    /// The notation.
+    #[command(flatten)]
+    notation: Notation,
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    key: Json<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Json<'a>>,
+    version: u64,
+}
+
+pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit> {
+    let notation = args.notation;
+    let bound = |text: &Option<String>| notation.decode(text.as_deref().unwrap_or_default());
+    let (start, end) = match args.prefix.text()? {
+        "" => (bound(&args.start)?, bound(&args.end)?),
+        prefix => Keys::Prefix(prefix).range(notation)?,
+    };
+    let client = connect::client(global)?;
+    let mut scan = Scan::range(start, end).read(connect::read_options(&client, args.read).await?);
+    if let Some(limit) = args.limit {
+        scan = scan.limit(limit);
+    }
+    if args.reverse {
+        scan = scan.reverse();
+    }
+    if args.keys_only {
+        scan = scan.keys_only();
+    }
+    let mut entries = client.scan(scan).await?;
+    let mut out = output::stdout();
+    while let Some(entry) = entries.next().await? {
+        line(&mut out, global.output, notation, &entry, args.keys_only)?;
+    }
+    out.flush()?;
+    Ok(Exit::Ok)
+}
+
+fn line(out: &mut impl Write, format: Format, notation: Notation, e: &Entry, keys_only: bool) -> anyhow::Result<()> {
+    match format {
+        Format::Json => {
+            let value = (!keys_only).then(|| notation.json(&e.value));
+            json_line(out, &Line { key: notation.json(&e.key), value, version: e.version })?;
+        }
+        Format::Table if keys_only => writeln!(out, "{}", notation.column(&e.key))?,
+        Format::Table => writeln!(out, "{}\t{}", notation.column(&e.key), notation.column(&e.value))?,
+    }
+    Ok(())
+}

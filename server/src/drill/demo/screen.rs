@@ -1,0 +1,53 @@
+//! The terminal during the demo: shows a view and reads keys.
+
+use crossterm::event::KeyCode;
+
+use super::Accident;
+use super::view::View;
+use crate::terminal::Terminal;
+
+/// A key that the demo understands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Key {
+    Cause(Accident),
+    Quit,
+}
+
+const fn key(code: KeyCode) -> Option<Key> {
+    Some(match code {
+        KeyCode::Char('k') => Key::Cause(Accident::Kill),
+        KeyCode::Char('c') => Key::Cause(Accident::Cut),
+        KeyCode::Char('d') => Key::Cause(Accident::Delete),
+        KeyCode::Char('q') | KeyCode::Esc => Key::Quit,
+        _ => return None,
+    })
+}
+
+/// The terminal. Dropping this restores it.
+pub(super) struct Screen {
+    pub(super) view: View,
+    terminal: Terminal,
+}
+
+impl Screen {
+    /// Takes over the terminal.
+    ///
+    /// # Errors
+    /// Fails if the terminal cannot do this.
+    pub(super) fn open(view: View) -> anyhow::Result<Self> {
+        Ok(Self { view, terminal: Terminal::open()? })
+    }
+
+    /// Keeps the screen up to date until the user presses a key that the demo understands.
+    ///
+    /// # Errors
+    /// Fails if the terminal cannot be written.
+    pub(super) async fn next_key(&mut self) -> anyhow::Result<Key> {
+        loop {
+            let code = self.terminal.next_key(|columns, rows| self.view.lines(columns, rows)).await?;
+            if let Some(key) = key(code) {
+                return Ok(key);
+            }
+        }
+    }
+}

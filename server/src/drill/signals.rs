@@ -1,0 +1,58 @@
+//! Signals that end a drill. A drill must clean up first, because it has started nodes or written keys.
+
+use std::io::IsTerminal;
+
+use mainstay_drill::Verdict;
+use mainstay_node::codes::Exit;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use crate::output;
+
+/// Waits for a signal. From now on, it no longer ends the process by itself.
+pub(super) async fn signaled(kind: SignalKind) {
+    match signal(kind) {
+        Ok(mut signals) => drop(signals.recv().await),
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Runs `work`. A signal cancels `stop`, so that the work can end its fault and delete its keys. A second signal
+/// abandons the work, and `None` is returned. The flag says whether there was a signal.
+pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<(T, bool)> {
+    let any = || async {
+        tokio::select! {
+            () = signaled(SignalKind::interrupt()) => {}
+            () = signaled(SignalKind::terminate()) => {}
+            // Without a terminal, the command may run under `nohup`.
+            () = hangup(), if std::io::stderr().is_terminal() => {}
+        }
+    };
+    let mut work = std::pin::pin!(work);
+    tokio::select! {
+        biased;
+        () = any() => {}
+        done = &mut work => return Some((done, false)),
+    }
+    output::eprint("stopping and cleaning up; press Ctrl-C again to quit at once");
+    stop.cancel();
+    tokio::select! {
+        biased;
+        () = any() => None,
+        done = work => Some((done, true)),
+    }
+}
+
+async fn hangup() {
+    signaled(SignalKind::hangup()).await;
+}
+
+/// Returns the exit code. A failed check matters more than an interruption.
+pub(super) const fn exit(verdict: Verdict, is_interrupted: bool) -> Exit {
+    match verdict {
+        Verdict::Pass | Verdict::Partial if is_interrupted => Exit::Interrupted,
+        Verdict::Pass => Exit::Ok,
+        Verdict::Partial => Exit::Warnings,
+        Verdict::Fail => Exit::NegativeVerdict,
+    }
+}

@@ -1,0 +1,431 @@
+//! `mainstay doctor`: checks a machine before a node runs on it. It tests the configuration that `mainstay server` would
+//! use with the same flags, and says how to fix what it finds. It leaves nothing behind.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use jiff::{SignedDuration, Timestamp};
+use mainstay_backup::repository::Rights;
+use mainstay_backup::{Key, Repository};
+use mainstay_engine::fs::{File, OpenMode};
+use mainstay_engine::{Env, Error};
+use mainstay_node::PORTS;
+use mainstay_node::codes::Exit;
+use mainstay_node::config::Config;
+use mainstay_node::directory;
+use mainstay_node::net::{Tls, TlsFiles};
+use mainstay_status::format::size;
+use serde::Serialize;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::failure::classify;
+use crate::server::NodeArgs;
+use crate::{Global, output};
+
+/// Number of syncs to measure, and the maximum time for all of them.
+const SYNCS: usize = 200;
+const SYNCS_TIME: Duration = Duration::from_secs(3);
+/// Size of the record that is written before each sync.
+const RECORD: [u8; 4096] = [0x5a; 4096];
+/// A slower disk limits the throughput noticeably, or makes the node look dead to the others.
+const SYNC_SLOW: Duration = Duration::from_millis(10);
+const SYNC_TOO_SLOW: Duration = Duration::from_millis(100);
+/// Number of open files that is enough for large data sets and many connections.
+const FILES_ENOUGH: u64 = 65_536;
+/// Remaining time of a certificate that is too short.
+const CERTIFICATE_WARNING: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// Maximum time to connect to another node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Check this machine before a node runs on it
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay doctor --config /etc/mainstay.toml
+  mainstay doctor --data /var/lib/mainstay --repository s3://bucket/prod
+  mainstay doctor --data ./data -o json
+
+Takes the flags of `mainstay server`, and checks the disk, the limits, the clock, the certificate, the ports,
+the other nodes and the repository. Run it as the user that will run the node.
+Exit codes: 0 all is well, 3 something should be improved, 4 the node would not work.")]
+pub struct DoctorArgs {
+    /// The node's configuration.
+    #[command(flatten)]
+    config: NodeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Grade {
+    Ok,
+    Warning,
+    Problem,
+}
+
+/// The result of a check.
+#[derive(Debug, Serialize)]
+struct Finding {
+    check: &'static str,
+    result: Grade,
+    found: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fix: Option<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, found: impl Into<String>) -> Self {
+        Self { check, result: Grade::Ok, found: found.into(), fix: None }
+    }
+
+    fn warning(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { check, result: Grade::Warning, found: found.into(), fix: Some(fix.into()) }
+    }
+
+    fn problem(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { check, result: Grade::Problem, found: found.into(), fix: Some(fix.into()) }
+    }
+}
+
+#[derive(Serialize)]
+struct Report {
+    findings: Vec<Finding>,
+}
+
+pub(crate) async fn run(global: &Global, args: DoctorArgs) -> anyhow::Result<Exit> {
+    let config = Config::new(&args.config.layers(&global.tls)?)?;
+    let env = Env::real();
+    let mut findings = Vec::new();
+    let data = data_directory(&env, &config.data);
+    let is_running = data.is_running;
+    findings.extend(data.problem);
+    if let Some(dir) = data.measurable {
+        findings.push(file_system(&dir));
+        findings.push(room(&env, &dir, &config));
+        let measured = tokio::task::spawn_blocking(move || syncs(&env, &dir)).await?;
+        findings.push(sync_latency(measured));
+    }
+    findings.push(open_files());
+    findings.push(clock().await);
+    findings.extend(config.tls.as_ref().map(certificate));
+    if is_running {
+        findings.push(Finding::ok("ports", "a node runs here already"));
+    } else {
+        for entry in PORTS {
+            if let Some(addr) = (entry.address)(&config) {
+                findings.push(port(entry.setting, addr).await);
+            }
+        }
+    }
+    findings.extend(other_nodes(&config).await);
+    findings.extend(repositories(&config, global.timeout).await);
+    let worst = findings.iter().map(|f| f.result).max().unwrap_or(Grade::Ok);
+    let report = Report { findings };
+    output::print(global.output, &report, || text(&report.findings))?;
+    Ok(match worst {
+        Grade::Ok => Exit::Ok,
+        Grade::Warning => Exit::Warnings,
+        Grade::Problem => Exit::NegativeVerdict,
+    })
+}
+
+fn text(findings: &[Finding]) -> String {
+    let grade = |g| match g {
+        Grade::Ok => "ok",
+        Grade::Warning => "warning",
+        Grade::Problem => "PROBLEM",
+    };
+    let rows = findings.iter().map(|f| vec![f.check.to_owned(), grade(f.result).to_owned(), f.found.clone()]);
+    let mut out = output::table(&["check", "result", "found"], rows);
+    for finding in findings {
+        if let Some(fix) = &finding.fix {
+            out.push_str(&format!("\n{}: {fix}", finding.check));
+        }
+    }
+    out
+}
+
+/// What is known about the data directory.
+struct DataDirectory {
+    problem: Option<Finding>,
+    is_running: bool,
+    /// The directory, or the closest parent that exists. `None` if it cannot be used.
+    measurable: Option<PathBuf>,
+}
+
+fn data_directory(env: &Env, data: &Path) -> DataDirectory {
+    let bad = |what: String| DataDirectory {
+        problem: Some(Finding::problem("data directory", what, "choose another directory, or correct its permissions")),
+        is_running: false,
+        measurable: None,
+    };
+    let mut is_running = false;
+    match directory::has_node(env, data) {
+        Ok(false) => {}
+        Ok(true) => match directory::lock(env, data) {
+            Ok(lock) => drop(lock),
+            Err(e) if e.downcast_ref::<Error>().is_some_and(|e| matches!(e, Error::InUse(_))) => is_running = true,
+            Err(e) => return bad(format!("{e:#}")),
+        },
+        Err(e) => return bad(format!("{e:#}")),
+    }
+    let existing = data.ancestors().map(|p| if p.as_os_str().is_empty() { Path::new(".") } else { p });
+    let measurable = existing.into_iter().find(|p| env.fs.exists(p).unwrap_or(false)).map(Path::to_owned);
+    DataDirectory { problem: None, is_running, measurable }
+}
+
+/// Finds file systems that lose data or do not support what a node needs.
+#[cfg(target_os = "linux")]
+fn file_system(dir: &Path) -> Finding {
+    const CHECK: &str = "file system";
+    let kind = match rustix::fs::statfs(dir) {
+        Ok(found) => found.f_type,
+        Err(e) => return Finding::warning(CHECK, format!("it cannot be identified: {e}"), "check it yourself"),
+    };
+    match kind {
+        0x0102_1994 | 0x8584_58f6 => Finding::problem(
+            CHECK,
+            format!("{} is in memory, and a reboot deletes it", dir.display()),
+            "choose a directory on a disk with --data",
+        ),
+        0x794c_7630 => Finding::warning(
+            CHECK,
+            format!("{} is part of the container, and is deleted with it", dir.display()),
+            "mount a volume there",
+        ),
+        0x6969 | 0xff53_4d42 | 0xfe53_4d42 => Finding::warning(
+            CHECK,
+            format!("{} is on a network file system, which can lose synced data", dir.display()),
+            "use a local disk: the other nodes and the repository hold the copies",
+        ),
+        _ => Finding::ok(CHECK, "local disk"),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn file_system(_: &Path) -> Finding {
+    Finding::warning("file system", "it can only be identified on Linux", "use a local disk")
+}
+
+fn room(env: &Env, dir: &Path, config: &Config) -> Finding {
+    const CHECK: &str = "disk space";
+    let needed = config.retained_log_bytes + config.disk_reserve + config.segment_bytes;
+    let log = size::bytes(needed);
+    match env.fs.free_bytes(dir) {
+        Ok(free) if free < needed => Finding::problem(
+            CHECK,
+            format!("{} are free, but the log alone may need {log}", size::bytes(free)),
+            "use a larger disk, or lower storage.retained_log_bytes",
+        ),
+        Ok(free) => {
+            let text = format!("{} are free; the log may need {log}, and data up to twice its size", size::bytes(free));
+            Finding::ok(CHECK, text)
+        }
+        Err(e) => Finding::warning(CHECK, format!("unknown: {e}"), "check the permissions of the data directory"),
+    }
+}
+
+/// Measures how long syncs take, in the way that the log does them. Returns the sorted times.
+fn syncs(env: &Env, dir: &Path) -> std::io::Result<Vec<Duration>> {
+    let path = dir.join(format!(".mainstay-doctor-{:016x}", env.rng.next_u64()));
+    let file = env.fs.open(&path, OpenMode::CreateNew)?;
+    let measured = measure_syncs(env, &file);
+    env.fs.remove_file(&path)?;
+    measured
+}
+
+fn measure_syncs(env: &Env, file: &Arc<dyn File>) -> std::io::Result<Vec<Duration>> {
+    let begun = env.clock.monotonic();
+    let mut times = Vec::new();
+    // As in the log, the file has its full length before the first record.
+    file.set_len((SYNCS * RECORD.len()) as u64)?;
+    file.sync_data()?;
+    for i in 0..SYNCS {
+        let start = env.clock.monotonic();
+        file.write_all_at(&RECORD, (i * RECORD.len()) as u64)?;
+        file.sync_data()?;
+        let end = env.clock.monotonic();
+        times.push(end - start);
+        if end - begun > SYNCS_TIME {
+            break;
+        }
+    }
+    times.sort_unstable();
+    Ok(times)
+}
+
+fn sync_latency(measured: std::io::Result<Vec<Duration>>) -> Finding {
+    const CHECK: &str = "sync latency";
+    let times = match measured {
+        Ok(times) => times,
+        Err(e) => {
+            let fix = "run this as the user that will run the node, and check the permissions";
+            return Finding::problem(CHECK, format!("the disk cannot be written: {e}"), fix);
+        }
+    };
+    let at =
+        |percent: usize| times.get((times.len() * percent / 100).min(times.len() - 1)).copied().unwrap_or_default();
+    let half = at(50);
+    let most = at(99);
+    let ms = |t: Duration| t.as_secs_f64() * 1e3;
+    let found =
+        format!("half of {} syncs took {:.1} ms or less, 99 % {:.1} ms or less", times.len(), ms(half), ms(most));
+    let fix = "use a local SSD, or a volume with more operations per second; every write waits for a sync";
+    match () {
+        () if half > SYNC_TOO_SLOW => Finding::problem(CHECK, found, fix),
+        () if most > SYNC_SLOW => Finding::warning(CHECK, found, fix),
+        () => Finding::ok(CHECK, found),
+    }
+}
+
+fn open_files() -> Finding {
+    use rustix::process::{Resource, getrlimit};
+    // The process raises its soft limit to the hard limit when it starts.
+    match getrlimit(Resource::Nofile).maximum {
+        Some(max) if max < FILES_ENOUGH => Finding::warning(
+            "open files",
+            format!("at most {max}; a node with much data and many clients needs more"),
+            format!("set LimitNOFILE={FILES_ENOUGH} in the systemd unit, or raise `ulimit -Hn`"),
+        ),
+        Some(max) => Finding::ok("open files", format!("at most {max}")),
+        None => Finding::ok("open files", "no limit"),
+    }
+}
+
+/// Asks the operating system whether its clock is synchronized.
+async fn clock() -> Finding {
+    const CHECK: &str = "clock";
+    const FIX: &str = "run chrony or systemd-timesyncd; expiry and restores to a time depend on the clock";
+    let mut asked = tokio::process::Command::new("timedatectl");
+    asked.args(["show", "--property=NTPSynchronized", "--value"]).kill_on_drop(true);
+    let answer = tokio::time::timeout(CONNECT_TIMEOUT, asked.output()).await;
+    match answer {
+        Ok(Ok(out)) if out.stdout.starts_with(b"yes") => Finding::ok(CHECK, "synchronized"),
+        Ok(Ok(out)) if out.stdout.starts_with(b"no") => Finding::warning(CHECK, "not synchronized", FIX),
+        _ => Finding::warning(CHECK, "unknown, because `timedatectl` gives no answer here", FIX),
+    }
+}
+
+/// Loads the certificate as the node will.
+fn certificate(files: &TlsFiles) -> Finding {
+    const CHECK: &str = "certificate";
+    match Tls::load(files) {
+        Ok(tls) => {
+            let expires = tls.expires();
+            let soon = Timestamp::now() + CERTIFICATE_WARNING;
+            let found = format!("valid until {}", expires.strftime("%F"));
+            if expires < soon {
+                Finding::warning(
+                    CHECK,
+                    found,
+                    "create a new one with `mainstay cert create-node`, and replace the files",
+                )
+            } else {
+                Finding::ok(CHECK, found)
+            }
+        }
+        Err(e) => {
+            Finding::problem(CHECK, format!("{e:#}"), "correct tls.cert, or create a certificate with `mainstay cert`")
+        }
+    }
+}
+
+async fn port(key: &'static str, addr: SocketAddr) -> Finding {
+    match TcpListener::bind(addr).await {
+        Ok(_) => Finding::ok(key, format!("{addr} is free")),
+        Err(e) => Finding::problem(
+            key,
+            format!("cannot listen on {addr}: {e}"),
+            format!("stop the process that uses the port, or set {key} to another address of this machine"),
+        ),
+    }
+}
+
+/// Connects to the other nodes in the configuration.
+async fn other_nodes(config: &Config) -> Vec<Finding> {
+    let others = config.peers.iter().filter(|(id, _)| **id != config.node_id).map(|(_, addr)| addr);
+    let connecting = others.chain(&config.join).map(|addr| async move {
+        let fix = "start that node, or allow the connection in the firewall";
+        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
+            Ok(Ok(_)) => Finding::ok("other node", format!("{addr} accepts connections")),
+            Ok(Err(e)) => Finding::warning("other node", format!("cannot connect to {addr}: {e}"), fix),
+            Err(_) => Finding::warning("other node", format!("{addr} does not answer"), fix),
+        }
+    });
+    futures::future::join_all(connecting).await
+}
+
+/// Tests the repository and its copy.
+async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
+    let Some(url) = &config.repository else {
+        let fix = "set archive.repository to a bucket; see `mainstay server --help`";
+        return vec![Finding::warning("repository", "none: if all disks are lost, all data is lost", fix)];
+    };
+    let key = |file: Option<&PathBuf>| file.map(|file| Key::read(file)).transpose();
+    let first = key(config.key_file.as_ref()).and_then(|key| Repository::open_with(url, key));
+    let mut findings = vec![repository("repository", first, config.backups.keep.is_some(), timeout).await];
+    if config.copy.as_ref() == Some(url) {
+        findings.push(Finding::problem(
+            "copy",
+            "it is the repository itself",
+            "choose another URL for copy.repository",
+        ));
+    } else if let Some(url) = &config.copy {
+        let key = key(config.copy_key_file.as_ref().or(config.key_file.as_ref()));
+        let copy = key.and_then(|key| Repository::open_copy(url, key));
+        findings.push(repository("copy", copy, config.backups.copy_keep.is_some(), timeout).await);
+    }
+    findings
+}
+
+/// Tests a repository with objects of its own, which it deletes again if it may.
+async fn repository(
+    check: &'static str,
+    opened: mainstay_backup::Result<Repository>,
+    prunes: bool,
+    timeout: Duration,
+) -> Finding {
+    match tokio::time::timeout(timeout, async { opened?.test().await }).await {
+        Ok(Ok(rights)) if prunes && !rights.delete => Finding::warning(
+            check,
+            "it works, but these credentials may not delete, so this node cannot prune it",
+            "remove the setting `keep`, and run `mainstay backup prune` elsewhere, with other credentials",
+        ),
+        Ok(Ok(Rights { delete, overwrite, parts })) => {
+            let may = |right| if right { "may" } else { "may not" };
+            let rights = format!("these credentials {} delete and {} overwrite", may(delete), may(overwrite));
+            let parts =
+                if parts { "" } else { "; uploads in parts are not exclusive, so the archive uses one connection" };
+            Finding::ok(
+                check,
+                format!("it can be read, listed and written, and creates are exclusive; {rights}{parts}"),
+            )
+        }
+        Ok(Err(e)) => {
+            let e = anyhow::Error::new(e);
+            let fix = classify(&e).1.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
+            Finding::problem(check, format!("{e:#}"), fix)
+        }
+        Err(_) => {
+            let found = format!("no answer within {} s", timeout.as_secs());
+            Finding::problem(check, found, "check the URL, and that the store is reachable from here")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_syncs_are_a_warning_and_very_slow_ones_a_problem() {
+        let of = |ms: u64, slow: usize| {
+            let mut times = vec![Duration::from_millis(ms); 100 - slow];
+            times.extend(vec![Duration::from_millis(50); slow]);
+            sync_latency(Ok(times)).result
+        };
+        assert_eq!((of(1, 0), of(1, 5), of(200, 0)), (Grade::Ok, Grade::Warning, Grade::Problem));
+    }
+}

@@ -1,0 +1,118 @@
+//! `mainstay report`: collects the history of the recovery objectives from a repository, and its last hour from the nodes.
+//! [`mainstay_status::period`] judges it.
+
+mod chart;
+mod page;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mainstay_backup::objectives::History;
+use mainstay_drill::page::write_report;
+use mainstay_drill::report::create_dir;
+use mainstay_node::codes::Exit;
+use mainstay_proto::v1::DiagnoseResponse;
+use mainstay_status::events::Event;
+use mainstay_status::format::time;
+use mainstay_status::period::{self, Period};
+use mainstay_status::recovery;
+use serde::Serialize;
+
+use super::events::collect;
+use crate::backup::ClusterRepositoryArgs;
+use crate::failure::usage;
+use crate::{Global, output};
+
+/// Write a page that shows whether the RPO and the RTO were met
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay report ./audit --since 30d
+  mainstay report ./audit --since 2026-10-01 --until 2026-11-01 --repository s3://bucket/prod
+
+The history is in the repository, so --repository is enough when all nodes are gone. Running nodes add the last hour.
+Exit code 4 if an objective was missed; 3 if a part of the history cannot be read.")]
+pub struct ReportArgs {
+    /// Directory for report.html and report.json
+    dir: PathBuf,
+    /// Start of the period: 30d, '2 weeks ago', 2026-11-01
+    #[arg(long, value_name = "TIME", default_value = "30d", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    since: u64,
+    /// End of the period
+    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    until: u64,
+    #[command(flatten)]
+    repository: ClusterRepositoryArgs,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    /// `met`, `missed` or `unknown`.
+    verdict: &'static str,
+    cluster: String,
+    repository: String,
+    /// The version of this program.
+    version: &'static str,
+    /// The nodes that have added what is not in the repository yet.
+    nodes: Vec<Reporter>,
+    #[serde(flatten)]
+    period: Period,
+    /// The objects that cannot be read.
+    problems: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Reporter {
+    id: u64,
+    version: String,
+}
+
+/// Returns the answers of the running nodes of a cluster. There may be none.
+async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
+    let nodes = collect(global, 0).await.map(|collected| collected.nodes).unwrap_or_default();
+    let is_member =
+        |node: &DiagnoseResponse| node.status.as_ref().is_some_and(|s| s.cluster_id == cluster && s.standby.is_none());
+    nodes.into_iter().map(|(_, node)| node).filter(is_member).collect()
+}
+
+pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
+    let (from_us, to_us) = (args.since, args.until.min(time::now_us()));
+    if from_us >= to_us {
+        return Err(usage("--since must be in the past, and earlier than --until"));
+    }
+    let repository = args.repository.open_to_look(global).await?;
+    let cluster = repository.verify_owner(None).await?.cluster.to_string();
+    create_dir(&args.dir)?;
+    // In this order, nothing is missed that a node uploads meanwhile.
+    let nodes = ask_nodes(global, &cluster).await;
+    let ((mut history, mut problems), (recoveries, more)) =
+        tokio::try_join!(repository.history(from_us), repository.recoveries())?;
+    problems.extend(more);
+    for node in &nodes {
+        history.extend(serde_json::from_str(&node.objectives).unwrap_or_default());
+        let entries = node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)).collect();
+        history.extend(History { spans: Vec::new(), entries });
+    }
+    let period = Period::new(from_us, to_us, history, recovery::collect(recoveries, &nodes));
+    let is_met = period.is_met();
+    let report = Report {
+        verdict: mainstay_drill::page::met(is_met),
+        cluster,
+        repository: repository.url().to_owned(),
+        version: env!("CARGO_PKG_VERSION"),
+        nodes: nodes
+            .into_iter()
+            .filter_map(|n| n.status)
+            .map(|s| Reporter { id: s.node_id, version: s.version })
+            .collect(),
+        period,
+        problems: problems.iter().map(ToString::to_string).collect(),
+    };
+    let written = write_report(Some(&args.dir), &report, || page::html(&report))?;
+    output::print(global.output, &report, || page::text(&report) + &written)?;
+    Ok(match is_met {
+        Some(false) => Exit::NegativeVerdict,
+        _ if report.problems.is_empty() => Exit::Ok,
+        _ => Exit::Warnings,
+    })
+}

@@ -1,0 +1,69 @@
+//! `mainstay runbook`: the instructions for each alert. They are part of the binary, because an operator needs them while
+//! the cluster is down, on a machine without the source.
+
+use std::io::Write;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use mainstay_node::codes::Exit;
+
+use crate::output;
+
+macro_rules! pages {
+    ($($name:literal,)*) => {
+        &[$(($name, include_str!(concat!("../../embedded/runbooks/", $name, ".md")))),*]
+    };
+}
+
+const OVERVIEW: &str = include_str!("../../embedded/runbooks/README.md");
+const PAGES: &[(&str, &str)] = pages![
+    "archive-behind",
+    "archive-diverged",
+    "backup-problem",
+    "backup-too-old",
+    "certificate-expiring",
+    "clocks-differ",
+    "data-damaged",
+    "copy-behind",
+    "degraded",
+    "disk-filling",
+    "link-behind",
+    "link-clocks-differ",
+    "link-conflicts",
+    "link-down",
+    "no-primary",
+    "node-in-trouble",
+    "node-lost",
+    "nothing-to-restore",
+    "replica-lagging",
+    "repository-damaged",
+    "requests-failing",
+    "restore-too-slow",
+    "standby-behind",
+    "survives-no-failure",
+    "test-restore",
+    "time-differs",
+    "two-clusters",
+    "writes-slow",
+    "zone-critical",
+];
+
+/// Print the runbook for an alert
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay runbook  # list the runbooks, and show how to set up your shell
+  mainstay runbook no-primary")]
+pub struct RunbookArgs {
+    /// The runbook that the alert names
+    #[arg(value_parser = PossibleValuesParser::new(PAGES.iter().map(|(name, _)| *name)))]
+    name: Option<String>,
+}
+
+pub(crate) fn run(args: &RunbookArgs) -> anyhow::Result<Exit> {
+    let page = PAGES.iter().find(|(name, _)| Some(*name) == args.name.as_deref());
+    let mut out = output::stdout();
+    out.write_all(page.map_or(OVERVIEW, |(_, text)| text).as_bytes())?;
+    out.flush()?;
+    Ok(Exit::Ok)
+}

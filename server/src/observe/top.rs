@@ -1,0 +1,233 @@
+//! `mainstay top`: a live view of the cluster in the terminal. Everything comes from the nodes' status, metrics and
+//! events, which are requested in the background, because a node that is down answers late.
+
+use std::time::Duration;
+
+use clap::Args;
+use crossterm::event::KeyCode;
+use mainstay_client::Client;
+use mainstay_node::codes::Exit;
+use mainstay_node::metrics::callers::Used;
+use mainstay_node::metrics::read::{Histogram, durations};
+use mainstay_proto::v1::DiagnoseResponse;
+use mainstay_status::events::{Event, Level};
+use mainstay_status::format::time;
+use mainstay_status::{Answer, Overview, Row, Verdict};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::callers;
+use super::status::ask;
+use crate::failure::usage;
+use crate::terminal::{Line, Terminal, Tone, is_interactive};
+use crate::{Global, connect, output};
+
+/// Time between two requests to the nodes.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// Watch the cluster in the terminal: nodes, load and events
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay top
+  mainstay top --endpoints db1:7400,db2:7400,db3:7400
+
+Press q to quit. For scripts, use `mainstay status -o json`.")]
+pub struct TopArgs {}
+
+/// What is known about the cluster.
+#[derive(Debug, Default)]
+struct State {
+    answers: Vec<Answer>,
+    /// What clients do: a name, the requests per second, and half and 99 % of their durations in seconds.
+    load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
+    /// What each caller uses per second, the busiest first.
+    callers: Vec<(String, Used)>,
+    /// Oldest first.
+    events: Vec<Event>,
+}
+
+pub(crate) async fn run(global: &Global, _: TopArgs) -> anyhow::Result<Exit> {
+    if !is_interactive() {
+        return Err(usage("`mainstay top` needs a terminal; use `mainstay status` here"));
+    }
+    // Report wrong addresses before the screen is taken over.
+    ask(global).await?;
+    let (sender, state) = watch::channel(State::default());
+    let mut asking = JoinSet::new();
+    asking.spawn(follow(connect::client(global)?, sender));
+    let mut terminal = Terminal::open()?;
+    loop {
+        let key = terminal.next_key(|_, rows| lines(&state.borrow(), rows)).await?;
+        if matches!(key, KeyCode::Char('q') | KeyCode::Esc) {
+            return Ok(Exit::Ok);
+        }
+    }
+}
+
+/// Keeps the state up to date.
+async fn follow(client: Client, state: watch::Sender<State>) {
+    let mut before: Option<(Instant, [Histogram; 2])> = None;
+    let mut counters = callers::Counters::new();
+    loop {
+        let answers = mainstay_status::ask(&client).await;
+        let up = answers.iter().filter(|(_, answer)| answer.is_ok());
+        let details = futures::future::join_all(up.map(|(addr, _)| client.diagnose(addr, 0))).await;
+        let details: Vec<DiagnoseResponse> = details.into_iter().flatten().collect();
+        let now = (Instant::now(), ["write", "get"].map(|operation| histogram(&details, operation)));
+        let load = before.iter().flat_map(|(at, old)| {
+            let seconds = (now.0 - *at).as_secs_f64();
+            ["writes", "reads"].into_iter().zip(old.iter().zip(&now.1)).map(move |(name, (old, new))| {
+                let (count, durations) = difference(old, new);
+                (name, count / seconds, durations)
+            })
+        });
+        let load = load.collect();
+        let old = std::mem::replace(&mut counters, callers::counters(&details));
+        let callers = callers::rates(&old, &counters, before.map_or(1.0, |(at, _)| (now.0 - at).as_secs_f64()));
+        before = Some(now);
+        state.send_replace(State { answers, load, callers, events: events(&details) });
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+/// Adds up the histograms of all nodes for an operation.
+fn histogram(nodes: &[DiagnoseResponse], operation: &str) -> Histogram {
+    let mut all = Histogram::new();
+    for (bound, count) in nodes.iter().flat_map(|node| durations(&node.metrics, operation)) {
+        match all.iter_mut().find(|(b, _)| *b == bound) {
+            Some((_, sum)) => *sum += count,
+            None => all.push((bound, count)),
+        }
+    }
+    all
+}
+
+/// Returns the number of requests between two histograms, and the bounds of the buckets that contain half and 99 % of
+/// them.
+fn difference(old: &Histogram, new: &Histogram) -> (f64, Option<[f64; 2]>) {
+    let before = |bound: f64| old.iter().find(|(b, _)| *b == bound).map_or(0.0, |(_, n)| *n);
+    // A node that was restarted, or that does not answer now, makes the sum smaller.
+    let counts: Histogram = new.iter().map(|(bound, n)| (*bound, (n - before(*bound)).max(0.0))).collect();
+    let total = counts.last().map_or(0.0, |(_, n)| *n);
+    let within = |part: f64| counts.iter().find(|(_, n)| *n >= total * part).map_or(f64::INFINITY, |(bound, _)| *bound);
+    (total, (total > 0.0).then(|| [within(0.5), within(0.99)]))
+}
+
+/// Returns the events of all nodes in the order in which they happened.
+fn events(nodes: &[DiagnoseResponse]) -> Vec<Event> {
+    let all = nodes.iter().flat_map(|node| &node.events);
+    let mut all: Vec<Event> = all.filter_map(|event| Event::parse(event.as_bytes())).collect();
+    all.sort_by_key(|event| event.time_us);
+    all
+}
+
+fn lines(state: &State, rows: usize) -> Vec<Line> {
+    if state.answers.is_empty() {
+        return vec![vec![(Tone::Quiet, "asking the nodes…".to_owned())]];
+    }
+    let overview = Overview::new(&state.answers);
+    let plain = |text: String| vec![(Tone::Plain, text)];
+    let [survival, loss] = &overview.sentences;
+    let is_safe = overview.verdict == Verdict::Ok;
+    let mut out = vec![vec![(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
+    out.extend(overview.zones.sentences.iter().cloned().map(plain));
+    out.extend(overview.link_sentences().cloned().map(plain));
+    out.extend(overview.notes().map(|text| vec![(Tone::Quiet, format!("note: {text}"))]));
+    out.extend(overview.attention.iter().map(|text| vec![(Tone::Bad, format!("attention: {text}"))]));
+    out.push(Line::new());
+    out.extend(nodes(&overview.nodes));
+    out.push(Line::new());
+    out.extend(state.load.iter().map(|(name, rate, durations)| {
+        let ms =
+            |seconds: f64| if seconds.is_finite() { format!("{:.1} ms", seconds * 1e3) } else { "8 s or more".into() };
+        let durations = durations
+            .map_or_else(String::new, |[half, most]| format!("   half within {}, 99 % within {}", ms(half), ms(most)));
+        plain(format!("{rate:>8.0} {name}/s{durations}"))
+    }));
+    out.push(Line::new());
+    out.extend(callers::lines(&state.callers));
+    let room = rows.saturating_sub(out.len() + 2);
+    let newest = state.events.get(state.events.len().saturating_sub(room)..).unwrap_or_default();
+    out.extend(newest.iter().map(event));
+    out.push(Line::new());
+    out.push(vec![(Tone::Strong, "q".to_owned()), (Tone::Quiet, " quit".to_owned())]);
+    out
+}
+
+fn nodes(nodes: &[Row]) -> Vec<Line> {
+    let rows = nodes.iter().map(|n| {
+        let id = n.id.map_or_else(|| "?".to_owned(), |id| id.to_string());
+        vec![id, n.addr.clone(), n.role.clone(), n.commit_lsn.to_string(), n.lag()]
+    });
+    let table = output::table(&["node", "addr", "role", "commit", "lag"], rows);
+    let tone = |i: usize| match i.checked_sub(1).and_then(|i| nodes.get(i)) {
+        None => Tone::Quiet,
+        Some(node) if node.role == "unreachable" || !node.trouble.is_empty() => Tone::Bad,
+        Some(node) if node.role == "primary" => Tone::Good,
+        Some(_) => Tone::Plain,
+    };
+    table.lines().enumerate().map(|(i, text)| vec![(tone(i), text.to_owned())]).collect()
+}
+
+fn event(event: &Event) -> Line {
+    let tone = if event.level == Level::Info { Tone::Plain } else { Tone::Bad };
+    let at = time::utc(event.time_us);
+    // The time of the day, without the date and fractions of a second.
+    let at = at.split('T').nth(1).and_then(|t| t.get(..8)).unwrap_or(&at);
+    vec![(Tone::Quiet, format!("{at}  node {}  ", event.node)), (tone, event.text.clone())]
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::v1::StatusResponse;
+
+    use super::*;
+
+    fn node(counts: [u32; 3]) -> DiagnoseResponse {
+        let [fast, slow, all] = counts;
+        let bucket = "mainstay_request_duration_seconds_bucket{operation=\"write\",le=";
+        let metrics =
+            format!("# HELP x\n{bucket}\"0.001\"}} {fast}\n{bucket}\"0.1\"}} {slow}\n{bucket}\"+Inf\"}} {all}\n");
+        DiagnoseResponse { metrics, ..DiagnoseResponse::default() }
+    }
+
+    #[test]
+    fn load_is_the_difference_between_two_moments() {
+        let before = histogram(&[node([10, 10, 10]), node([0, 0, 0])], "write");
+        let now = histogram(&[node([60, 109, 109]), node([0, 0, 1])], "write");
+        assert_eq!(difference(&before, &now), (100.0, Some([0.001, 0.1])));
+        assert_eq!(difference(&now, &now), (0.0, None));
+        assert_eq!(difference(&now, &before), (0.0, None), "a node was restarted");
+        assert!(histogram(&[node([1, 1, 1])], "get").is_empty());
+    }
+
+    #[test]
+    fn the_screen_shows_the_newest_events_that_fit() {
+        let status = StatusResponse { node_id: 1, role: "primary".into(), ..StatusResponse::default() };
+        let happened = |time_us| Event {
+            time_us,
+            node: 1,
+            event: "started".into(),
+            level: Level::Info,
+            text: format!("event {time_us}"),
+            details: mainstay_status::events::Details::default(),
+        };
+        let state = State {
+            answers: vec![("a:1".into(), Ok(status))],
+            load: vec![("writes", 12.4, Some([0.001, f64::INFINITY]))],
+            callers: Vec::new(),
+            events: (0..50).map(happened).collect(),
+        };
+        let lines = lines(&state, 20);
+        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
+        assert_eq!(lines.len(), 20, "{text:#?}");
+        assert!(text[0].starts_with("Survives no node failure now"), "{text:#?}");
+        assert!(
+            text.contains(&"      12 writes/s   half within 1.0 ms, 99 % within 8 s or more".to_owned()),
+            "{text:#?}"
+        );
+        assert_eq!(text[17], "00:00:00  node 1  event 49");
+    }
+}

@@ -1,0 +1,64 @@
+//! Output to stdout: tables for people, versioned JSON for programs. Use `writeln!` on [`stdout`],
+//! not `println!`, which panics when the reader has closed the pipe.
+
+use std::io::{BufWriter, IsTerminal, StdoutLock, Write};
+
+use mainstay_status::format::escape;
+use mainstay_status::format::json::json_line;
+pub(crate) use mainstay_status::format::table::table;
+use serde::Serialize;
+
+/// Output format of results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Format {
+    /// For people.
+    #[default]
+    Table,
+    /// For programs: one document, or one per line for streams.
+    Json,
+}
+
+/// Returns a buffered stdout. The caller must flush it, because errors on drop are lost.
+pub(crate) fn stdout() -> BufWriter<StdoutLock<'static>> {
+    BufWriter::with_capacity(64 << 10, std::io::stdout().lock())
+}
+
+/// Whether stdout is a terminal.
+pub(crate) fn stdout_is_terminal() -> bool {
+    std::io::stdout().is_terminal()
+}
+
+/// Prints a result as one JSON document, or as the text that `table` returns.
+pub(crate) fn print(format: Format, body: &impl Serialize, table: impl FnOnce() -> String) -> anyhow::Result<()> {
+    let mut out = stdout();
+    match format {
+        Format::Json => json_line(&mut out, body)?,
+        Format::Table => writeln!(out, "{}", escape::lines(table().trim_end_matches('\n')))?,
+    }
+    out.flush()?;
+    Ok(())
+}
+
+/// Prints a line to stderr. Errors are ignored, because there is nowhere to report them.
+pub(crate) fn eprint(text: impl AsRef<str>) {
+    let _ = writeln!(std::io::stderr(), "{}", escape::lines(text.as_ref()));
+}
+
+/// Asks the user to confirm on the terminal.
+///
+/// # Errors
+/// Returns a usage error if there is no terminal and `--yes` was not given.
+pub(crate) fn confirm(question: &str, yes: bool) -> anyhow::Result<bool> {
+    if yes {
+        return Ok(true);
+    }
+    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+        return Err(super::failure::usage(format!("{question} Pass --yes to confirm.")));
+    }
+    let mut err = std::io::stderr();
+    write!(err, "{} [y/N] ", escape::lines(question))?;
+    err.flush()?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+}

@@ -1,0 +1,606 @@
+//! The answers of the nodes as typed facts.
+//!
+//! The protocol has strings for roles and modes, and zeros and empty strings for what is absent. Only this file knows that, and
+//! which release reports what. Messages that need no such knowledge are facts as they are.
+
+use mainstay_engine::limits::records_between;
+use mainstay_proto::v1::{self, StatusResponse};
+use mainstay_replication::rule::{Mode, Part};
+
+use super::Answer;
+
+/// What the nodes have answered at one moment.
+#[derive(Clone, Debug)]
+pub struct Facts {
+    /// That moment, in microseconds since the Unix epoch.
+    pub now_us: u64,
+    /// Each endpoint with its node, or with the reason why it does not answer.
+    pub endpoints: Vec<(String, Result<NodeFacts, String>)>,
+}
+
+/// A fact that a node may be unable to report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reported<T> {
+    /// The node has measured it.
+    Known(T),
+    /// The node has tried, and failed.
+    Unknown,
+    /// The release of the node does not measure it.
+    OlderRelease,
+}
+
+/// A node that answers.
+#[derive(Clone, Debug)]
+pub struct NodeFacts {
+    /// Its number in the cluster.
+    pub id: u64,
+    pub(crate) role: Role,
+    /// The newest epoch that it has voted in.
+    pub epoch: u64,
+    pub(crate) version: String,
+    /// The format of the cluster, and the newest one that this node reads.
+    pub(crate) format: u32,
+    pub(crate) newest_format: u32,
+    /// `None` on a node without data.
+    pub(crate) history: Option<History>,
+    pub(crate) lsns: Lsns,
+    /// The ID and the address of the primary, if it is alive as far as this node can tell.
+    pub(crate) live_primary: Option<(u64, String)>,
+    /// Its most serious problem.
+    pub(crate) trouble: Option<String>,
+    pub(crate) damaged_files: u64,
+    /// Describes another cluster that continues the same data.
+    pub(crate) other_cluster: Option<String>,
+    /// The hook for a new primary has not run, because the repository fails.
+    pub(crate) hook_waits: bool,
+    /// The repository that it would use as the primary, and why backups would then change or stop.
+    pub(crate) repository: Option<String>,
+    pub(crate) backup_problem: Option<String>,
+    /// What is still in the repository after an instant restore.
+    pub(crate) remote: Option<Remote>,
+    /// `None` if its release does not say so.
+    pub(crate) checks_users: Option<bool>,
+    /// Its settings for callers without a user.
+    pub(crate) default_roles: Option<String>,
+}
+
+/// What a node does, and what it knows because of that.
+#[derive(Clone, Debug)]
+pub enum Role {
+    /// It orders the writes.
+    Primary(Box<Primary>),
+    /// It appends the log of the primary.
+    Replica,
+    /// It asks for votes.
+    Candidate,
+    /// It has no data yet.
+    Joining,
+    /// It only votes.
+    Witness,
+    /// It follows the archive of another cluster.
+    Standby(Standby),
+    /// A role of a newer release.
+    Other(String),
+}
+
+/// The cluster and the timeline that data belongs to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct History {
+    pub(crate) cluster: String,
+    pub(crate) timeline: String,
+}
+
+/// The watermarks of a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lsns {
+    pub(crate) durable: u64,
+    pub(crate) commit: u64,
+    pub(crate) applied: u64,
+    pub(crate) archived: u64,
+}
+
+/// Tables that a node has not fetched yet.
+#[derive(Clone, Debug)]
+pub(crate) struct Remote {
+    pub(crate) repository: String,
+    pub(crate) tables: u64,
+    pub(crate) bytes: u64,
+    pub(crate) left_ms: Option<u64>,
+    pub(crate) error: Option<String>,
+}
+
+/// What a standby knows about the archive.
+#[derive(Clone, Debug)]
+pub struct Standby {
+    pub(crate) repository: String,
+    /// Time since it had everything that was archived. `None` if it has not had that since its start.
+    pub lag_ms: Option<u64>,
+    pub(crate) error: Option<String>,
+    /// For how long the archive has not grown. `None` until the standby has caught up, and if its release does not say so.
+    pub(crate) silent_ms: Option<u64>,
+    /// The longest such time of a running cluster. `None` if the cluster writes nothing while it is idle, as older releases do.
+    pub(crate) silent_max_ms: Option<u64>,
+}
+
+/// What only a primary knows.
+#[derive(Clone, Debug)]
+pub struct Primary {
+    pub(crate) id: u64,
+    /// `None` for a mode of a newer release.
+    pub(crate) mode: Option<Mode>,
+    pub(crate) min_in_sync: Option<u8>,
+    pub(crate) bound: Option<v1::BoundedLoss>,
+    pub(crate) is_degraded: bool,
+    pub(crate) commit_lsn: u64,
+    /// The last write that a client may take for done. In mode `async`, it can be above the commit LSN.
+    pub(crate) acknowledged_lsn: u64,
+    pub(crate) members: Vec<Member>,
+    /// The other members with data.
+    pub replicas: Vec<Replica>,
+    /// Number of nodes that can fail now without loss and without an operator.
+    pub(crate) tolerated_failures: u32,
+    pub(crate) spare_after_ms: u64,
+    pub(crate) zones: Vec<v1::Zone>,
+    pub(crate) preferred_zones: Vec<String>,
+    /// The distance that leases and timeouts are chosen for.
+    pub(crate) times: Option<String>,
+    pub(crate) last_failover: Option<v1::FailoverLoss>,
+    pub(crate) earlier_failovers: Vec<v1::FailoverLoss>,
+    pub(crate) clocks: Option<v1::ClockDifference>,
+    pub(crate) time: Option<v1::ClusterTime>,
+    pub(crate) suspended_users: Reported<u64>,
+    /// `None` if the cluster has never had links.
+    pub links: Option<Links>,
+    /// `None` without a repository.
+    pub archive: Option<Archive>,
+}
+
+/// A member of the cluster, as the primary sees it.
+#[derive(Clone, Debug)]
+pub(crate) struct Member {
+    pub(crate) id: u64,
+    /// `None` if only a newer release knows its part.
+    pub(crate) part: Option<Part>,
+    pub(crate) addr: String,
+    pub(crate) zone: Option<String>,
+    pub(crate) in_sync: bool,
+    /// Whether it answers and, if it holds data, keeps up. `None` if the release of the primary does not say so.
+    pub(crate) caught_up: Option<bool>,
+    pub(crate) round_trip_us: Option<u64>,
+}
+
+/// The progress of a replica, as the primary sees it.
+#[derive(Clone, Debug)]
+pub struct Replica {
+    /// Its number in the cluster.
+    pub id: u64,
+    pub(crate) addr: String,
+    /// Whether it has a stream to the primary.
+    pub is_connected: bool,
+    /// The last record that it has acknowledged.
+    pub durable_lsn: u64,
+    /// The number of records that it lacks.
+    pub lag_records: u64,
+    /// The age of the oldest write that it lacks.
+    pub lag_ms: Option<u64>,
+    /// It needed more log during its last transfer of the data than the primary retains.
+    pub(crate) needs_another_transfer: bool,
+    /// A word for people.
+    pub(crate) state: String,
+}
+
+/// The links of a cluster.
+#[derive(Clone, Debug)]
+pub struct Links {
+    /// `None` if the primary could not read them.
+    pub(crate) state: Option<v1::ListLinksResponse>,
+    /// The objective `link.rpo`.
+    pub rpo_ms: u64,
+}
+
+/// The first repository.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    /// What is known about its contents.
+    pub repository: Repository,
+    /// The archive has writes that the log lacks.
+    pub is_diverged: bool,
+    pub(crate) base: Base,
+    /// Commit timestamps of the oldest moment that can be restored, and of the last archived record.
+    pub(crate) oldest_us: Option<u64>,
+    pub(crate) archived_us: Option<u64>,
+    /// Size of the log that is not archived yet.
+    pub needed_log_bytes: u64,
+    /// The most log that is retained for the archive.
+    pub needed_log_bytes_max: u64,
+    /// The objective `recovery.rpo`.
+    pub rpo_ms: Option<u64>,
+    /// The objective `recovery.rto`.
+    pub rto_ms: Option<u64>,
+    /// How long a restore of everything would take.
+    pub predicted_restore_ms: Option<u64>,
+    /// Describes the stored retention policies that do not apply.
+    pub(crate) unapplied: Vec<String>,
+    pub(crate) copy: Option<Repository>,
+}
+
+/// The newest base backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Base {
+    Unknown,
+    None,
+    /// Its commit timestamp.
+    At(u64),
+}
+
+/// What the primary knows about each of its repositories.
+#[derive(Clone, Debug)]
+pub struct Repository {
+    /// Without credentials.
+    pub(crate) url: String,
+    /// Whether it is a directory on the file system of the primary's data.
+    pub(crate) is_on_own_disk: bool,
+    /// It existed, and has disappeared.
+    pub(crate) is_gone: bool,
+    /// The last record that it has.
+    pub(crate) end_lsn: Option<u64>,
+    /// The age of the oldest record that it lacks.
+    pub lag_ms: Option<u64>,
+    /// Why the last attempt to write to it failed.
+    pub error: Option<String>,
+    /// The last range of records that it has missed.
+    pub(crate) gap: Option<(u64, u64)>,
+    /// Why the last audit was not completed.
+    pub(crate) audit_error: Option<String>,
+    pub(crate) damage: Option<Damage>,
+    /// When the primary last found that it had lost something, and what. That may be repaired.
+    pub(crate) last_loss: Option<(u64, String)>,
+    /// `None` if it was never tested.
+    pub test: Option<TestRestore>,
+}
+
+/// What a restore to the newest write needs and a repository lacks.
+#[derive(Clone, Debug)]
+pub(crate) struct Damage {
+    pub(crate) what: String,
+    /// The last record that can be restored, if that is known.
+    pub(crate) restorable: Option<Restorable>,
+}
+
+/// A record that can be restored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Restorable {
+    pub(crate) lsn: u64,
+    pub(crate) ts_us: u64,
+    pub(crate) age_ms: u64,
+}
+
+/// The last test restore from a repository.
+#[derive(Clone, Debug)]
+pub struct TestRestore {
+    /// When it ended, in microseconds since the Unix epoch.
+    pub ended_us: u64,
+    /// How long it took.
+    pub took_ms: u64,
+    /// Below 100, only this part of the data was read, and nothing was restored.
+    pub percent: u64,
+    /// `None` if it succeeded.
+    pub error: Option<String>,
+}
+
+fn text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+fn number(n: u64) -> Option<u64> {
+    (n > 0).then_some(n)
+}
+
+impl Facts {
+    /// Reads the answers of the nodes.
+    #[must_use]
+    pub fn new(answers: &[Answer], now_us: u64) -> Self {
+        let endpoint =
+            |(addr, answer): &Answer| (addr.clone(), answer.as_ref().map(NodeFacts::new).map_err(Clone::clone));
+        Self { now_us, endpoints: answers.iter().map(endpoint).collect() }
+    }
+
+    /// The nodes that answer, with their endpoints.
+    pub(crate) fn answering(&self) -> impl Iterator<Item = (&str, &NodeFacts)> {
+        self.endpoints.iter().filter_map(|(addr, node)| Some((addr.as_str(), node.as_ref().ok()?)))
+    }
+
+    /// The nodes that answer.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeFacts> {
+        self.answering().map(|(_, node)| node)
+    }
+
+    /// The primary with the highest epoch, and its endpoint.
+    pub(crate) fn primary_node(&self) -> Option<(&str, &NodeFacts)> {
+        self.answering().filter(|(_, node)| node.primary().is_some()).max_by_key(|(_, node)| node.epoch)
+    }
+
+    /// What that node knows as the primary.
+    pub fn primary(&self) -> Option<&Primary> {
+        self.primary_node()?.1.primary()
+    }
+
+    /// The first standby, if the endpoints name only standbys.
+    pub(crate) fn only_standby(&self) -> Option<&Standby> {
+        let mut all = self.endpoints.iter().map(|(_, node)| node.as_ref().ok()?.standby());
+        all.next()?.filter(|_| all.all(|other| other.is_some()))
+    }
+
+    /// Returns the age of a moment in milliseconds.
+    pub(crate) const fn age_ms(&self, us: u64) -> u64 {
+        self.now_us.saturating_sub(us) / 1000
+    }
+}
+
+impl NodeFacts {
+    /// Reads the answer of a node.
+    #[must_use]
+    pub fn new(s: &StatusResponse) -> Self {
+        let role = match (s.role.as_str(), &s.standby) {
+            ("standby", Some(standby)) => Role::Standby(Standby::new(standby)),
+            ("primary", _) => Role::Primary(Box::new(Primary::new(s))),
+            ("replica", _) => Role::Replica,
+            ("candidate", _) => Role::Candidate,
+            ("joining", _) => Role::Joining,
+            ("witness", _) => Role::Witness,
+            (other, _) => Role::Other(other.to_owned()),
+        };
+        let remote = |r: &v1::RemoteData| Remote {
+            repository: r.repository.clone(),
+            tables: r.tables,
+            bytes: r.bytes,
+            left_ms: number(r.left_ms),
+            error: text(&r.last_error),
+        };
+        Self {
+            id: s.node_id,
+            role,
+            epoch: s.epoch,
+            version: s.version.clone(),
+            // The releases that do not report a format have the first one.
+            format: s.format.max(1),
+            newest_format: s.newest_format.max(1),
+            history: text(&s.cluster_id).map(|cluster| History { cluster, timeline: s.timeline.clone() }),
+            lsns: Lsns {
+                durable: s.durable_lsn,
+                commit: s.commit_lsn,
+                applied: s.applied_lsn,
+                archived: s.archived_lsn,
+            },
+            live_primary: s.has_live_primary.then(|| (s.primary_id, s.primary_addr.clone())),
+            trouble: text(&s.trouble),
+            damaged_files: s.damaged_files,
+            other_cluster: text(&s.other_cluster),
+            hook_waits: s.hook_waits,
+            repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
+            backup_problem: text(&s.backup_problem),
+            remote: s.remote_data.as_ref().map(remote),
+            checks_users: s.checks_users,
+            default_roles: text(&s.default_roles),
+        }
+    }
+
+    /// What this node knows as the primary, if it is one.
+    #[must_use]
+    pub fn primary(&self) -> Option<&Primary> {
+        if let Role::Primary(primary) = &self.role { Some(primary) } else { None }
+    }
+
+    /// Returns what it says as a standby, if it is one.
+    pub const fn standby(&self) -> Option<&Standby> {
+        if let Role::Standby(standby) = &self.role { Some(standby) } else { None }
+    }
+}
+
+impl Role {
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Primary(_) => "primary",
+            Self::Replica => "replica",
+            Self::Candidate => "candidate",
+            Self::Joining => "joining",
+            Self::Witness => "witness",
+            Self::Standby(_) => "standby",
+            Self::Other(name) => name,
+        }
+    }
+}
+
+impl Standby {
+    fn new(s: &v1::StandbyStatus) -> Self {
+        Self {
+            repository: s.repository.clone(),
+            lag_ms: s.lag_ms,
+            error: text(&s.last_error),
+            silent_ms: s.silent_ms,
+            silent_max_ms: s.silent_max_ms,
+        }
+    }
+}
+
+impl Primary {
+    /// Reads the answer of a primary.
+    #[must_use]
+    pub fn new(s: &StatusResponse) -> Self {
+        let suspended_users = match (s.checks_users, s.users) {
+            (_, Some(users)) => users.suspended.map_or(Reported::Unknown, Reported::Known),
+            (Some(false), None) => Reported::Known(0),
+            (_, None) => Reported::OlderRelease,
+        };
+        // Only a primary that has had links names their objective.
+        let has_links = s.links.is_some() || s.link_rpo_ms > 0;
+        Self {
+            id: s.node_id,
+            mode: s.mode.parse().ok(),
+            min_in_sync: u8::try_from(s.min_in_sync).ok().filter(|n| *n > 0),
+            bound: s.bounded_loss,
+            is_degraded: s.degraded,
+            commit_lsn: s.commit_lsn,
+            acknowledged_lsn: s.commit_lsn.max(s.acknowledged_lsn),
+            members: s.members.iter().map(Member::new).collect(),
+            replicas: s.peers.iter().map(Replica::new).collect(),
+            tolerated_failures: s.tolerated_failures,
+            spare_after_ms: s.spare_after_ms,
+            zones: s.zones.clone(),
+            preferred_zones: s.preferred_zones.clone(),
+            times: text(&s.times),
+            last_failover: s.failover_loss,
+            earlier_failovers: s.earlier_losses.clone(),
+            clocks: s.clocks,
+            time: s.time,
+            suspended_users,
+            links: has_links.then(|| Links { state: s.links.clone(), rpo_ms: s.link_rpo_ms }),
+            archive: s.archive.as_ref().filter(|a| !a.repository.is_empty()).map(|a| Archive::new(a, s.archived_lsn)),
+        }
+    }
+
+    /// Number of nodes that can fail now without an operator, and with no more loss than the mode allows.
+    pub(crate) fn survived_failures(&self) -> u32 {
+        self.bound.map_or(self.tolerated_failures, |bound| bound.tolerated_failures)
+    }
+
+    /// Whether any one zone can fail now. `None` if no voter has a zone.
+    pub fn survives_zone_loss(&self) -> Option<bool> {
+        (!self.zones.is_empty()).then(|| self.zones.iter().all(|zone| zone.can_fail))
+    }
+
+    /// The members with a part.
+    pub(crate) fn members_that_are(&self, part: Part) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(move |m| m.part == Some(part))
+    }
+
+    /// Number of committed records that are not archived, if the end of the archive is known.
+    pub fn unarchived_records(&self) -> Option<u64> {
+        Some(records_between(self.archive.as_ref()?.repository.end_lsn?, self.commit_lsn))
+    }
+}
+
+impl Member {
+    fn new(m: &v1::Member) -> Self {
+        use Part::{Joining, Learner, Spare, Voter, Witness};
+        Self {
+            id: m.node_id,
+            part: [Voter, Witness, Learner, Joining, Spare].into_iter().find(|part| part.as_str() == m.part),
+            addr: m.client_addr.clone(),
+            zone: text(&m.zone),
+            in_sync: m.in_sync,
+            caught_up: m.caught_up,
+            round_trip_us: m.round_trip_us,
+        }
+    }
+
+    pub(crate) const fn votes(&self) -> bool {
+        matches!(self.part, Some(Part::Voter | Part::Witness))
+    }
+}
+
+impl Replica {
+    fn new(p: &v1::PeerStatus) -> Self {
+        Self {
+            id: p.node_id,
+            addr: p.addr.clone(),
+            is_connected: p.connected,
+            durable_lsn: p.durable_lsn,
+            lag_records: p.lag_records,
+            lag_ms: (!p.lag_unknown).then_some(p.lag_ms),
+            needs_another_transfer: p.copies_again,
+            state: p.state.clone(),
+        }
+    }
+}
+
+impl Archive {
+    fn new(a: &v1::ArchiveStatus, archived_lsn: u64) -> Self {
+        let repository = Repository {
+            is_on_own_disk: a.on_own_disk,
+            is_gone: a.gone,
+            end_lsn: number(archived_lsn),
+            lag_ms: (!a.lag_unknown).then_some(a.lag_ms),
+            error: text(&a.last_error),
+            ..Repository::audited(&a.repository, a.check.as_ref(), a.test_restore.as_ref())
+        };
+        let copy = |c: &v1::CopyStatus| Repository {
+            is_on_own_disk: c.on_own_disk,
+            is_gone: c.gone,
+            end_lsn: number(c.copied_lsn),
+            lag_ms: number(c.copied_lsn).map(|_| c.lag_ms),
+            error: text(&c.last_error),
+            gap: number(c.gap_last).map(|last| (c.gap_first, last)),
+            ..Repository::audited(&c.repository, c.check.as_ref(), c.test_restore.as_ref())
+        };
+        Self {
+            repository,
+            is_diverged: a.diverged,
+            base: if a.no_base { Base::None } else { number(a.base_ts_us).map_or(Base::Unknown, Base::At) },
+            oldest_us: number(a.oldest_restorable_us),
+            archived_us: number(a.archived_ts_us),
+            needed_log_bytes: a.needed_log_bytes,
+            needed_log_bytes_max: a.needed_log_bytes_max,
+            rpo_ms: number(a.rpo_ms),
+            rto_ms: number(a.rto_ms),
+            predicted_restore_ms: number(a.predicted_rto_ms),
+            unapplied: a.notes.clone(),
+            copy: a.copy.as_ref().map(copy),
+        }
+    }
+
+    /// The commit timestamp of the newest base backup.
+    pub const fn base_us(&self) -> Option<u64> {
+        if let Base::At(us) = self.base { Some(us) } else { None }
+    }
+
+    /// The commit timestamps of the oldest and the newest moment that can be restored, as far as they are known.
+    pub fn window_us(&self) -> (Option<u64>, Option<u64>) {
+        let Some(base_us) = self.base_us().filter(|_| !self.repository.is_gone && !self.is_diverged) else {
+            return (None, None);
+        };
+        let newest = match &self.repository.damage {
+            Some(damage) => damage.restorable.map(|record| record.ts_us),
+            None => self.archived_us.max(Some(base_us)),
+        };
+        (self.oldest_us, newest)
+    }
+
+    /// Each repository, with its name in messages.
+    pub(crate) fn repositories(&self) -> impl Iterator<Item = (&'static str, &Repository)> {
+        [("archive", &self.repository)].into_iter().chain(self.copy.iter().map(|copy| ("copy", copy)))
+    }
+}
+
+impl Repository {
+    fn audited(url: &str, check: Option<&v1::RepositoryCheck>, test: Option<&v1::TestRestore>) -> Self {
+        let damage = |c: &v1::RepositoryCheck| {
+            let record = |lsn| Restorable { lsn, ts_us: c.restorable_ts_us, age_ms: c.lost_ms };
+            Some(Damage { what: text(&c.damage)?, restorable: number(c.restorable_lsn).map(record) })
+        };
+        let tested = |t: &v1::TestRestore| TestRestore {
+            ended_us: t.ended_us,
+            took_ms: t.took_ms,
+            percent: t.percent,
+            error: text(&t.error),
+        };
+        Self {
+            url: url.to_owned(),
+            is_on_own_disk: false,
+            is_gone: false,
+            end_lsn: None,
+            lag_ms: None,
+            error: None,
+            gap: None,
+            audit_error: check.and_then(|c| text(&c.error)),
+            damage: check.and_then(damage),
+            last_loss: check.and_then(|c| Some((number(c.last_loss_us)?, c.last_loss.clone()))),
+            test: test.map(tested),
+        }
+    }
+
+    /// Why the last test restore failed, if it did.
+    pub(crate) fn test_error(&self) -> Option<&String> {
+        self.test.as_ref()?.error.as_ref()
+    }
+}

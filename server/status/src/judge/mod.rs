@@ -1,0 +1,123 @@
+//! Decides what needs attention, and so the verdict of `status`. These are pure functions of the facts.
+//!
+//! A cluster without a warning survives as many failures as its members and mode allow, serves its applications, knows of no
+//! damage, and can prove what it claims about its repositories. So a fact that could not be measured is a warning \[I16\], unless
+//! the release of a node cannot report it.
+//!
+//! Known limits: the facts say whether the primary can reach the witness, but not whether the replicas can. They also do not show
+//! that a node of 0.3.0 without TLS checks no users.
+
+mod access;
+mod links;
+mod members;
+mod node;
+mod repository;
+#[cfg(test)]
+pub(super) mod tests;
+mod time;
+
+use serde::Serialize;
+
+use super::facts::{Facts, NodeFacts, Primary};
+use super::{Finding, Kind, Level};
+pub use links::judge_links;
+pub use time::offset_text;
+
+/// All findings in one word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// There is no warning.
+    Ok,
+    /// Something needs attention.
+    Warning,
+    /// There is no primary.
+    Down,
+}
+
+impl Verdict {
+    pub(crate) fn of(findings: &[Finding]) -> Self {
+        if findings.iter().any(|f| f.kind == Kind::NoPrimary) {
+            Self::Down
+        } else if findings.iter().any(|f| f.kind.level() == Level::Warning) {
+            Self::Warning
+        } else {
+            Self::Ok
+        }
+    }
+}
+
+/// Returns all findings about a cluster.
+#[must_use]
+pub fn judge(facts: &Facts) -> Vec<Finding> {
+    let primary = facts.primary();
+    let mut out = Vec::new();
+    for (addr, node) in &facts.endpoints {
+        match node {
+            Ok(node) => out.extend(node::own_state(node)),
+            Err(why) => {
+                let member = primary.and_then(|p| p.members.iter().find(|m| m.addr == *addr));
+                let mut silent = Finding::new(Kind::NodeLost, format!("{addr} does not answer: {why}"));
+                silent.node = member.map(|m| m.id);
+                out.push(silent);
+            }
+        }
+    }
+    // All nodes of a cluster find the same other cluster.
+    out.extend(facts.nodes().find_map(node::other_cluster));
+    out.extend(two_clusters(facts));
+    out.extend(access::differences(facts));
+    let Some((own, primary)) = facts.primary_node().map(|(_, node)| node).zip(primary) else {
+        out.extend(facts.only_standby().is_none().then(|| Finding::new(Kind::NoPrimary, "no primary")));
+        return out;
+    };
+    out.extend(facts.nodes().filter_map(|node| node::backup_problem(node, Some(primary))));
+    for finding in as_primary(own, primary) {
+        // A node that answers neither this command nor the primary is listed once.
+        let is_listed = |f: &Finding| f.kind == Kind::NodeLost && f.node == finding.node;
+        if finding.kind != Kind::NodeLost || !out.iter().any(is_listed) {
+            out.push(finding);
+        }
+    }
+    out
+}
+
+/// Returns the findings that follow from the answer of one node alone.
+#[must_use]
+pub fn judge_node(node: &NodeFacts) -> Vec<Finding> {
+    let mut out = node::own_state(node);
+    out.extend(node::other_cluster(node));
+    out.extend(node::backup_problem(node, None));
+    out.extend(node.primary().into_iter().flat_map(|primary| as_primary(node, primary)));
+    out
+}
+
+fn as_primary(node: &NodeFacts, primary: &Primary) -> Vec<Finding> {
+    let mut out = members::findings(node, primary);
+    out.extend(access::suspended_users(node, primary));
+    out.extend(time::findings(primary));
+    out.extend(primary.links.iter().flat_map(links::findings));
+    out.extend(primary.archive.iter().flat_map(|archive| repository::findings(node, primary, archive)));
+    out
+}
+
+/// Says that the release of a node cannot report something.
+fn older_release(node: &NodeFacts, what: &str) -> Finding {
+    let text = format!("node {} runs version {}, which does not report {what}", node.id, node.version);
+    Finding::new(Kind::OlderRelease, text).on(node.id)
+}
+
+/// Names two nodes that belong to different clusters, or that lead different timelines.
+fn two_clusters(facts: &Facts) -> Option<Finding> {
+    let (first, node) = facts.primary_node().or_else(|| facts.answering().find(|(_, node)| node.history.is_some()))?;
+    let a = node.history.as_ref()?;
+    let (second, b) = facts.answering().find_map(|(addr, other)| {
+        let b = other.history.as_ref()?;
+        (b.cluster != a.cluster || other.primary().is_some() && b.timeline != a.timeline).then_some((addr, b))
+    })?;
+    let text = format!(
+        "the endpoints belong to two clusters: {first} to {} with timeline {}, and {second} to {} with timeline {}",
+        a.cluster, a.timeline, b.cluster, b.timeline
+    );
+    Some(Finding::new(Kind::TwoClusters, text))
+}

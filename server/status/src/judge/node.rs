@@ -1,0 +1,80 @@
+//! The rules for what a node says about itself, whatever its role is.
+
+use crate::facts::{NodeFacts, Primary, Remote, Role, Standby};
+use crate::format::size;
+use crate::{Finding, HOOK_WAITS, Kind};
+
+/// A standby that is further behind the archive needs attention, in milliseconds.
+const STANDBY_LAG_MAX_MS: u64 = 60_000;
+
+pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
+    let id = node.id;
+    let mut out = Vec::new();
+    let kind = if node.damaged_files > 0 { Kind::DataDamaged } else { Kind::NodeInTrouble };
+    let damage = || (node.damaged_files > 0).then(|| format!("{} files are damaged", node.damaged_files));
+    out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
+    out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
+    out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
+    out.extend(node.standby().and_then(|standby| following(node, standby)));
+    out.into_iter().map(|finding| finding.on(id)).collect()
+}
+
+/// Names another cluster that continues the same data. A node that must not lead because of it has that as its trouble.
+pub(super) fn other_cluster(node: &NodeFacts) -> Option<Finding> {
+    let is_new = |other: &&String| node.trouble.as_ref().is_none_or(|trouble| !trouble.contains(*other));
+    Some(Finding::new(Kind::TwoClusters, node.other_cluster.as_ref().filter(is_new)?))
+}
+
+/// Says why backups would change or stop if this node became the primary.
+pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&Primary>) -> Option<Finding> {
+    let is_only_here = primary.is_some_and(|p| p.archive.is_none()) && matches!(node.role, Role::Replica);
+    let own = node.repository.as_ref().filter(|_| is_only_here);
+    let only_here = own.map(|url| format!("it has the repository {url}, but the primary has none"));
+    let problem = node.backup_problem.clone().or(only_here)?;
+    let text = format!("backups depend on whether node {} is the primary: {problem}", node.id);
+    Some(Finding::new(Kind::BackupProblem, text).on(node.id))
+}
+
+/// Says that a node depends on a repository after an instant restore, and for how long.
+fn remote_text(r: &Remote) -> String {
+    let left = match (&r.error, r.left_ms) {
+        (Some(error), _) => format!("the last attempt to fetch them failed: {error}"),
+        (None, None) => "it is fetching them".to_owned(),
+        (None, Some(ms)) => format!("it is fetching them, which takes about {} more", size::millis(ms)),
+    };
+    format!(
+        "{} tables ({}) are still in {}, and this node needs the repository to read them; {left}",
+        r.tables,
+        size::bytes(r.bytes),
+        r.repository
+    )
+}
+
+/// Checks that a standby has what is archived, and that a cluster still archives there.
+fn following(node: &NodeFacts, standby: &Standby) -> Option<Finding> {
+    let (id, url) = (node.id, &standby.repository);
+    let behind = |what: &str| Some(Finding::new(Kind::StandbyBehind, format!("standby {id}: {what}")));
+    match (&standby.error, standby.lag_ms) {
+        (Some(error), _) => return behind(error),
+        (None, None) => return behind("it has not caught up with the archive yet"),
+        (None, Some(ms)) if ms > STANDBY_LAG_MAX_MS => {
+            return behind(&format!("{} behind the archive", size::millis(ms)));
+        }
+        (None, Some(_)) => {}
+    }
+    match (standby.silent_ms, standby.silent_max_ms) {
+        (None, _) => Some(super::older_release(node, "whether the archive still grows")),
+        (Some(_), None) => {
+            let text = format!("standby {id}: an older release writes the archive, so its end would look like an idle cluster");
+            Some(Finding::new(Kind::OlderRelease, text))
+        }
+        (Some(ms), Some(max)) => (ms > max).then(|| {
+            let text = format!(
+                "standby {id}: nothing has been archived in {url} for {}; the cluster is down, cannot archive, or uses another \
+                 repository",
+                size::millis(ms)
+            );
+            Finding::new(Kind::ArchiveEnded, text)
+        }),
+    }
+}

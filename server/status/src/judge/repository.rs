@@ -1,0 +1,121 @@
+//! The rules for the archive, its copy, and the recovery objectives.
+
+use crate::facts::{Archive, Base, NodeFacts, Primary, Repository};
+use crate::format::size;
+use crate::{Finding, Kind, Loss};
+
+/// Without an objective, an archive that is further behind needs attention, in milliseconds.
+const LAG_MAX_MS: u64 = 60_000;
+/// The same for the copy.
+const COPY_LAG_MAX_MS: u64 = 15 * 60_000;
+
+pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -> Vec<Finding> {
+    let first = &archive.repository;
+    let mut out = Vec::new();
+    if archive.base == Base::None {
+        let next =
+            if node.damaged_files > 0 { "damaged data cannot be backed up" } else { "the first one is on its way" };
+        let text = format!("archive: there is no base backup yet, so nothing can be restored; {next}");
+        out.push(Finding::new(Kind::NothingToRestore, text));
+    }
+    if let Some(error) = &first.error {
+        let kind = match (first.is_gone, archive.is_diverged) {
+            (true, _) => Kind::NothingToRestore,
+            (false, true) => Kind::ArchiveDiverged,
+            (false, false) => Kind::ArchiveBehind,
+        };
+        out.push(Finding::new(kind, format!("archive: {error}")));
+    }
+    for (name, repository) in archive.repositories() {
+        out.extend(contents(name, repository, first.error.is_some()));
+        if repository.is_on_own_disk {
+            let text = format!(
+                "the {name} is on the same disk as the data of node {}, so a failure of that disk loses both",
+                node.id
+            );
+            out.push(Finding::new(Kind::SameDisk, text).on(node.id));
+        }
+    }
+    if first.error.is_none() && first.damage.is_none() && node.other_cluster.is_none() {
+        out.extend(unexplained(node, primary));
+    }
+    out.extend(archive.copy.as_ref().and_then(copy));
+    out.extend([backlog(archive), lag(archive), restore_time(archive)].into_iter().flatten());
+    out.extend(archive.unapplied.iter().map(|text| Finding::new(Kind::RetentionUnapplied, text)));
+    out
+}
+
+/// Reports what audits and test restores have found. While uploads fail, it is no news that audits do, too.
+fn contents(name: &str, repository: &Repository, is_failing: bool) -> impl Iterator<Item = Finding> {
+    let damage = repository.damage.as_ref().map(|damage| (Kind::RepositoryDamaged, damage.what.clone()));
+    let unchecked = repository.audit_error.as_ref().filter(|_| !is_failing);
+    let unchecked =
+        unchecked.map(|why| (Kind::RepositoryDamaged, format!("cannot check whether it is complete: {why}")));
+    let failed =
+        repository.test_error().map(|why| (Kind::TestRestoreFailed, format!("the last test restore failed: {why}")));
+    [failed, damage, unchecked]
+        .into_iter()
+        .flatten()
+        .map(move |(kind, what)| Finding::new(kind, format!("{name}: {what}")))
+}
+
+/// Reports that a restore could lose more than the primary can say, although the archive has no error \[I16\].
+fn unexplained(node: &NodeFacts, primary: &Primary) -> Option<Finding> {
+    let (kind, why) = match primary.site_loss() {
+        // The oldest releases do not report all that is needed to know it.
+        Loss::Unknown(_) if node.newest_format == 1 => {
+            return Some(super::older_release(node, "what a restore would lose"));
+        }
+        Loss::Unknown(why) => (Kind::Unknown, why),
+        Loss::Last { ms: None, .. } => {
+            (Kind::Unknown, "its lag is unknown, because the primary cannot read its log in time")
+        }
+        Loss::Everything(why) if primary.archive.as_ref()?.base != Base::None => (Kind::NothingToRestore, why),
+        Loss::Nothing | Loss::Last { .. } | Loss::Everything(_) => return None,
+    };
+    Some(Finding::new(kind, format!("archive: {why}")))
+}
+
+fn copy(copy: &Repository) -> Option<Finding> {
+    let problem = match (&copy.error, copy.lag_ms) {
+        (Some(error), _) => error.clone(),
+        (None, _) if copy.is_gone => "it has disappeared".to_owned(),
+        (None, None) => "nothing is known to be restorable from it yet".to_owned(),
+        (None, Some(ms)) => (ms > COPY_LAG_MAX_MS).then(|| format!("{} behind", size::millis(ms)))?,
+    };
+    Some(Finding::new(Kind::CopyBehind, format!("copy: {problem}")))
+}
+
+/// Warns before the log must delete records that are not archived, which leaves a gap in the archive.
+fn backlog(archive: &Archive) -> Option<Finding> {
+    let (needed, max) = (archive.needed_log_bytes, archive.needed_log_bytes_max);
+    (needed > max / 2).then(|| {
+        let text = format!(
+            "archive: {} of the log are not archived yet; at {} (storage.retained_log_bytes) the archive gets a gap: \
+             repair access to the repository, or raise the limit and restart the nodes",
+            size::bytes(needed),
+            size::bytes(max)
+        );
+        Finding::new(Kind::ArchiveBehind, text)
+    })
+}
+
+/// Warns before `recovery.rpo` is violated.
+fn lag(archive: &Archive) -> Option<Finding> {
+    let ms = archive.repository.lag_ms?;
+    let behind = format!("archive: {} behind", size::millis(ms));
+    match archive.rpo_ms {
+        Some(rpo) => (ms > rpo / 2).then(|| {
+            Finding::new(Kind::RpoAtRisk, format!("{behind}; the objective recovery.rpo allows {}", size::millis(rpo)))
+        }),
+        None => (ms > LAG_MAX_MS).then(|| Finding::new(Kind::ArchiveBehind, behind)),
+    }
+}
+
+/// Warns before `recovery.rto` is violated.
+fn restore_time(archive: &Archive) -> Option<Finding> {
+    let (ms, rto) = archive.predicted_restore_ms.zip(archive.rto_ms).filter(|(ms, rto)| *ms > rto / 4 * 3)?;
+    let (takes, allowed) = (size::millis(ms), size::millis(rto));
+    let text = format!("a restore would take about {takes}; the objective recovery.rto allows {allowed}");
+    Some(Finding::new(Kind::RtoAtRisk, text))
+}

@@ -1,0 +1,278 @@
+//! A table of facts and the findings that they must cause. Each row changes a cluster in which all is well.
+
+use mainstay_proto::v1::{self, StatusResponse};
+use mainstay_replication::rule::{Mode, Part};
+
+use super::*;
+use crate::facts::{Archive, Base, Damage, Links, Remote, Reported, Role, Standby, TestRestore};
+use crate::{Answer, Level};
+
+/// The answers of a cluster in mode `quorum` in which all is well. Node 1 is the primary.
+fn answers(nodes: u64) -> Vec<Answer> {
+    let member = |node_id| v1::Member {
+        node_id,
+        part: "voter".into(),
+        client_addr: format!("n{node_id}"),
+        in_sync: true,
+        caught_up: Some(true),
+        ..Default::default()
+    };
+    let peer = |node_id| v1::PeerStatus {
+        node_id,
+        addr: format!("n{node_id}"),
+        connected: true,
+        durable_lsn: 90,
+        lag_records: 10,
+        lag_ms: 3,
+        state: "streaming".into(),
+        ..Default::default()
+    };
+    let node = |node_id| StatusResponse {
+        node_id,
+        role: if node_id == 1 { "primary" } else { "replica" }.into(),
+        version: "1".into(),
+        newest_format: 2,
+        cluster_id: "c".into(),
+        timeline: "t".into(),
+        epoch: 2,
+        mode: "quorum".into(),
+        min_in_sync: 1,
+        commit_lsn: 100,
+        archived_lsn: 80,
+        members: (1..=nodes).map(member).collect(),
+        peers: (2..=nodes).map(peer).collect(),
+        tolerated_failures: (nodes as u32 - 1) / 2,
+        archive: Some(v1::ArchiveStatus {
+            repository: "s3://r".into(),
+            lag_ms: 850,
+            base_ts_us: 7,
+            ..Default::default()
+        }),
+        checks_users: Some(true),
+        users: Some(v1::UsersStatus { suspended: Some(0) }),
+        ..Default::default()
+    };
+    (1..=nodes).map(|id| (format!("n{id}"), Ok(node(id)))).collect()
+}
+
+pub(crate) fn cluster(nodes: u64) -> Facts {
+    Facts::new(&answers(nodes), 1_000_000)
+}
+
+pub(crate) fn node(facts: &mut Facts, id: u64) -> &mut NodeFacts {
+    facts.endpoints.iter_mut().filter_map(|(_, node)| node.as_mut().ok()).find(|node| node.id == id).unwrap()
+}
+
+pub(crate) fn primary(facts: &mut Facts) -> &mut Primary {
+    let Role::Primary(primary) = &mut node(facts, 1).role else { panic!("node 1 is not the primary") };
+    primary
+}
+
+pub(crate) fn archive(facts: &mut Facts) -> &mut Archive {
+    primary(facts).archive.as_mut().unwrap()
+}
+
+pub(crate) fn failed_test() -> Option<TestRestore> {
+    Some(TestRestore { ended_us: 1, took_ms: 1, percent: 100, error: Some("damaged".into()) })
+}
+
+/// Makes the last node fall behind, so that the cluster survives this many failures.
+fn behind(facts: &mut Facts, lag_ms: Option<u64>, survived: u32) {
+    let p = primary(facts);
+    p.members.last_mut().unwrap().caught_up = Some(false);
+    p.replicas.last_mut().unwrap().lag_ms = lag_ms;
+    p.tolerated_failures = survived;
+}
+
+/// Makes node 3 the witness of a cluster in mode `sync`.
+fn witness(facts: &mut Facts, is_reached: bool) {
+    let p = primary(facts);
+    p.replicas.pop();
+    (p.mode, p.tolerated_failures) = (Some(Mode::Sync), is_reached.into());
+    (p.members[2].part, p.members[2].caught_up) = (Some(Part::Witness), Some(is_reached));
+}
+
+fn bound(facts: &mut Facts, automatic: bool, survived: u32) -> &mut v1::BoundedLoss {
+    let p = primary(facts);
+    (p.mode, p.tolerated_failures) = (Some(Mode::Async), 0);
+    let max_lag = Some(v1::MaxLag { ms: 1000, bytes: 0 });
+    p.bound.insert(v1::BoundedLoss { max_lag, automatic, tolerated_failures: survived, holds_writes: false })
+}
+
+/// Makes the only node a standby that keeps up.
+fn standby(facts: &mut Facts) -> &mut Standby {
+    let (lag_ms, silent_ms, silent_max_ms) = (Some(500), Some(61_000), Some(61_000));
+    let role = &mut node(facts, 1).role;
+    *role = Role::Standby(Standby { repository: "s3://r".into(), lag_ms, error: None, silent_ms, silent_max_ms });
+    let Role::Standby(standby) = role else { unreachable!() };
+    standby
+}
+
+fn copy(facts: &mut Facts) -> &mut crate::facts::Repository {
+    let archive = archive(facts);
+    archive.copy.insert(archive.repository.clone())
+}
+
+/// Adds a link that works.
+fn link(facts: &mut Facts) -> &mut v1::LinkStatus {
+    let link = v1::LinkStatus {
+        cluster: Some(v1::LinkedCluster { name: "us".into(), ..Default::default() }),
+        state: "following".into(),
+        is_read: true,
+        behind_ms: Some(3),
+        rpo_ms: Some(60_000),
+        clock_difference_ms: Some(-5000),
+        ..Default::default()
+    };
+    let state = Some(v1::ListLinksResponse { links: vec![link], ..Default::default() });
+    &mut primary(facts).links.insert(Links { state, rpo_ms: 60_000 }).state.as_mut().unwrap().links[0]
+}
+
+pub(crate) type Change = fn(&mut Facts);
+
+/// The number of nodes, a change, and for each finding its kind and a part of its text.
+type Row = (u64, Change, &'static [(Kind, &'static str)]);
+
+#[rustfmt::skip]
+const TABLE: &[Row] = &[
+    // The cluster survives as many failures as its members and mode allow.
+    (1, |_| (), &[]),
+    (2, |_| (), &[]),
+    (3, |_| (), &[]),
+    (3, |f| behind(f, Some(20_000), 0), &[(Kind::SurvivesTooFew, "0 of the 1 node failures that its members and mode allow; node 3 is 20.0 s behind")]),
+    (5, |f| behind(f, Some(900), 1), &[(Kind::SurvivesTooFew, "1 of the 2")]),
+    (3, |f| primary(f).tolerated_failures = 0, &[(Kind::SurvivesTooFew, "0 of the 1")]),
+    (3, |f| witness(f, true), &[]),
+    (3, |f| witness(f, false), &[(Kind::NodeLost, "the witness, node 3"), (Kind::SurvivesTooFew, "node 3 does not answer")]),
+    (3, |f| (primary(f).mode, primary(f).tolerated_failures) = (Some(Mode::Async), 0), &[]),
+    (3, |f| (primary(f).mode, primary(f).tolerated_failures) = (Some(Mode::SemiSync { k: 2 }), 0), &[]),
+    (3, |f| (primary(f).mode, primary(f).min_in_sync, primary(f).tolerated_failures) = (Some(Mode::Sync), Some(3), 0), &[]),
+    (3, |f| _ = bound(f, true, 1), &[]),
+    (3, |f| _ = bound(f, false, 0), &[]),
+    (3, |f| _ = bound(f, true, 0), &[(Kind::SurvivesTooFew, "0 of the 1")]),
+    (3, |f| bound(f, true, 1).holds_writes = true, &[(Kind::ReplicaLagging, "writes wait")]),
+    (2, |f| behind(f, Some(30_000), 0), &[]),
+    (2, |f| behind(f, Some(30_001), 0), &[(Kind::ReplicaLagging, "node 2 is 30.0 s behind")]),
+    (2, |f| primary(f).members[1].part = Some(Part::Joining), &[(Kind::ReplicaLagging, "gets its vote")]),
+    (2, |f| (primary(f).replicas[0].needs_another_transfer, primary(f).replicas[0].is_connected) = (true, false), &[(Kind::ReplicaLagging, "raise storage.retained_log_bytes")]),
+    (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
+    (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
+    (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),
+    (2, |f| _ = f.endpoints.remove(0), &[(Kind::NoPrimary, "no primary")]),
+    (2, |f| node(f, 2).history.as_mut().unwrap().cluster = "d".into(), &[(Kind::TwoClusters, "n2 to d")]),
+    (1, |f| node(f, 1).other_cluster = Some("a rival".into()), &[(Kind::TwoClusters, "a rival")]),
+    (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("expired; a rival".into())), &[(Kind::NodeInTrouble, "a rival")]),
+    (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("full".into())), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),
+
+    // Applications can work.
+    (1, |f| node(f, 1).hook_waits = true, &[(Kind::HookWaits, "cluster promote --accept-loss")]),
+    (1, |f| primary(f).suspended_users = Reported::Known(2), &[(Kind::UsersSuspended, "2 users are suspended")]),
+    (2, |f| node(f, 2).checks_users = Some(false), &[(Kind::AccessDiffers, "open to everybody")]),
+    (2, |f| node(f, 2).default_roles = Some("a".into()), &[(Kind::AccessDiffers, "node 1 has none, node 2 has a;")]),
+    (2, |f| primary(f).clocks = Some(v1::ClockDifference { difference_ms: 1000, ahead: 2, behind: 1 }), &[]),
+    (2, |f| primary(f).clocks = Some(v1::ClockDifference { difference_ms: 90_000, ahead: 2, behind: 1 }), &[(Kind::ClocksDiffer, "node 2 is 90.0 s ahead")]),
+    (1, |f| primary(f).time = Some(v1::ClusterTime { offset_ms: -5001, slowed: false }), &[(Kind::TimeDiffers, "correct-time")]),
+
+    // No node knows of damage.
+    (2, |f| node(f, 2).damaged_files = 1, &[(Kind::DataDamaged, "node 2")]),
+    (2, |f| (node(f, 2).damaged_files, node(f, 2).trouble) = (1, Some("table 7".into())), &[(Kind::DataDamaged, "table 7")]),
+    (1, |f| node(f, 1).remote = Some(Remote { repository: "s3://r".into(), tables: 2, bytes: 9, left_ms: None, error: None }), &[(Kind::DataRemote, "2 tables")]),
+
+    // What is claimed about a repository is true.
+    (1, |f| _ = standby(f), &[]),
+    (1, |f| standby(f).silent_ms = Some(61_001), &[(Kind::ArchiveEnded, "nothing has been archived in s3://r")]),
+    (1, |f| standby(f).lag_ms = None, &[(Kind::StandbyBehind, "not caught up")]),
+    (1, |f| standby(f).lag_ms = Some(60_001), &[(Kind::StandbyBehind, "behind the archive")]),
+    (1, |f| standby(f).error = Some("denied".into()), &[(Kind::StandbyBehind, "denied")]),
+    (1, |f| archive(f).repository.is_on_own_disk = true, &[(Kind::SameDisk, "archive is on the same disk")]),
+    (1, |f| copy(f).is_on_own_disk = true, &[(Kind::SameDisk, "copy is on the same disk")]),
+    (1, |f| archive(f).base = Base::None, &[(Kind::NothingToRestore, "no base backup")]),
+    (1, |f| archive(f).repository.is_gone = true, &[(Kind::NothingToRestore, "disappeared")]),
+    (1, |f| archive(f).repository.error = Some("denied".into()), &[(Kind::ArchiveBehind, "denied")]),
+    (1, |f| (archive(f).is_diverged, archive(f).repository.error) = (true, Some("set back".into())), &[(Kind::ArchiveDiverged, "set back")]),
+    (1, |f| archive(f).repository.damage = Some(Damage { what: "gone".into(), restorable: None }), &[(Kind::RepositoryDamaged, "archive: gone")]),
+    (1, |f| archive(f).repository.audit_error = Some("slow".into()), &[(Kind::RepositoryDamaged, "cannot check")]),
+    (1, |f| archive(f).repository.test = failed_test(), &[(Kind::TestRestoreFailed, "archive: the last test")]),
+    (1, |f| archive(f).repository.lag_ms = Some(60_001), &[(Kind::ArchiveBehind, "behind")]),
+    (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (512, 1024), &[]),
+    (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (513, 1024), &[(Kind::ArchiveBehind, "storage.retained_log_bytes")]),
+    (1, |f| archive(f).rpo_ms = Some(1700), &[]),
+    (1, |f| archive(f).rpo_ms = Some(1600), &[(Kind::RpoAtRisk, "850 ms behind; the objective recovery.rpo allows 1.6 s")]),
+    (1, |f| (archive(f).predicted_restore_ms, archive(f).rto_ms) = (Some(450_000), Some(600_000)), &[]),
+    (1, |f| (archive(f).predicted_restore_ms, archive(f).rto_ms) = (Some(480_000), Some(600_000)), &[(Kind::RtoAtRisk, "about 8 min")]),
+    (1, |f| archive(f).unapplied = vec!["backup.keep".into()], &[(Kind::RetentionUnapplied, "backup.keep")]),
+    (2, |f| primary(f).archive = None, &[(Kind::BackupProblem, "the primary has none")]),
+    (1, |f| _ = copy(f), &[]),
+    (1, |f| copy(f).lag_ms = None, &[(Kind::CopyBehind, "nothing is known")]),
+    (1, |f| copy(f).lag_ms = Some(900_001), &[(Kind::CopyBehind, "15 min behind")]),
+    (1, |f| copy(f).test = failed_test(), &[(Kind::TestRestoreFailed, "copy: the last test")]),
+    (1, |f| _ = link(f), &[]),
+    (1, |f| link(f).state = "down".into(), &[(Kind::LinkDown, "link us: down for 0 ms: it is connecting")]),
+    (1, |f| link(f).is_read = false, &[(Kind::LinkDown, "does not read")]),
+    (1, |f| link(f).rpo_ms = Some(60_001), &[(Kind::LinkBehind, "link.rpo allows 60.0 s")]),
+    (1, |f| link(f).behind_ms = None, &[(Kind::LinkBehind, "has not caught up")]),
+    (1, |f| link(f).is_partly_applied = true, &[(Kind::LinkBehind, "can be refused")]),
+    (1, |f| link(f).clock_difference_ms = Some(9000), &[(Kind::LinkClocksDiffer, "9.0 s ahead")]),
+    (1, |f| primary(f).links = Some(Links { state: Some(v1::ListLinksResponse { missing: vec![Default::default()], ..Default::default() }), rpo_ms: 1 }), &[(Kind::LinkDown, "missing")]),
+
+    // Unknown is not zero.
+    (1, |f| archive(f).repository.lag_ms = None, &[(Kind::Unknown, "its lag is unknown")]),
+    (1, |f| archive(f).repository.end_lsn = None, &[(Kind::Unknown, "no archived data is known")]),
+    (1, |f| archive(f).base = Base::Unknown, &[(Kind::Unknown, "no archived data is known")]),
+    (1, |f| primary(f).suspended_users = Reported::Unknown, &[(Kind::Unknown, "whether users are suspended")]),
+    (2, |f| behind(f, None, 0), &[(Kind::Unknown, "how far node 2 is behind")]),
+    (1, |f| primary(f).links = Some(Links { state: None, rpo_ms: 1 }), &[(Kind::Unknown, "links")]),
+
+    // What an older release cannot report is a note.
+    (1, |f| primary(f).suspended_users = Reported::OlderRelease, &[(Kind::OlderRelease, "whether users are suspended")]),
+    (1, |f| (archive(f).base, node(f, 1).newest_format) = (Base::Unknown, 1), &[(Kind::OlderRelease, "what a restore would lose")]),
+    (3, |f| (primary(f).members[1].caught_up, primary(f).tolerated_failures) = (None, 0), &[(Kind::OlderRelease, "how many failures")]),
+    (3, |f| (primary(f).mode, primary(f).min_in_sync) = (Some(Mode::Sync), None), &[(Kind::OlderRelease, "how many failures")]),
+    (1, |f| standby(f).silent_ms = None, &[(Kind::OlderRelease, "still grows")]),
+    (1, |f| standby(f).silent_max_ms = None, &[(Kind::OlderRelease, "idle cluster")]),
+];
+
+#[test]
+fn facts_cause_their_findings_and_no_others() {
+    for (row, (nodes, change, expected)) in TABLE.iter().enumerate() {
+        let mut facts = cluster(*nodes);
+        change(&mut facts);
+        let found = judge(&facts);
+        let fits = |(f, (kind, part)): (&Finding, &(Kind, &str))| f.kind == *kind && f.text.contains(part);
+        let is_right = found.len() == expected.len() && found.iter().zip(*expected).all(fits);
+        assert!(is_right, "row {row}: expected {expected:?}, found {found:#?}");
+    }
+}
+
+#[test]
+fn each_kind_has_a_row_and_its_runbook_exists() {
+    for kind in Kind::ALL {
+        assert!(TABLE.iter().flat_map(|row| row.2).any(|(k, _)| k == kind), "{kind:?} has no row");
+        let page = |name| format!("{}/../../docs/runbooks/{name}.md", env!("CARGO_MANIFEST_DIR"));
+        assert!(kind.runbook().is_none_or(|name| std::path::Path::new(&page(name)).exists()), "{kind:?}");
+    }
+}
+
+#[test]
+fn only_the_newest_primary_speaks_for_the_cluster() {
+    let mut facts = cluster(3);
+    let mut fenced = primary(&mut facts).clone();
+    fenced.is_degraded = true;
+    let old = node(&mut facts, 3);
+    (old.role, old.epoch) = (Role::Primary(Box::new(fenced)), 1);
+    assert_eq!(judge(&facts), []);
+    assert_eq!(judge_node(node(&mut facts, 3))[0].kind, Kind::Degraded);
+}
+
+#[test]
+fn what_the_protocol_marks_as_unknown_is_a_warning_and_what_it_lacks_is_a_note() {
+    let levels = |change: fn(&mut StatusResponse)| {
+        let mut all = answers(1);
+        change(all[0].1.as_mut().unwrap());
+        judge(&Facts::new(&all, 0)).iter().map(|f| f.kind.level()).collect::<Vec<_>>()
+    };
+    assert_eq!(levels(|s| s.archive.as_mut().unwrap().lag_unknown = true), [Level::Warning]);
+    assert_eq!(levels(|s| s.users = Some(v1::UsersStatus { suspended: None })), [Level::Warning]);
+    assert_eq!(levels(|s| s.users = None), [Level::Note]);
+    assert_eq!(levels(|s| (s.users, s.checks_users) = (None, Some(false))), []);
+}

@@ -1,0 +1,110 @@
+//! What a failure would lose now.
+
+use mainstay_engine::limits::records_between;
+use mainstay_replication::rule::{Mode, Part};
+
+use super::facts::{Base, Primary, Repository};
+
+/// What a failure would lose now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// No acknowledged write.
+    Nothing,
+    /// The last records.
+    Last {
+        /// Their number.
+        records: u64,
+        /// The age of the first of them in milliseconds, if it is known.
+        ms: Option<u64>,
+    },
+    /// Everything, for this reason.
+    Everything(&'static str),
+    /// It is not known yet, for this reason. In the worst case, everything.
+    Unknown(&'static str),
+}
+
+impl Loss {
+    /// The age of the oldest lost write in milliseconds. `None` if it is not known, or if everything is lost.
+    #[must_use]
+    pub const fn ms(self) -> Option<u64> {
+        match self {
+            Self::Nothing => Some(0),
+            Self::Last { ms, .. } => ms,
+            Self::Everything(_) | Self::Unknown(_) => None,
+        }
+    }
+
+    /// The same for the number of records.
+    #[must_use]
+    pub const fn records(self) -> Option<u64> {
+        match self {
+            Self::Nothing => Some(0),
+            Self::Last { records, .. } => Some(records),
+            Self::Everything(_) | Self::Unknown(_) => None,
+        }
+    }
+}
+
+impl Primary {
+    /// What is lost if the disk of the primary fails.
+    #[must_use]
+    pub fn primary_loss(&self) -> Loss {
+        let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
+        let Some(newest) = by_progress else { return self.site_loss() };
+        // A learner has a copy, but a commit does not wait for it.
+        let has_two_copies = self.members_that_are(Part::Voter).count() > 1 && !self.is_degraded;
+        if has_two_copies && self.mode.is_some_and(|mode| mode != Mode::Async) {
+            return Loss::Nothing;
+        }
+        // With a bound, the election does not wait for the replica with the newest log.
+        let kept = if self.bound.is_some() { newest.durable_lsn.min(self.commit_lsn) } else { newest.durable_lsn };
+        self.after(kept, newest.lag_ms)
+    }
+
+    /// What is lost with the data of all nodes.
+    #[must_use]
+    pub fn site_loss(&self) -> Loss {
+        let Some(archive) = &self.archive else { return Loss::Everything("no repository is configured") };
+        let repository = &archive.repository;
+        if repository.is_gone {
+            return Loss::Everything("the repository has disappeared");
+        }
+        if archive.is_diverged {
+            return Loss::Unknown("the archive belongs to another history of this cluster");
+        }
+        self.damage_loss(repository).unwrap_or(match (archive.base, repository.end_lsn) {
+            (Base::None, _) => Loss::Everything("there is no base backup to restore from"),
+            (Base::At(_), Some(end)) => self.after(end, repository.lag_ms),
+            _ => Loss::Unknown("no archived data is known yet"),
+        })
+    }
+
+    /// What is lost with the data of all nodes and the first repository, or `None` without a copy.
+    #[must_use]
+    pub fn copy_loss(&self) -> Option<Loss> {
+        let copy = self.archive.as_ref()?.copy.as_ref()?;
+        Some(self.damage_loss(copy).unwrap_or(match copy.end_lsn {
+            _ if copy.is_gone => Loss::Everything("the copy has disappeared"),
+            None => Loss::Unknown("no copied data is known yet"),
+            Some(end) => self.after(end, copy.lag_ms),
+        }))
+    }
+
+    /// What a restore would lose because of damage, or `None` if there is none.
+    fn damage_loss(&self, repository: &Repository) -> Option<Loss> {
+        Some(match repository.damage.as_ref()?.restorable {
+            None => Loss::Unknown("the repository lacks objects that a restore needs"),
+            Some(last) => {
+                Loss::Last { records: records_between(last.lsn, self.acknowledged_lsn), ms: Some(last.age_ms) }
+            }
+        })
+    }
+
+    /// The loss of all acknowledged writes after a record.
+    const fn after(&self, kept: u64, ms: Option<u64>) -> Loss {
+        match records_between(kept, self.acknowledged_lsn) {
+            0 => Loss::Nothing,
+            records => Loss::Last { records, ms },
+        }
+    }
+}

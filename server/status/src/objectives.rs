@@ -1,0 +1,122 @@
+//! The recovery objectives, compared with what the loss of all nodes would cost now.
+//!
+//! An objective counts as met only if the primary reports a figure within it. Without a figure, that is unknown \[I16\].
+
+use serde::Serialize;
+
+use super::Loss;
+use super::facts::{Archive, Primary};
+use crate::format::size;
+
+/// The objectives `recovery.rpo` and `recovery.rto`.
+#[derive(Debug, Default, Serialize)]
+pub struct Objectives {
+    rpo_objective_ms: Option<u64>,
+    rto_objective_ms: Option<u64>,
+    /// `None` without an objective, and if it cannot be checked.
+    rpo_met: Option<bool>,
+    rto_met: Option<bool>,
+    /// One for the RPO and one for the RTO, or none without a repository.
+    #[serde(skip)]
+    pub sentences: Vec<String>,
+}
+
+impl Objectives {
+    pub(super) fn new(primary: &Primary) -> Self {
+        let Some(archive) = &primary.archive else { return Self::default() };
+        let loss = primary.site_loss();
+        let (rpo_met, rpo) = compare("RPO", rpo(loss), archive.rpo_ms);
+        let (rto_met, rto) = compare("RTO", rto(loss, archive), archive.rto_ms);
+        let (rpo_objective_ms, rto_objective_ms) = (archive.rpo_ms, archive.rto_ms);
+        Self { rpo_objective_ms, rto_objective_ms, rpo_met, rto_met, sentences: vec![rpo, rto] }
+    }
+}
+
+/// Returns the present value and the objective of the RPO and of the RTO, in milliseconds. `u64::MAX` means that nothing can be restored.
+#[must_use]
+pub fn figures(primary: &Primary) -> [(Option<u64>, Option<u64>); 2] {
+    let Some(archive) = &primary.archive else { return Default::default() };
+    let loss = primary.site_loss();
+    [(rpo(loss).1, archive.rpo_ms), (rto(loss, archive).1, archive.rto_ms)]
+}
+
+/// A figure in words, and in milliseconds if it is known.
+type Figure = (String, Option<u64>);
+
+fn rpo(loss: Loss) -> Figure {
+    match loss {
+        Loss::Nothing => ("a restore would lose nothing now".to_owned(), Some(0)),
+        Loss::Last { ms: Some(ms), .. } => (format!("a restore would lose {} now", size::millis(ms)), Some(ms)),
+        Loss::Everything(_) => ("nothing can be restored".to_owned(), Some(u64::MAX)),
+        Loss::Last { ms: None, .. } | Loss::Unknown(_) => ("the loss is unknown".to_owned(), None),
+    }
+}
+
+fn rto(loss: Loss, archive: &Archive) -> Figure {
+    let unknown = |text: &str| (text.to_owned(), None);
+    let repository = &archive.repository;
+    match (loss, archive.predicted_restore_ms) {
+        (Loss::Everything(_), _) => rpo(loss),
+        (Loss::Unknown(_), _) => unknown("the time of a restore is unknown"),
+        _ if repository.test_error().is_some() => unknown("the last test restore failed"),
+        _ if repository.damage.is_some() => unknown("the repository is damaged"),
+        _ if repository.error.is_some() => unknown("the repository is failing"),
+        (_, None) => unknown("the time of a restore is not measured"),
+        // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
+        (_, Some(ms @ ..1_000)) => ("a restore would take about 1 s or less".to_owned(), Some(ms)),
+        (_, Some(ms)) => (format!("a restore would take about {}", size::millis(ms)), Some(ms)),
+    }
+}
+
+/// Returns whether an objective is met, and a sentence that says so.
+fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Option<bool>, String) {
+    let Some(objective_ms) = objective_ms else {
+        return (None, format!("{name}: {figure}; no objective is set (recovery.{}).", name.to_lowercase()));
+    };
+    let is_met = ms.map(|ms| ms <= objective_ms);
+    let outcome = match is_met {
+        Some(true) => "is met",
+        Some(false) => "is NOT met",
+        None => "cannot be checked",
+    };
+    (is_met, format!("{name}: {figure}; the objective of {} {outcome}.", size::millis(objective_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::judge::tests::{archive, cluster, failed_test, primary};
+
+    fn with(change: fn(&mut Archive)) -> Objectives {
+        let mut facts = cluster(1);
+        let a = archive(&mut facts);
+        (a.rpo_ms, a.rto_ms, a.predicted_restore_ms) = (Some(10_000), Some(900_000), Some(180_000));
+        change(a);
+        Objectives::new(primary(&mut facts))
+    }
+
+    #[test]
+    fn an_objective_is_met_only_by_a_known_figure() {
+        let sentences = [
+            "RPO: a restore would lose 850 ms now; the objective of 10.0 s is met.",
+            "RTO: a restore would take about 3 min; the objective of 15 min is met.",
+        ];
+        assert_eq!(with(|_| ()).sentences, sentences);
+        let met = |change| {
+            let objectives = with(change);
+            (objectives.rpo_met, objectives.rto_met)
+        };
+        assert_eq!(met(|a| a.repository.lag_ms = Some(10_001)), (Some(false), Some(true)));
+        assert_eq!(met(|a| a.repository.lag_ms = None), (None, Some(true)));
+        assert_eq!(met(|a| a.predicted_restore_ms = Some(900_001)), (Some(true), Some(false)));
+        assert_eq!(met(|a| a.predicted_restore_ms = None), (Some(true), None));
+        assert_eq!(met(|a| a.repository.is_gone = true), (Some(false), Some(false)));
+        assert_eq!(met(|a| a.is_diverged = true), (None, None));
+        assert_eq!(met(|a| a.repository.error = Some("timeout".into())), (Some(true), None));
+        assert_eq!(met(|a| a.repository.test = failed_test()), (Some(true), None));
+        assert!(with(|a| a.repository.is_gone = true).sentences[0].ends_with("is NOT met."));
+        assert!(with(|a| a.is_diverged = true).sentences[1].ends_with("cannot be checked."));
+        let without = with(|a| a.rto_ms = None);
+        assert_eq!(without.sentences[1], "RTO: a restore would take about 3 min; no objective is set (recovery.rto).");
+    }
+}

@@ -1,0 +1,299 @@
+//! The facts and findings about a cluster, as `status -o json` and the console show them. Fields keep their names and types.
+
+use mainstay_engine::limits::records_between;
+use serde::Serialize;
+
+use super::facts::{Facts, NodeFacts, Primary, Replica, Repository};
+use super::{
+    Answer, Finding, Level, Verdict, attention, failovers, judge, links, objectives, sentences, spares, zones,
+};
+use crate::format::time::now_us;
+
+/// The state of a cluster.
+#[derive(Debug, Serialize)]
+pub struct Overview {
+    /// Decides the exit code.
+    pub verdict: Verdict,
+    /// How many more nodes can fail. `None` without a primary.
+    pub survives_node_failures: Option<u32>,
+    primary_loss: Option<String>,
+    bounded_loss: Option<failovers::Bound>,
+    /// The last failover in mode `async` with a bound.
+    pub last_failover: Option<failovers::Failover>,
+    /// Earlier ones that have lost writes, or may have.
+    pub earlier_failovers: Vec<failovers::Failover>,
+    /// By how much the time of the cluster is ahead of the clocks of its machines.
+    time_offset_ms: Option<i64>,
+    archive_lag_ms: Option<u64>,
+    /// All records while the end of the archive is not known.
+    archive_lag_records: Option<u64>,
+    /// Size of the log that is not yet archived, and the maximum kept for the archive.
+    archive_needs_log_bytes: Option<u64>,
+    archive_needs_log_bytes_max: Option<u64>,
+    /// Age of the last test restore in milliseconds, and whether it succeeded.
+    test_restore_age_ms: Option<u64>,
+    test_restore_ok: Option<bool>,
+    /// The sentence about the last test restore.
+    #[serde(skip)]
+    pub test_restore: Option<String>,
+    /// Predicted time to restore everything from the repository. Only known with an objective.
+    predicted_restore_ms: Option<u64>,
+    /// The RPO and the RTO.
+    #[serde(flatten)]
+    pub objectives: objectives::Objectives,
+    /// What a failure of nodes would cost, and what the loss of all disks would.
+    pub sentences: [String; 2],
+    /// What a restore to the newest write needs and the repository lacks.
+    repository_damage: Option<String>,
+    copy: Option<Copy>,
+    /// About the copy, and losses that were repaired.
+    pub repository_sentences: Vec<String>,
+    /// Whether the cluster survives the loss of a zone.
+    #[serde(flatten)]
+    pub zones: zones::Zones,
+    /// The links to other clusters, if there are any.
+    links: Option<links::Links>,
+    /// What the spares can do, if there are any.
+    pub spares: Option<String>,
+    /// While the nodes run different versions: until when the older one can return.
+    pub upgrade: Option<String>,
+    /// All notes and warnings.
+    pub findings: Vec<Finding>,
+    /// A line for each warning.
+    pub attention: Vec<String>,
+    /// The cluster's ID.
+    pub cluster: String,
+    timeline: String,
+    /// The members, and other endpoints that were asked.
+    pub nodes: Vec<Row>,
+}
+
+/// The second repository.
+#[derive(Debug, Serialize)]
+struct Copy {
+    repository: String,
+    /// What the loss of all nodes and of the first repository would cost. `None` if that may be everything.
+    rpo_ms: Option<u64>,
+    rpo_records: Option<u64>,
+    test_restore_ok: Option<bool>,
+}
+
+/// The state of one node.
+#[derive(Debug, Default, Serialize)]
+pub struct Row {
+    /// `None` for an unknown endpoint that does not answer.
+    #[serde(rename = "node")]
+    pub id: Option<u64>,
+    /// The name of `node` in the first release.
+    #[serde(rename = "id")]
+    same_id: Option<u64>,
+    /// Its address for clients.
+    pub addr: String,
+    /// What it does now.
+    pub role: String,
+    /// Only a node that answers has a version, an epoch, and watermarks other than `durable_lsn`.
+    pub version: Option<String>,
+    /// The newest epoch that it has voted in.
+    pub epoch: u64,
+    /// The last record on its disk.
+    pub durable_lsn: u64,
+    /// The last record that it knows to be committed.
+    pub commit_lsn: u64,
+    /// The last record that its reads see.
+    pub applied_lsn: u64,
+    /// The last record that it knows to be archived.
+    pub archived_lsn: u64,
+    pub(crate) lag_records: u64,
+    pub(crate) lag_ms: u64,
+    /// If this is set, `lag_ms` is 0 and means nothing.
+    pub(crate) lag_unknown: bool,
+    damaged_files: u64,
+    /// What keeps it from doing its part, or nothing.
+    pub trouble: String,
+}
+
+impl Overview {
+    /// Combines the answers of all nodes.
+    #[must_use]
+    pub fn new(answers: &[Answer]) -> Self {
+        Self::of(&Facts::new(answers, now_us()))
+    }
+
+    /// Judges the facts, and describes them.
+    #[must_use]
+    pub fn of(facts: &Facts) -> Self {
+        let findings = judge(facts);
+        let primary = facts.primary();
+        let archive = primary.and_then(|p| p.archive.as_ref());
+        let test = archive.and_then(|a| a.repository.test.as_ref());
+        let best = facts.primary_node().map(|(_, node)| node).or_else(|| facts.nodes().next());
+        let history = best.and_then(|node| node.history.clone()).unwrap_or_default();
+        Self {
+            verdict: Verdict::of(&findings),
+            survives_node_failures: primary.map(|p| p.tolerated_failures),
+            primary_loss: primary.map(sentences::primary_loss),
+            bounded_loss: primary.and_then(failovers::bound),
+            last_failover: primary.and_then(failovers::last),
+            earlier_failovers: primary.map(failovers::earlier).unwrap_or_default(),
+            time_offset_ms: primary.and_then(|p| p.time).map(|time| time.offset_ms),
+            archive_lag_ms: archive.and_then(|a| a.repository.lag_ms),
+            archive_lag_records: archive
+                .and(primary)
+                .map(|p| p.unarchived_records().unwrap_or_else(|| records_between(0, p.commit_lsn))),
+            archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
+            archive_needs_log_bytes_max: archive.map(|a| a.needed_log_bytes_max),
+            test_restore_age_ms: test.map(|test| facts.age_ms(test.ended_us)),
+            test_restore_ok: test.map(|test| test.error.is_none()),
+            test_restore: test.map(|test| sentences::test_restore(facts, test, "")),
+            predicted_restore_ms: archive.and_then(|a| a.predicted_restore_ms),
+            objectives: primary.map(objectives::Objectives::new).unwrap_or_default(),
+            sentences: sentences::headline(facts),
+            repository_damage: archive.and_then(|a| Some(a.repository.damage.clone()?.what)),
+            copy: primary.zip(archive.and_then(|a| a.copy.as_ref())).map(|(p, copy)| Copy::new(p, copy)),
+            repository_sentences: primary.map(|p| sentences::repositories(facts, p)).unwrap_or_default(),
+            zones: primary.map(zones::Zones::new).unwrap_or_default(),
+            links: primary.and_then(|p| p.links.as_ref()?.state.as_ref()).map(links::Links::new),
+            spares: primary.and_then(spares::sentence),
+            upgrade: sentences::upgrade(facts),
+            attention: attention(&findings),
+            findings,
+            cluster: history.cluster,
+            timeline: history.timeline,
+            nodes: rows(facts),
+        }
+    }
+
+    /// Says for each link what the other cluster would miss if this one died now.
+    pub fn link_sentences(&self) -> impl Iterator<Item = &String> {
+        self.links.iter().flat_map(|all| &all.links).map(|link| &link.sentence)
+    }
+
+    /// The texts of the notes.
+    pub fn notes(&self) -> impl Iterator<Item = &String> {
+        self.findings.iter().filter(|f| f.kind.level() == Level::Note).map(|f| &f.text)
+    }
+}
+
+impl Copy {
+    fn new(primary: &Primary, copy: &Repository) -> Self {
+        let loss = primary.copy_loss();
+        Self {
+            repository: copy.url.clone(),
+            rpo_ms: loss.and_then(super::Loss::ms),
+            rpo_records: loss.and_then(super::Loss::records),
+            test_restore_ok: copy.test.as_ref().map(|test| test.error.is_none()),
+        }
+    }
+}
+
+/// Returns a row for each endpoint, and for each replica that only the primary has named.
+fn rows(facts: &Facts) -> Vec<Row> {
+    let mut unlisted: Vec<_> = facts.primary().iter().flat_map(|p| &p.replicas).collect();
+    let all = unlisted.clone();
+    let mut out = Vec::new();
+    for (addr, node) in &facts.endpoints {
+        let is_it = |r: &&Replica| node.as_ref().map_or(r.addr == *addr, |node| r.id == node.id);
+        unlisted.retain(|r| !is_it(r));
+        // The lag of a replica is unknown without its primary.
+        let lag_unknown = node.as_ref().ok().is_none_or(|node| node.history.is_some() && node.primary().is_none());
+        let seen = all.iter().copied().find(is_it).map_or(Row { lag_unknown, ..Row::default() }, Row::of_replica);
+        let seen = Row { addr: addr.clone(), ..seen };
+        out.push(match node {
+            Ok(node) => Row::of_node(node, seen),
+            Err(why) => Row { role: "unreachable".to_owned(), trouble: why.clone(), ..seen },
+        });
+    }
+    out.extend(unlisted.into_iter().map(Row::of_replica));
+    out
+}
+
+impl Row {
+    /// What the primary knows about another node.
+    fn of_replica(r: &Replica) -> Self {
+        Self {
+            id: Some(r.id),
+            same_id: Some(r.id),
+            addr: r.addr.clone(),
+            role: format!("({})", r.state),
+            durable_lsn: r.durable_lsn,
+            lag_records: r.lag_records,
+            lag_ms: r.lag_ms.unwrap_or(0),
+            lag_unknown: r.lag_ms.is_none(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds what a node says about itself to what the primary has `seen`.
+    fn of_node(node: &NodeFacts, seen: Self) -> Self {
+        Self {
+            id: Some(node.id),
+            same_id: Some(node.id),
+            role: node.role.name().to_owned(),
+            version: Some(node.version.clone()),
+            epoch: node.epoch,
+            durable_lsn: node.lsns.durable,
+            commit_lsn: node.lsns.commit,
+            applied_lsn: node.lsns.applied,
+            archived_lsn: node.lsns.archived,
+            damaged_files: node.damaged_files,
+            trouble: node.trouble.clone().unwrap_or_default(),
+            ..seen
+        }
+    }
+
+    /// Describes the lag in a cell of a table.
+    pub fn lag(&self) -> String {
+        match (self.lag_records, self.lag_unknown) {
+            (0, true) => "?".to_owned(),
+            (0, false) if self.lag_ms == 0 => "-".to_owned(),
+            (records, true) => format!("{records} rec ?"),
+            (records, false) => format!("{records} rec {}", crate::format::size::millis(self.lag_ms)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::judge::tests::{archive, cluster, node, primary};
+
+    #[test]
+    fn each_node_is_listed_once() {
+        let mut facts = cluster(3);
+        _ = facts.endpoints.remove(1);
+        facts.endpoints[1].1 = Err("refused".to_owned());
+        let nodes: Vec<_> = Overview::of(&facts).nodes.into_iter().map(|n| (n.id, n.role)).collect();
+        assert_eq!(nodes, [(1, "primary"), (3, "unreachable"), (2, "(streaming)")].map(|(id, r)| (Some(id), r.into())));
+    }
+
+    #[test]
+    fn what_is_unknown_is_not_shown_as_zero() {
+        let mut facts = cluster(3);
+        archive(&mut facts).repository.lag_ms = None;
+        primary(&mut facts).replicas[0].lag_ms = None;
+        let shown = Overview::of(&facts);
+        assert_eq!((shown.archive_lag_ms, shown.archive_lag_records), (None, Some(20)));
+        assert_eq!(shown.nodes.iter().map(Row::lag).collect::<Vec<_>>(), ["-", "10 rec ?", "10 rec 3 ms"]);
+        _ = facts.endpoints.remove(0);
+        let shown = Overview::of(&facts);
+        assert_eq!(
+            (shown.verdict, shown.survives_node_failures, shown.nodes[0].lag()),
+            (Verdict::Down, None, "?".into())
+        );
+        assert_eq!(shown.attention, ["no primary; see `mainstay runbook no-primary`"]);
+    }
+
+    #[test]
+    fn only_warnings_need_attention() {
+        let mut facts = cluster(3);
+        archive(&mut facts).repository.is_on_own_disk = true;
+        let shown = Overview::of(&facts);
+        assert_eq!((shown.verdict, shown.attention.len(), shown.notes().count()), (Verdict::Ok, 0, 1));
+        node(&mut facts, 2).trouble = Some("the disk is full".into());
+        let shown = Overview::of(&facts);
+        assert_eq!(shown.verdict, Verdict::Warning);
+        assert_eq!(shown.attention, ["node 2: the disk is full; see `mainstay runbook node-in-trouble`"]);
+        let expected = r#"{"kind":"node_in_trouble","level":"warning","node":2,"runbook":"node-in-trouble","text":"node 2: the disk is full"}"#;
+        assert_eq!(serde_json::to_string(&shown.findings[0]).unwrap(), expected);
+    }
+}

@@ -1,0 +1,70 @@
+//! What the zones of the nodes, and the distance between them, mean for users.
+
+use serde::Serialize;
+
+use super::facts::Primary;
+
+/// The zones of a cluster, as its primary reports them.
+#[derive(Debug, Default, Serialize)]
+pub struct Zones {
+    /// `None` without a primary, and if no voter has a zone.
+    survives_zone_loss: Option<bool>,
+    /// The zones that the cluster cannot do without.
+    critical_zones: Vec<String>,
+    preferred_zones: Vec<String>,
+    /// The set of times: `site`, `continent` or `world`.
+    times: Option<String>,
+    /// The same for people. A cluster on one site without zones has none.
+    #[serde(rename = "zone_sentences")]
+    pub sentences: Vec<String>,
+}
+
+impl Zones {
+    pub(super) fn new(p: &Primary) -> Self {
+        let critical_zones: Vec<_> = p.zones.iter().filter(|z| !z.can_fail).map(|z| z.name.clone()).collect();
+        Self {
+            survives_zone_loss: p.survives_zone_loss(),
+            sentences: [survival(p, &critical_zones), preference(p), times(p)].into_iter().flatten().collect(),
+            critical_zones,
+            preferred_zones: p.preferred_zones.clone(),
+            times: p.times.clone(),
+        }
+    }
+}
+
+fn survival(p: &Primary, critical: &[String]) -> Option<String> {
+    if p.survives_zone_loss()? {
+        let names: Vec<_> = p.zones.iter().map(|zone| zone.name.as_str()).collect();
+        let loss = if p.bound.is_some() { ", and loses writes within max_lag" } else { "" };
+        return Some(format!("Survives the loss of any one zone now ({}){loss}.", names.join(", ")));
+    }
+    let voters = p.members.iter().filter(|m| m.votes());
+    let unknown: Vec<_> = voters.filter(|m| m.zone.is_none()).map(|m| m.id.to_string()).collect();
+    let zones = critical.join(" or ");
+    Some(if unknown.is_empty() {
+        format!("Does not survive the loss of zone {zones} now.")
+    } else {
+        format!("May not survive the loss of zone {zones} now: node.zone is not set on node {}.", unknown.join(", "))
+    })
+}
+
+fn preference(p: &Primary) -> Option<String> {
+    let own = &p.members.iter().find(|m| m.id == p.id && !p.preferred_zones.is_empty())?.zone;
+    let preferred = p.preferred_zones.join(" or ");
+    Some(if own.as_ref().is_some_and(|zone| p.preferred_zones.contains(zone)) {
+        format!("The primary is in a preferred zone ({preferred}).")
+    } else {
+        format!("The primary is outside the preferred zones; it returns to {preferred} when a node there has kept up.")
+    })
+}
+
+fn times(p: &Primary) -> Option<String> {
+    let area = match p.times.as_deref()? {
+        "continent" => "one continent",
+        "world" => "the world",
+        _ => return None,
+    };
+    let farthest = p.members.iter().filter_map(|m| Some((m.round_trip_us?, m.id))).max();
+    let why = farthest.map(|(us, node)| format!("; a round trip to node {node} takes {} ms", us / 1000));
+    Some(format!("Leases and timeouts are those for {area}{}.", why.unwrap_or_default()))
+}

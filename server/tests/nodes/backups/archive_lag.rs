@@ -1,0 +1,60 @@
+//! How far the archive is behind: what `status` says about it, and how writes wait for it.
+
+use std::time::Duration;
+
+use mainstay_client::{Ack, Client, ErrorClass, Write};
+use mainstay_proto::etcd::PutRequest;
+use mainstay_proto::etcd::kv_client::KvClient;
+
+use crate::etcd;
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, until};
+
+fn archived(key: &str) -> Write {
+    Write::new().put(key, "value").ack(Ack::Archived)
+}
+
+#[tokio::test]
+async fn a_primary_that_returns_does_not_report_its_old_end_of_the_archive() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
+    cluster.start();
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(PATIENCE).connect().unwrap();
+    client.write(archived("first")).await.unwrap();
+    let first = cluster.whole().await.node_id;
+    let addr = cluster.node(first).client.clone();
+    client.switch_over(first % 3 + 1).await.unwrap();
+    let lsn = client.write(archived("second")).await.unwrap().lsn;
+    let end = async || client.status(&addr).await.unwrap().archived_lsn;
+    until("the replica to forget the old end", end, |end| *end == 0 || *end >= lsn).await;
+    cluster.whole().await;
+    client.switch_over(first).await.unwrap();
+    assert!(until("the end of the archive", end, |end| *end > 0).await >= lsn);
+}
+
+#[tokio::test]
+async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
+    let scratch = Scratch::new();
+    let settings = ["--set", "recovery.rpo=2s", "--set", "recovery.enforce_rpo=true", "--archive-interval-ms", "50"];
+    let mut node = TestNode::new(&scratch, 1, &[&settings[..], &["--repository", &scratch.bucket()]].concat());
+    etcd::enable(&mut node);
+    node.start();
+    let builder = || Client::builder().endpoints([&node.client]);
+    let patient = builder().timeout(PATIENCE).connect().unwrap();
+    patient.write(archived("first")).await.unwrap();
+
+    std::fs::rename(scratch.join("bucket/repo.json"), scratch.join("away")).unwrap();
+    let hasty = builder().no_retries().connect().unwrap();
+    let refused =
+        until("writes to stop", || hasty.put("key", "value"), |r| r.as_ref().is_err_and(|e| e.code() == "OVERLOADED"));
+    let e = refused.await.unwrap_err();
+    assert!(e.class() == ErrorClass::NotExecuted && e.to_string().contains("recovery.enforce_rpo"), "{e}");
+    let put = PutRequest { key: etcd::bytes("key"), ..PutRequest::default() };
+    assert_eq!(KvClient::new(etcd::channel(&node)).put(put).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+    // Reads, leases and the administration of users continue.
+    patient.revoke(patient.lease(Duration::from_secs(60)).await.unwrap()).await.unwrap();
+    assert!(patient.get("first").await.unwrap().is_some());
+    patient.create_user("app", "read-only", &[], false).await.unwrap();
+
+    std::fs::rename(scratch.join("away"), scratch.join("bucket/repo.json")).unwrap();
+    patient.put("last", "value").await.unwrap();
+}

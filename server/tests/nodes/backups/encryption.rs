@@ -1,0 +1,88 @@
+//! An encrypted repository: backup, restore and a change of the key, with a real node.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::support::{Scratch, TestNode, check_refusal, json, mainstay, refused, succeed, until};
+
+const SECRET: &str = "nobody-may-read-this";
+
+/// Returns all bytes of the files in a directory.
+fn bytes_in(dir: &Path) -> Vec<u8> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
+    paths.flat_map(|p| if p.is_dir() { bytes_in(&p) } else { std::fs::read(&p).unwrap() }).collect()
+}
+
+fn contains(bytes: &[u8], text: &str) -> bool {
+    bytes.windows(text.len()).any(|w| w == text.as_bytes())
+}
+
+/// Creates a key file. Returns its path and the secret in it.
+fn create_key(scratch: &Scratch, name: &str) -> (String, String) {
+    let path = scratch.join(name);
+    let file = path.display().to_string();
+    succeed(&["backup", "create-key", &file]);
+    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    let secret = std::fs::read_to_string(&path).unwrap();
+    check_refusal(&mainstay(&["backup", "create-key", &file]), "an existing key file", 1, &["exists already"]);
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), secret);
+    (file, secret.trim().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_backs_up_and_restores_with_a_key_that_can_be_changed() {
+    let scratch = Scratch::new();
+    let (old, old_secret) = create_key(&scratch, "old.key");
+    let (new, new_secret) = create_key(&scratch, "new.key");
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket, "--key-file", &old]);
+    node.args
+        .extend(["--set", "archive.interval_ms=50", "--set", "archive.test_restore_interval_s=1"].map(str::to_owned));
+    node.start();
+    let endpoint = node.client.clone();
+    let put = |key: &str| mainstay(&["put", key, SECRET, "--ack", "archived", "--endpoints", &endpoint]);
+    assert!(put("first").status.success());
+    succeed(&["backup", "create", "--endpoints", &endpoint]);
+    let status = async || json(&["status", "--endpoints", &endpoint], &[0, 3]);
+    until("a test restore", status, |s| s["test_restore_ok"] == true).await;
+
+    // The commands need the key, too.
+    let list = |more: &[&str]| mainstay(&[&["backup", "list", "--repository", &bucket], more].concat());
+    check_refusal(&list(&[]), "a list without the key", 1, &["is encrypted", "--key-file"]);
+    check_refusal(&list(&["--key-file", &new]), "a list with a wrong key", 1, &["needs key"]);
+    succeed(&["backup", "verify", "--repository", &bucket, "--key-file", &old]);
+
+    // A running node continues while the key is changed. After a restart, it needs the new one.
+    succeed(&["backup", "change-key", &new, "--repository", &bucket, "--key-file", &old]);
+    assert!(put("second").status.success());
+    node.stop();
+    node.start();
+    until("the error of the archive", status, |s| s["attention"].to_string().contains("needs key")).await;
+    node.stop();
+    std::fs::copy(&new, &old).unwrap();
+    node.start();
+    assert!(put("third").status.success());
+    let shown = [
+        node.log().into_bytes(),
+        json(&["status", "--endpoints", &endpoint], &[0, 3]).to_string().into_bytes(),
+        succeed(&["config", "print", "--key-file", &old]).into_bytes(),
+        bytes_in(&scratch.join("bucket")),
+    ];
+    for text in [SECRET, &old_secret, &new_secret] {
+        assert!(shown.iter().all(|bytes| !contains(bytes, text)), "{text} can be read");
+    }
+    node.kill();
+
+    let data = scratch.join("restored");
+    let restore = ["restore", "--repository", &bucket, "--data", data.to_str().unwrap(), "--to-latest", "--instant"];
+    succeed(&[&restore[..], &["--key-file", &new]].concat());
+    node.data = data;
+    node.args = vec!["--key-file".to_owned(), new.clone()];
+    node.start();
+    for key in ["first", "second", "third"] {
+        assert_eq!(succeed(&["get", key, "--endpoints", &endpoint]), SECRET);
+    }
+    node.kill();
+    std::fs::remove_file(&new).unwrap();
+    refused(&node, "a node without its key file", &["cannot use the key file", "new.key"]);
+}

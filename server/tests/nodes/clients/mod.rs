@@ -1,0 +1,19 @@
+//! What applications see through the client library, gRPC and HTTP.
+
+mod cache;
+mod contract;
+mod counters;
+mod expiry;
+#[cfg(target_os = "linux")]
+mod faults;
+mod forms;
+mod forwarding;
+mod frames;
+mod http_keys;
+mod leases;
+mod outcome;
+mod pipeline;
+mod relay;
+mod rewrites;
+mod stale_reads;
+mod watches;

@@ -1,0 +1,98 @@
+//! `incident report` names the cause of each failover. `failing_disk` has the test of a stuck disk.
+
+use serde_json::Value;
+
+use crate::support::{Cluster, Scratch, Signal, json, succeed, until};
+
+/// Returns the failovers in the report.
+pub(crate) fn failovers(cluster: &Cluster) -> Value {
+    json(&["incident", "report", "--since", "1h", "--endpoints", &cluster.endpoint_list()], &[0, 3])["failovers"].take()
+}
+
+/// Waits for the events of the next primary. Returns whether a failover from `node` after `epoch` has this cause, with these
+/// events as evidence.
+pub(crate) async fn has_cause(cluster: &Cluster, node: u64, epoch: u64, cause: &str, events: &[&str]) -> bool {
+    reported_primary(cluster).await;
+    failovers(cluster).as_array().unwrap().iter().any(|f| {
+        let is_proved = |event: &&str| f["evidence"].as_array().unwrap().iter().any(|e| e["event"] == *event);
+        let fits = f["old_primary"] == node && f["epoch"].as_u64() > Some(epoch) && f["cause"] == cause;
+        fits && events.iter().all(is_proved)
+    })
+}
+
+/// Returns the primary and its epoch, once all nodes have reported them.
+pub(crate) async fn reported_primary(cluster: &Cluster) -> (u64, u64) {
+    let ask = || async {
+        let primary = cluster.whole().await;
+        let epoch = format!("(epoch {})", primary.epoch);
+        let mut has_all = true;
+        for node in &cluster.nodes {
+            // The file has the events that survive a kill.
+            let events = std::fs::read_to_string(node.data.join("events.jsonl")).unwrap_or_default();
+            has_all &= events.lines().any(|line| line.contains("role_changed") && line.contains(&epoch));
+        }
+        has_all.then_some((primary.node_id, primary.epoch))
+    };
+    until("the events of the primary", ask, Option::is_some).await.unwrap()
+}
+
+/// Ends the term of the primary with `fault`, which gets its ID and epoch, and expects this cause and these events. On a busy
+/// machine, something else can end the term first, so the fault gets several attempts.
+async fn expect(cluster: &mut Cluster, cause: &str, events: &[&str], fault: impl AsyncFn(&mut Cluster, u64, u64)) {
+    for _ in 0..4 {
+        let (old, epoch) = reported_primary(cluster).await;
+        fault(cluster, old, epoch).await;
+        if has_cause(cluster, old, epoch, cause, events).await {
+            return;
+        }
+    }
+    panic!("no failover has the cause {cause} with {events:?}: {:#}", failovers(cluster));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_report_names_the_cause_of_each_failover() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
+    cluster.start();
+    let client = cluster.client();
+
+    expect(&mut cluster, "killed", &["primary_gone", "crash_detected"], async |cluster, old, _| {
+        cluster.node(old).kill();
+        cluster.primary().await;
+        cluster.node(old).start();
+    })
+    .await;
+
+    expect(&mut cluster, "operator", &["stopping"], async |cluster, old, _| {
+        cluster.node(old).stop();
+        cluster.primary().await;
+        cluster.node(old).start();
+    })
+    .await;
+
+    expect(&mut cluster, "paused", &["paused"], async |cluster, old, epoch| {
+        let other = cluster.nodes.iter().find(|n| n.id != old).unwrap().client.clone();
+        cluster.node(old).signal(Signal::STOP);
+        let epochs = || async { client.status(&other).await.map_or(0, |s| s.epoch) };
+        until("an election", epochs, |new| *new > epoch).await;
+        cluster.node(old).signal(Signal::CONT);
+    })
+    .await;
+
+    // To the primary, this looks like a cut network.
+    expect(&mut cluster, "network_cut", &["cut_off"], async |cluster, old, _| {
+        let addr = cluster.node(old).client.clone();
+        let others = || cluster.nodes.iter().filter(|n| n.id != old);
+        others().for_each(|n| n.signal(Signal::STOP));
+        until("the primary to step down", || client.status(&addr), |s| s.as_ref().is_ok_and(|s| s.role != "primary"))
+            .await
+            .unwrap();
+        others().for_each(|n| n.signal(Signal::CONT));
+    })
+    .await;
+
+    let text = succeed(&["incident", "report", "--since", "1h", "--endpoints", &cluster.endpoint_list()]);
+    for part in ["## Causes", "**Probable cause:** node", "refuses connections", "## Actions", "## Lessons"] {
+        assert!(text.contains(part), "{text}");
+    }
+}

@@ -1,0 +1,172 @@
+//! The console in a real browser, and the events and the report of a failover.
+
+use std::process::Command;
+
+use crate::support::web::{Browser, get, http, request};
+use crate::support::{Cluster, Scratch, TestNode, json, succeed, until};
+
+/// Waits until all replicas know how fresh their data is. Before, a new primary cannot say how long writes had to wait.
+async fn replicas_can_measure(cluster: &Cluster, primary: u64) {
+    for node in cluster.nodes.iter().filter(|n| n.id != primary) {
+        until("a fresh replica", || async { get(node, "/replica?max_lag=1s").0 }, |code| *code == 200).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_is_in_the_events_and_in_the_report() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
+    cluster.start();
+    let endpoints = cluster.endpoint_list();
+    succeed(&["put", "k", "1", "--endpoints", &endpoints]);
+    let old = cluster.settled().await.node_id;
+    replicas_can_measure(&cluster, old).await;
+    cluster.node(old).kill();
+    succeed(&["put", "k", "2", "--endpoints", &endpoints]);
+    let new = cluster.primary().await.node_id;
+    let report = || async { json(&["incident", "report", "--since", "10m", "--endpoints", &endpoints], &[3]) };
+    let is_measured = |r: &serde_json::Value| r["interruptions"].as_array().is_some_and(|all| !all.is_empty());
+    let report = until("a measured failover", report, is_measured).await;
+    let failover = &report["interruptions"][0];
+    assert_eq!(failover["is_planned"], false, "{report:#}");
+    assert!(failover["what"].as_str().unwrap().starts_with(&format!("node {new} took over")), "{report:#}");
+    // The election starts only after the old primary was silent for a while.
+    assert!(report["interrupted_ms"].as_u64().unwrap() > 100, "{report:#}");
+    assert_eq!(report["missing"].as_array().unwrap().len(), 1, "{report:#}");
+
+    cluster.node(old).start();
+    replicas_can_measure(&cluster, cluster.whole().await.node_id).await;
+    succeed(&["cluster", "switchover", "--endpoints", &endpoints]);
+    let measured = || async { json(&["incident", "report", "--since", "10m", "--endpoints", &endpoints], &[0]) };
+    let is_second = |r: &serde_json::Value| r["interruptions"][1]["is_planned"] == true;
+    until("a measured switchover", measured, is_second).await;
+    let text = succeed(&["incident", "report", "--since", "10m", "--endpoints", &endpoints]);
+    assert!(text.contains("in 2 interruptions. No acknowledged write is known to be lost."), "{text}");
+    assert!(text.contains("(planned)"), "{text}");
+    let events = succeed(&["events", "--since", "10m", "--endpoints", &endpoints]);
+    let took_over = events.lines().filter(|l| l.contains("  took_over  ")).count();
+    assert_eq!(took_over, 2, "{events}");
+    // Any node knows the events of all.
+    let (code, text) = get(cluster.node(old), "/v1/events?since=10m");
+    assert_eq!((code, text.matches("took_over").count()), (200, 2), "{text}");
+}
+
+/// Finds keys with odd names and a deleted key, and runs the commands that undo their last change in a shell.
+async fn check_keys(browser: &Browser, cluster: &Cluster) {
+    const HTML: &str = "<img src=x><b>bold</b>";
+    let client = cluster.client();
+    let keys: [&[u8]; 3] = [b"-it's <b>$HOME</b> `id`", b"..", b"\xff\n"];
+    for key in keys {
+        client.put(key, HTML).await.unwrap();
+        client.put(key, "wrong").await.unwrap();
+    }
+    let undo = async || {
+        browser.click("#history tbody tr:first-child td:last-child button");
+        let command = browser.until_text("#undo-text", "mainstay undo").await;
+        let script = command.replacen("mainstay undo", "\"$0\" undo --yes", 1);
+        let out = Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mainstay")]).output().unwrap();
+        assert!(out.status.success(), "{command}: {out:?}");
+    };
+    browser.click("#list-keys");
+    browser.until_text("#keys", "-it's <b>$HOME</b> `id`").await;
+    for (n, key) in keys.into_iter().enumerate() {
+        browser.click(&format!("#keys tbody tr:nth-child({}) button", n + 1));
+        browser.until_text("#value", "wrong").await;
+        browser.until_text("#history", HTML).await;
+        assert_eq!(browser.value("document.querySelectorAll('.browser b, .browser img').length"), 0);
+        undo().await;
+        assert_eq!(client.get(key).await.unwrap().unwrap().value, HTML.as_bytes());
+    }
+    client.delete("..").await.unwrap();
+    browser.click("#list-changes");
+    browser.until_text("#history", "deleted").await;
+    undo().await;
+    assert!(client.get("..").await.unwrap().is_some());
+}
+
+async fn check_backups(browser: &Browser, scratch: &Scratch) {
+    browser.until_text("#rpo", "RPO objective: 10 min").await;
+    browser.until_text("#rto", "RTO objective: 1 h").await;
+    browser.click("#backup");
+    let result = browser.until_text("#result", "The backup contains all writes up to LSN").await;
+    browser.until_text("#backups", &scratch.bucket()).await;
+    let lsn = result.rsplit(' ').next().unwrap().trim_end_matches('.');
+    let newest = || async { browser.value("document.querySelector('#bases td.number')?.textContent") };
+    until("the backup in the list", newest, |shown| shown == lsn).await;
+    browser.click("#restore");
+    let command = browser.until_text("#command-text", "mainstay restore").await;
+    let (command, restored) = (command.replace('\'', ""), scratch.join("restored").display().to_string());
+    let args = command.split(' ').skip(1).map(|word| if word == "./restored" { &restored } else { word });
+    succeed(&args.chain(["--dry-run"]).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
+    let (scratch, abroad) = (Scratch::new(), Scratch::new());
+    let Some(browser) = Browser::start(&scratch.join("browser")).await else { return };
+    let args = ["--repository", &scratch.bucket(), "--set", "recovery.rpo=10m", "--set", "recovery.rto=1h"];
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
+    cluster.start();
+    let old = cluster.whole().await.node_id;
+    // Any node shows the whole cluster.
+    let replica = cluster.nodes.iter().find(|n| n.id != old).unwrap();
+    browser.open(&format!("http://{}/", http(replica)));
+    browser.until_text("#survival", "Survives the failure of any 1 node now").await;
+    assert_eq!(browser.value("document.querySelectorAll('#nodes tbody tr').length"), 3);
+    let nodes = browser.until_text("#nodes tbody", "primary").await;
+    assert!(["replica", env!("CARGO_PKG_VERSION"), "of log"].iter().all(|text| nodes.contains(text)), "{nodes}");
+    check_keys(&browser, &cluster).await;
+    check_backups(&browser, &scratch).await;
+
+    let mut us = TestNode::new(&abroad, 1, &[]);
+    us.start();
+    let invitation = succeed(&["link", "invite", "--name", "eu", "--endpoints", &cluster.endpoint_list()]);
+    std::fs::write(abroad.join("invitation"), invitation).unwrap();
+    succeed(&["link", "join", abroad.join("invitation").to_str().unwrap(), "--name", "us", "--endpoints", &us.client]);
+    browser.until_text("#links tbody", &us.client).await;
+
+    let to: u64 = browser.value("document.querySelector('#target').value").as_str().unwrap().parse().unwrap();
+    let last = cluster.nodes.iter().find(|n| n.id != old && n.id != to).unwrap();
+    let has_copied = |(_, trend): &(u16, String)| trend.contains(&format!("\"primary\":{old},"));
+    until("a sample of the primary", || async { get(last, "/v1/trend") }, has_copied).await;
+    let last = http(last);
+    replicas_can_measure(&cluster, old).await;
+    browser.click("#switch");
+    browser.click("#yes");
+    browser.until_text("#result", &format!("Node {to} is the primary now")).await;
+    assert_eq!(cluster.whole().await.node_id, to);
+    browser.until_text("#events", "as an operator requested").await;
+
+    browser.open(&format!("http://{}/", http(cluster.node(old))));
+    browser.until_text("#survival", "Survives the failure of any 1 node now").await;
+    cluster.node(old).kill();
+    browser.until_text("#others", "Open the console of node").await;
+    browser.click(&format!("#others a[href='http://{last}']"));
+    browser.until_text("#survival", "Survives no node failure now").await;
+    assert_eq!(browser.value("document.querySelector('#verdict').className"), "warning");
+    browser.until_text("#nodes tbody", "does not answer").await;
+    // The page is new, and the node that took the first samples is gone.
+    browser.until_text("#writes-chart .failover", &format!("node {to}")).await;
+    browser.until_text("#lag-chart svg", " ms").await;
+    assert_ne!(browser.value("document.querySelectorAll('#lag-chart polyline').length"), 0);
+    cluster.node(to).kill();
+    browser.until_text("#survival", "There is no primary now").await;
+    assert_eq!(browser.value("document.querySelector('#verdict').className"), "bad");
+    browser.until_text("#next-step", &format!("Start node {}", old.min(to))).await;
+    browser.until_text("#next-step", "not all may be needed").await;
+    browser.until_text("#promote", &format!("--destroyed {},{}", old.min(to), old.max(to))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_pages_cannot_change_the_cluster() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    cluster.start();
+    let address = http(cluster.node(1));
+    let post = |headers: &[&str]| request(&address, "POST", "/v1/switchover", headers, "").0;
+    assert_eq!(post(&[]), 403);
+    assert_eq!(post(&["mainstay-console: 1", "origin: http://evil.example"]), 403);
+    assert_eq!(post(&["mainstay-console: 1", "host: evil.example", "origin: http://evil.example"]), 403);
+    let own = format!("origin: http://{address}");
+    assert_eq!(post(&["mainstay-console: 1", &own]), 409, "the only node has nobody to hand over to");
+}

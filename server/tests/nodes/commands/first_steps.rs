@@ -1,0 +1,105 @@
+//! Pastes the commands of the README and of the page "Get started" into a shell, without a pause.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::support::{BINARY, Scratch, free_port, skip};
+
+fn read(page: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
+}
+
+/// Returns the command that runs an example. `cargo test --workspace` builds it, but a run of only these tests does not.
+fn example(name: &str) -> Option<String> {
+    let example = Path::new(BINARY).with_file_name("examples").join(name);
+    if !example.exists() {
+        skip(&format!("the example {name} is not built"));
+    }
+    example.exists().then(|| format!("'{}'\n", example.display()))
+}
+
+/// Returns the commands in the code blocks of a page. One that the page shows with an error must fail.
+fn commands(page: &str) -> String {
+    let mut script = String::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        let mut lines = block.lines().peekable();
+        let prompt = match lines.next() {
+            Some("console") => "$ ",
+            Some("rust") => {
+                assert!(read("examples/hello.rs").ends_with(&block["rust\n".len()..]), "{block}");
+                continue;
+            }
+            _ => "",
+        };
+        while let Some(line) = lines.next() {
+            if line.ends_with("--example hello") {
+                script += example("hello").as_deref().unwrap_or("mainstay put user/1 Ada\n");
+            } else if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
+                script += command;
+                script += match lines.peek() {
+                    Some(next) if next.starts_with("error: ") => " && exit 1\n",
+                    // A slow machine may cause a warning.
+                    _ if command == "mainstay status" => " || [ $? = 3 ]\n",
+                    _ => "\n",
+                };
+            }
+        }
+    }
+    script
+}
+
+/// Runs the commands with free ports, and returns what they print.
+fn paste(page: &str) -> String {
+    let mut script = format!(
+        "trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
+        export MAINSTAY__LISTEN__CLIENT=127.0.0.1:7400 MAINSTAY__LISTEN__PEER=127.0.0.1:7401
+        export MAINSTAY__LISTEN__HTTP=127.0.0.1:0 MAINSTAY_ENDPOINTS=127.0.0.1:7400
+        {}",
+        commands(page)
+    );
+    for port in [7400, 7401, 7410, 7411, 7420, 7421] {
+        script = script.replace(&format!(":{port}"), &format!(":{}", free_port()));
+    }
+    let scratch = Scratch::new();
+    let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut shell = Command::new("timeout");
+    shell.args(["120", "bash", "-exc", &script]).env("PATH", path).current_dir(scratch.path());
+    let out = shell.stdin(Stdio::null()).output().unwrap();
+    let printed = String::from_utf8(out.stdout).unwrap();
+    assert!(out.status.success(), "{printed}\n{}", String::from_utf8_lossy(&out.stderr));
+    printed
+}
+
+#[test]
+fn the_readme_restores_a_delete_and_reports_a_disaster() {
+    let readme = read("README.md");
+    let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..]);
+    let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
+    assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
+    for part in ["restored from file://", "the objective of 5 min is met", "report/report.html"] {
+        assert!(report.contains(part), "{part}: {printed}");
+    }
+}
+
+#[test]
+fn get_started_survives_the_death_of_the_primary() {
+    let printed = paste(&read("docs/get-started.md"));
+    assert!(printed.contains("user/3\tEdsger") && printed.contains("still here"), "{printed}");
+    assert!(printed.contains("verdict: pass"), "{printed}");
+}
+
+#[test]
+fn the_readme_embeds_a_database_that_a_node_can_serve() {
+    let Some(run) = example("db") else { return };
+    assert!(read("README.md").contains(read("examples/db.rs").split_once("\n\n").unwrap().1));
+    let printed = paste(&format!("```sh\n{run}mainstay server --data data &\nmainstay scan user/\n```"));
+    assert!(printed.contains("user/1 is Ada\n") && printed.contains("user/1\tAda\n"), "{printed}");
+}
+
+#[test]
+fn the_guide_grows_an_embedded_database_into_a_cluster() {
+    let Some(run) = example("embed") else { return };
+    let page = read("docs/guides/embed.md").replace("cargo run -p mainstay-backup --example embed --", run.trim());
+    let printed = paste(&page[page.find("\n## Grow into a cluster").unwrap()..]);
+    assert!(printed.contains("order/000001\ttea\norder/000002\tcake\n"), "{printed}");
+}

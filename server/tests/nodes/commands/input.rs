@@ -1,0 +1,195 @@
+//! Files and arguments in the forms in which users have them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::support::web::secure;
+use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed};
+
+fn start(scratch: &Scratch, args: &[&str]) -> TestNode {
+    let mut node = TestNode::new(scratch, 1, args);
+    node.start();
+    node
+}
+
+fn run(node: &TestNode, args: &[&str]) -> Output {
+    mainstay(&[args, &["--endpoints", &node.client]].concat())
+}
+
+fn ok(node: &TestNode, args: &[&str]) -> String {
+    succeed(&[args, &["--endpoints", &node.client]].concat())
+}
+
+fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(to_bytes).collect()
+}
+
+#[test]
+fn import_reads_the_files_of_editors_and_spreadsheets() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let want = BTreeMap::from([("ä😀", "a,\"b\"\n\nc"), ("007", "")].map(|(k, v)| (k.to_owned(), v.to_owned())));
+    let lines: String =
+        want.iter().map(|(k, v)| format!("\u{feff}{}\r\n", serde_json::json!({"key": k, "value": v}))).collect();
+    let csv = |text: &str| text.replace('$', "\"a,\"\"b\"\"\n\nc\"");
+    let file = scratch.join("file").display().to_string();
+    let check = |bytes: &[u8], flags: &[&str]| {
+        std::fs::write(&file, bytes).unwrap();
+        ok(&node, &[&["import", &file], flags].concat());
+        assert_eq!(read_jsonl(&ok(&node, &["export"])), want, "{}", String::from_utf8_lossy(bytes));
+        ok(&node, &["delete", "--prefix", "", "--yes"]);
+    };
+    check(lines.as_bytes(), &[]);
+    check(&utf16(&lines, u16::to_le_bytes), &[]);
+    check(&zstd::encode_all(&utf16(&lines, u16::to_be_bytes)[..], 0).unwrap(), &[]);
+    check(&utf16(&csv("key\tvalue\r\nä😀\t$\r\n007\t"), u16::to_le_bytes), &[]);
+    for text in [
+        "key,value\nä😀,$\nkey,value\n007,\n",
+        "\u{feff}Report;;\r\n\r\n\"Value\";KEY;\r\n$;ä😀;\r\n;;\r\n;007;\r\n",
+        "key, value, ttl_ms, delete\nä😀, $, 3600000\n007 , \nx, 1\nx, , , TRUE",
+        "key,value,ttl_ms,delete,Remarks\nä😀,$,3600000.0,,first\n007,,,,\nx,1,,,\nx,,,true,gone",
+    ] {
+        check(csv(text).as_bytes(), &[]);
+    }
+    check(csv("id,\"x, y\",note\nä😀,1,$\n007,2,\n").as_bytes(), &["--key-column", "id", "--value-column", "note"]);
+}
+
+#[test]
+fn import_names_what_it_cannot_read() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let file = scratch.join("file").display().to_string();
+    for (bytes, says) in [
+        (&b"\x1f\x8b\x08\0"[..], "gzip -dc"),
+        (b"[\n{\"key\":\"a\",\"value\":\"1\"}\n]", "JSON array"),
+        (b"{\n\"key\":\"a\"\n}", "on one line"),
+        (b"{}\r{}\r", "CR alone"),
+        (b"null\n", "the line is null"),
+        (b"{\"key\":\"a\",\"value\":null}", "\"value\" is null"),
+        (b"\xff\xfe{\0\0\xd8", "not valid UTF-16"),
+        (b"id,name\n1,Ada\n", "--key-column"),
+        (b"key,value,ttl\na,1,5\n", "unknown column \"ttl\""),
+        (b"key,value,value\na,1,2\n", "twice"),
+        (b"key,value\na,K\xf6ln\n", "line 2: the text is not UTF-8"),
+        (b"key,value\r\n\r\na,1,5\r\n", "line 3: the CSV row has more fields"),
+        (b"key,value\na\n", "line 2: missing \"value\""),
+        (b"key,value\na,\"1\nb,2\n", "line 2: a quote in this CSV row is not closed"),
+        (b"key,value\na,\"1\nb,\"2\"\n", "line 2: text follows a closing quote"),
+    ] {
+        std::fs::write(&file, bytes).unwrap();
+        check_refusal(&run(&node, &["import", &file]), says, 1, &[says]);
+    }
+    assert_eq!(ok(&node, &["export"]), "");
+}
+
+#[test]
+fn a_prefix_is_an_argument_or_a_flag() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let put = |key| json(&["put", key, "1", "--endpoints", &node.client], &[0])["lsn"].to_string();
+    let first = put("first");
+    put("user/1");
+    let last = put("other");
+    let forms: [&[&str]; 3] = [&["--prefix", "user/"], &["user/", "--prefix"], &["user/"]];
+    for (command, forms) in [
+        (&["scan"][..], &forms[..]),
+        (&["export"], &forms[..]),
+        (&["watch", "--from", &first, "--to", &last], &forms[..]),
+        (&["history"], &forms[..2]),
+        (&["undo", "--to", &first, "--dry-run"], &forms[..2]),
+    ] {
+        for form in forms {
+            let out = ok(&node, &[command, form].concat());
+            assert!(out.lines().count() == 1 && out.contains("user/1"), "{command:?} {form:?}: {out}");
+        }
+    }
+    check_refusal(&run(&node, &["delete", "--prefix", "--yes"]), "no prefix", 2, &["needs a value"]);
+    let said = |args: &[&str]| String::from_utf8(run(&node, args).stderr).unwrap();
+    assert!(said(&["delete", "user/", "--yes"]).contains("use --prefix \"user/\""));
+    assert_eq!(ok(&node, &["scan", "--keys-only"]), "first\nother\nuser/1\n");
+    ok(&node, &["delete", "user/", "--prefix", "--yes"]);
+    assert_eq!(ok(&node, &["scan", "--keys-only"]), "first\nother\n");
+    assert!(said(&["export", "user/", "--at", &first]).ends_with(&format!("as of LSN {first}\n")));
+    let nothing = said(&["undo", "other", "--to", &last]);
+    assert!(nothing.contains("nothing to undo") && nothing.contains("mainstay history \"other\""), "{nothing}");
+}
+
+#[test]
+fn backup_commands_use_the_repository_of_the_running_cluster() {
+    let scratch = Scratch::new();
+    let mut node = start(&scratch, &["--repository", &scratch.bucket()]);
+    ok(&node, &["put", "a", "1", "--ack", "archived", "--timeout", "60s"]);
+    let created = json(&["backup", "create", "--endpoints", &node.client], &[0]);
+    let base = created["base"].as_str().unwrap();
+    ok(&node, &["backup", "pin", base]);
+    assert!(ok(&node, &["backup", "list"]).contains("pinned"));
+    ok(&node, &["backup", "unpin", base]);
+    assert!(ok(&node, &["backup", "prune", "--keep", "7d", "--dry-run"]).contains(base));
+    node.kill();
+    check_refusal(&run(&node, &["backup", "list"]), "no node", 8, &["--repository"]);
+}
+
+/// Rewrites a file as another editor would save it.
+fn save_as(path: &Path, form: &str) {
+    let text = std::fs::read_to_string(path).unwrap();
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let bytes = match form {
+        "BOM and CRLF" => windows.into_bytes(),
+        "UTF-16" => utf16(&windows, u16::to_le_bytes),
+        _ => utf16(&text, u16::to_be_bytes),
+    };
+    std::fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn secrets_and_settings_work_in_the_encodings_of_windows_and_in_the_home_directory() {
+    for form in ["BOM and CRLF", "UTF-16", "big-endian UTF-16 without a BOM"] {
+        let (home, plain) = (Scratch::new(), Scratch::new());
+        let run = |args: &str, stdin: Stdio| {
+            let mut command = Command::new(BINARY);
+            let out = command.args(args.split(' ')).env("HOME", home.path()).stdin(stdin).output().unwrap();
+            assert!(out.status.success(), "{form}: {args}: {out:?}");
+        };
+        run("cert create-ca --dir ~/", Stdio::null());
+        std::fs::copy(home.join("ca.crt"), plain.join("ca.crt")).unwrap();
+        ["ca.crt", "ca.key"].iter().for_each(|name| save_as(&home.join(name), form));
+        run("cert create-node node --dir=~/", Stdio::null());
+        run("cert create-client admin --admin --days 2w --dir ~/", Stdio::null());
+        run("backup create-key ~/backup.key", Stdio::null());
+        let settings =
+            "tls.cert = '~/node.crt'\naccess.admin_token_file = '~/token'\narchive.key_file = '~/backup.key'\n";
+        for (name, text) in [("node.toml", settings), ("token", &"x".repeat(40)), ("password", "sésame 😀 \n")] {
+            std::fs::write(home.join(name), text).unwrap();
+        }
+        for name in ["node.toml", "node.crt", "node.key", "admin.crt", "admin.key", "backup.key", "token", "password"] {
+            save_as(&home.join(name), form);
+        }
+        let mut node = TestNode::new(&home, 1, &["--config", "~/node.toml", "--repository", &home.bucket()]);
+        node.env.push(("HOME".into(), home.path().display().to_string()));
+        node.start();
+        let at = format!("--endpoints {} --timeout 1m", node.client);
+        run(&format!("user create shop --role read-write --tls-cert ~/admin.crt {at}"), Stdio::null());
+        let password = std::fs::File::open(home.join("password")).unwrap();
+        run(&format!("user password shop --tls-ca ~/ca.crt --token-file ~/token {at}"), password.into());
+        run(&format!("put a 1 --ack archived --tls-cert ~/admin.crt {at}"), Stdio::null());
+        run(&format!("backup list --repository {} --key-file ~/backup.key", home.bucket()), Stdio::null());
+        let login = format!("authorization: Basic {}", BASE64_STANDARD.encode("shop:sésame 😀 "));
+        let read = secure(&node.http, plain.path(), None, "GET /v1/kv/a", &[&login], "");
+        assert_eq!(read, (200, "1".to_owned()), "{form}");
+    }
+}
+
+#[test]
+fn a_directory_that_an_earlier_release_has_named_with_a_tilde_stays_in_use() {
+    let scratch = Scratch::new();
+    std::fs::create_dir_all(scratch.join("~/old")).unwrap();
+    for (data, expected) in [("~/old", "~/old"), ("~/new", "/someone/new")] {
+        let mut print = Command::new(BINARY);
+        print.args(["config", "print", "--data", data]).current_dir(scratch.path()).env("HOME", "/someone");
+        let printed = String::from_utf8(print.output().unwrap().stdout).unwrap();
+        assert!(printed.contains(&format!("data = \"{expected}\"")), "{printed}");
+    }
+}

@@ -1,0 +1,18 @@
+//! The command line, and the tools for those who deploy and watch a cluster.
+
+mod bad_input;
+mod balancers;
+pub(crate) mod causes;
+mod cli;
+mod console;
+mod debug;
+mod deploy;
+mod doctor;
+mod first_steps;
+mod hooks;
+mod http;
+mod input;
+mod inspect;
+mod readiness;
+mod single_node;
+mod verdict;

@@ -1,0 +1,13 @@
+//! Restores, standbys, and what becomes of the cluster that they replace.
+
+mod end_to_end;
+mod instant;
+mod one_cluster;
+#[cfg(target_os = "linux")]
+mod recoveries;
+mod restore;
+mod standby;
+mod succession;
+mod undo;
+mod undone;
+mod volumes;

@@ -1,0 +1,370 @@
+//! Users, roles and tokens: every way into a node refuses what a caller may not do.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, tls, until};
+use mainstay_client::{Client, Condition, Error, ErrorClass, Operation, ReadOptions, Scan, Tls, Write};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// A node with TLS, its administrator, and its CA.
+struct Place {
+    node: TestNode,
+    admin: Client,
+    certs: PathBuf,
+}
+
+impl Place {
+    fn new(scratch: &Scratch) -> Self {
+        let mut cluster = Cluster::with_tls(scratch, 1);
+        cluster.start();
+        let admin = cluster.client();
+        let node = cluster.nodes.pop().unwrap();
+        Self { node, admin, certs: scratch.join("certs") }
+    }
+
+    fn ca(&self) -> Vec<u8> {
+        std::fs::read(self.certs.join("ca.crt")).unwrap()
+    }
+
+    /// Returns a client without a certificate.
+    fn client(&self, token: Option<&str>) -> Client {
+        let builder = Client::builder().endpoints([&self.node.client]).tls(Tls::new(self.ca()));
+        token.into_iter().fold(builder, |b, token| b.token(token)).connect().unwrap()
+    }
+
+    /// Creates a user, and returns a client with a token of this user.
+    async fn user(&self, name: &str, role: &str, prefixes: &[&str]) -> Client {
+        let prefixes: Vec<_> = prefixes.iter().map(|p| p.as_bytes().to_vec()).collect();
+        self.admin.create_user(name, role, &prefixes, false).await.unwrap();
+        self.client(Some(&self.admin.create_token(name).await.unwrap().token))
+    }
+
+    /// Runs a command as the administrator.
+    fn run(&self, args: &[&str]) -> String {
+        let certificate = self.certs.join("admin.crt").display().to_string();
+        succeed(&[args, &["--endpoints", &self.node.client, "--tls-cert", &certificate]].concat())
+    }
+
+    fn audit(&self) -> Vec<serde_json::Value> {
+        let text = std::fs::read_to_string(self.node.data.join("audit.jsonl")).unwrap();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+}
+
+/// Asserts that a call was refused for good.
+fn refused<T>(what: &str, code: &str, answer: Result<T, Error>) {
+    let Err(e) = answer else { panic!("{what} was not refused") };
+    assert_eq!((e.code(), e.class()), (code, ErrorClass::NeverRetry), "{what}: {e}");
+}
+
+/// Sends a request such as `/metrics` or `PUT /v1/kv/key` to the HTTP port. Returns the status code.
+async fn http(place: &Place, path: &str, token: Option<&str>) -> u16 {
+    http_as(place, path, token, None).await
+}
+
+/// Does the same with a certificate.
+async fn http_as(place: &Place, path: &str, token: Option<&str>, user: Option<&str>) -> u16 {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(&place.ca()).unwrap()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = config.with_root_certificates(roots);
+    let config = Arc::new(match user.map(|name| place.certs.join(name)) {
+        Some(file) => {
+            let chain = CertificateDer::pem_file_iter(file.with_extension("crt")).unwrap().map(Result::unwrap);
+            let key = PrivateKeyDer::from_pem_file(file.with_extension("key")).unwrap();
+            config.with_client_auth_cert(chain.collect(), key).unwrap()
+        }
+        None => config.with_no_client_auth(),
+    });
+    let addr = place.node.ready.split_whitespace().find_map(|word| word.strip_prefix("http=")).unwrap();
+    let tcp = tokio::net::TcpStream::connect(addr).await.unwrap();
+    let name = ServerName::try_from(Tls::NODE_NAME).unwrap();
+    let mut stream = tokio_rustls::TlsConnector::from(config).connect(name, tcp).await.unwrap();
+    let token = token.map_or_else(String::new, |t| format!("authorization: Bearer {t}\r\n"));
+    let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
+    let request = format!("{method} {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{token}\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    // The node may close the connection without a TLS goodbye.
+    let _ = stream.read_to_end(&mut answer).await;
+    String::from_utf8_lossy(&answer).split(' ').nth(1).unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn a_caller_needs_a_certificate_or_a_token() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    for (what, client) in [("nothing", place.client(None)), ("a wrong token", place.client(Some("mainstay_0")))] {
+        refused(what, "UNAUTHENTICATED", client.get("key").await);
+        refused(what, "UNAUTHENTICATED", client.put("key", "value").await);
+        refused(what, "UNAUTHENTICATED", client.put("key", vec![0; 100_000]).await);
+        refused(what, "UNAUTHENTICATED", client.scan(Scan::all()).await);
+        refused(what, "UNAUTHENTICATED", client.watch(0, "", 0).await);
+        refused(what, "UNAUTHENTICATED", client.status(&place.node.client).await);
+        refused(what, "UNAUTHENTICATED", client.users().await);
+    }
+    // A certificate stands for the user with its name, and no such user exists yet.
+    place.run(&["cert", "create-client", "alice", "--dir", place.certs.to_str().unwrap()]);
+    let builder = Client::builder().endpoints([&place.node.client]).tls(tls(&place.certs.join("alice.crt")));
+    let alice = builder.connect().unwrap();
+    refused("a certificate without a user", "UNAUTHENTICATED", alice.get("key").await);
+    place.run(&["user", "create", "alice", "--role", "read-only"]);
+    assert!(alice.get("key").await.unwrap().is_none());
+    refused("a write", "PERMISSION_DENIED", alice.put("key", "value").await);
+    refused("a lease", "PERMISSION_DENIED", alice.lease(Duration::from_secs(60)).await);
+    assert!(place.admin.get("key").await.unwrap().is_none(), "a refused write was executed");
+
+    // With both, only the token counts.
+    let token = place.admin.create_token("alice").await.unwrap().token;
+    let builder = Client::builder().endpoints([&place.node.client]).tls(tls(&place.certs.join("admin.crt")));
+    let both = builder.token(&token).connect().unwrap();
+    refused("a write with a token and a certificate", "PERMISSION_DENIED", both.put("key", "value").await);
+
+    let plain = Client::builder().endpoints([&place.node.client]).token("mainstay_0").connect();
+    refused("a token without TLS", "BAD_REQUEST", plain.map(drop));
+}
+
+#[tokio::test]
+async fn an_empty_lease_is_closed_to_other_users_with_prefixes() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    let owner = place.user("owner", "read-write", &["a/"]).await;
+    let other = place.user("other", "read-write", &["b/"]).await;
+    let ttl = Duration::from_secs(600);
+    let lease = owner.lease(ttl).await.unwrap();
+    refused("a key", "PERMISSION_DENIED", other.write(Write::new().put_leased("b/1", "", &lease)).await);
+    refused("a renewal", "PERMISSION_DENIED", other.ensure_lease(lease.id(), ttl).await);
+    refused("a revocation", "PERMISSION_DENIED", other.revoke_id(lease.id()).await);
+    owner.write(Write::new().put_leased("a/1", "", &lease)).await.unwrap();
+    owner.revoke(lease).await.unwrap();
+    assert!(owner.get("a/1").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_user_revokes_only_leases_whose_keys_it_may_write() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    let app = place.user("app", "read-write", &["app/"]).await;
+    let lease = place.admin.lease(Duration::from_secs(600)).await.unwrap();
+    place.admin.write(Write::new().put_leased("app/1", "", &lease).put_leased("lock", "", &lease)).await.unwrap();
+    refused("a lease with another key", "PERMISSION_DENIED", app.revoke_id(lease.id()).await);
+    for key in ["app/1", "lock"] {
+        assert!(place.admin.get(key).await.unwrap().is_some(), "{key}");
+    }
+    place.admin.put("lock", "without the lease").await.unwrap();
+    app.revoke_id(lease.id()).await.unwrap();
+    assert!(place.admin.get("app/1").await.unwrap().is_none());
+    assert!(place.admin.get("lock").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn roles_and_prefixes_limit_every_way_in() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    let app = place.user("app", "read-write", &["app/"]).await;
+    app.write(Write::new().put("app/1", "1").delete_range("app/2", "app/3")).await.unwrap();
+    place.admin.put("secret", "2").await.unwrap();
+    assert_eq!(app.get("app/1").await.unwrap().unwrap().value, b"1");
+    assert!(app.scan(Scan::prefix("app/")).await.unwrap().next().await.unwrap().is_some());
+
+    let denied = "PERMISSION_DENIED";
+    refused("a get", denied, app.get("secret").await);
+    let many = (0..5000).map(|n| format!("secret/{n:020}"));
+    refused("a large get", denied, app.get_many(many, ReadOptions::default()).await);
+    refused("a put", denied, app.put("secret", "3").await);
+    refused("a large put", denied, app.put("secret", vec![0; 100_000]).await);
+    refused("a batch", denied, app.write(Write::new().put("app/1", "3").delete("secret")).await);
+    refused("a range", denied, app.write(Write::new().delete_range("app/", "b")).await);
+    let guess = Write::new().condition(Condition::absent("secret")).put("app/1", "3");
+    refused("a condition", denied, app.write(guess).await);
+    refused("a scan", denied, app.scan(Scan::all()).await);
+    refused("a watch", denied, app.watch(1, "", 0).await);
+    refused("the history", denied, app.history("", "", 0, 0).await);
+    refused("a switchover", denied, app.switch_over(0).await);
+    refused("a backup", denied, app.create_backup(&place.node.client, false, "").await);
+    refused("a new user", denied, app.create_user("eve", "admin", &[], false).await);
+    assert_eq!(place.admin.get("secret").await.unwrap().unwrap().value, b"2");
+    assert_eq!(app.get("app/1").await.unwrap().unwrap().value, b"1");
+
+    let token = &place.admin.create_token("app").await.unwrap().token[..];
+    for (path, code) in
+        [("/v1/kv/app/1", 200), ("/v1/kv/secret", 403), ("PUT /v1/kv/app/4", 204), ("PUT /v1/kv/secret", 403)]
+    {
+        assert_eq!(http(&place, path, Some(token)).await, code, "{path}");
+    }
+    for (query, code) in [("key=app/1", 200), ("prefix=app/", 200), ("key=secret", 403), ("prefix=", 403), ("", 400)] {
+        assert_eq!(http(&place, &format!("/v1/history?{query}"), Some(token)).await, code, "{query}");
+    }
+    assert_eq!(place.admin.get("secret").await.unwrap().unwrap().value, b"2");
+
+    let monitor = place.user("prometheus", "monitor", &[]).await;
+    monitor.status(&place.node.client).await.unwrap();
+    refused("a get of a monitor", denied, monitor.get("app/1").await);
+    let token = &place.admin.create_token("prometheus").await.unwrap().token[..];
+    for (path, token, code) in [
+        ("/livez", None, 200),
+        ("/readyz", None, 200),
+        ("/metrics", None, 401),
+        ("/metrics", Some("wrong"), 401),
+        ("/metrics", Some(token), 200),
+        ("/v1/trend", None, 401),
+        ("/v1/trend", Some(token), 200),
+        ("/v1/history?key=app/1", Some(token), 403),
+        ("/no-such-page", None, 401),
+        ("/no-such-page", Some(token), 403),
+    ] {
+        assert_eq!(http(&place, path, token).await, code, "{path} {}", token.is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_does_not_know_the_users_answers_only_for_itself() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 3);
+    let admin = cluster.client();
+    let mut node = cluster.nodes.swap_remove(0);
+    // Alone, it cannot create the cluster. So it has no data.
+    node.start();
+    let place = Place { node, admin, certs: scratch.join("certs") };
+    succeed(&["cert", "create-client", "alice", "--dir", place.certs.to_str().unwrap()]);
+    for (user, path, code) in [
+        ("alice", "/metrics", 200),
+        ("alice", "/v1/cluster", 503),
+        ("alice", "/v1/events", 503),
+        ("admin", "/v1/cluster", 200),
+    ] {
+        assert_eq!(http_as(&place, path, None, Some(user)).await, code, "{user} {path}");
+    }
+}
+
+#[tokio::test]
+async fn a_revoked_token_ends_open_streams() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    place.admin.create_user("app", "read-write", &[], false).await.unwrap();
+    let old = place.admin.create_token("app").await.unwrap();
+    let new = place.admin.create_token("app").await.unwrap();
+    let app = place.client(Some(&old.token));
+    let next = place.client(Some(&new.token));
+    app.put("key", "1").await.unwrap();
+    for n in 0..40 {
+        // Together more than what the node sends before the client takes something.
+        app.put(format!("large/{n}"), vec![7; 100_000]).await.unwrap();
+    }
+    let mut scan = app.scan(Scan::prefix("large/")).await.unwrap();
+    assert!(scan.next().await.unwrap().is_some());
+    let mut watch = app.watch(0, "", 0).await.unwrap();
+    place.admin.put("key", "2").await.unwrap();
+    let change = watch.next().await.unwrap().unwrap();
+    assert!(matches!(&change.operations[..], [Operation::Put { value, .. }] if value == b"2"), "{change:?}");
+
+    assert_eq!(place.admin.revoke_tokens(&old.id).await.unwrap(), [&old.id[..]]);
+    refused("a get on the open stream", "UNAUTHENTICATED", app.get("key").await);
+    refused("a put on the open stream", "UNAUTHENTICATED", app.put("key", "3").await);
+    place.admin.put("key", "4").await.unwrap();
+    refused("an open watch", "UNAUTHENTICATED", watch.next().await);
+    let rest = async {
+        while scan.next().await?.is_some() {}
+        Ok(())
+    };
+    refused("an open scan", "UNAUTHENTICATED", rest.await);
+    assert_eq!(next.get("key").await.unwrap().unwrap().value, b"4", "the other token is still valid");
+
+    place.admin.delete_user("app").await.unwrap();
+    refused("a get of a deleted user", "UNAUTHENTICATED", next.get("key").await);
+    place.admin.create_user("app", "read-write", &[], false).await.unwrap();
+    refused("an old token of a new user", "UNAUTHENTICATED", next.get("key").await);
+}
+
+/// Runs a command with a token in a file.
+fn with_token(place: &Place, file: &Path, args: &[&str]) -> std::process::Output {
+    let ca = place.certs.join("ca.crt").display().to_string();
+    let file = file.display().to_string();
+    mainstay(&[args, &["--endpoints", &place.node.client, "--tls-ca", &ca, "--token-file", &file]].concat())
+}
+
+#[tokio::test]
+async fn secrets_appear_nowhere() {
+    let scratch = Scratch::new();
+    let place = Place::new(&scratch);
+    place.run(&["user", "create", "app", "--role", "read-write", "--prefix", "app/"]);
+    let token = place.run(&["user", "token", "app"]).trim().to_owned();
+    assert!(token.starts_with("mainstay_") && token.len() > 64);
+    let file = scratch.join("app.token");
+    std::fs::write(&file, &token).unwrap();
+    assert!(with_token(&place, &file, &["put", "app/key", "private-value"]).status.success());
+    let denied = with_token(&place, &file, &["put", "private-key", "private-value"]);
+    check_refusal(&denied, "another prefix", 1, &["start with \"app/\"", "mainstay user create --help"]);
+    let bundle = scratch.join("bundle.json");
+    place.run(&["debug", "bundle", bundle.to_str().unwrap()]);
+    place.run(&["user", "revoke", "app"]);
+    let revoked = with_token(&place, &file, &["get", "app/key"]);
+    check_refusal(&revoked, "a revoked token", 1, &["revoked", "MAINSTAY_TOKEN"]);
+    let by_variable = Command::new(BINARY)
+        .args(["get", "app/key", "--endpoints", &place.node.client])
+        .env("MAINSTAY_TLS_CA", place.certs.join("ca.crt"))
+        .env("MAINSTAY_TOKEN", &token)
+        .output();
+    check_refusal(&by_variable.unwrap(), "a revoked token in a variable", 1, &["revoked"]);
+
+    assert_eq!(http(&place, "/v1/kv/private-key", None).await, 401);
+
+    let audit = place.audit();
+    let has = |who: Option<&str>, what: &str, result: &str| {
+        audit.iter().any(|l| l["who"].as_str() == who && l["what"] == what && l["result"] == result)
+    };
+    assert!(has(Some("admin"), "Users/CreateUser", "ok"), "{audit:#?}");
+    assert!(has(Some("admin"), "Users/RevokeTokens", "ok"), "{audit:#?}");
+    assert!(audit.iter().any(|l| l["result"] == "PERMISSION_DENIED" && l["who"].as_str().unwrap().starts_with("app:")));
+    assert!(has(None, "Kv/Pipeline", "UNAUTHENTICATED"), "{audit:#?}");
+    assert!(has(None, "/v1/kv/", "UNAUTHENTICATED"), "{audit:#?}");
+    assert!(audit.iter().all(|l| l["from"] == "127.0.0.1" && l["time"].is_string()), "{audit:#?}");
+
+    let outputs = [
+        ("the audit log", format!("{audit:?}")),
+        ("the log", place.node.log()),
+        ("the bundle", std::fs::read_to_string(bundle).unwrap()),
+        ("the status", place.run(&["status", "-o", "json"])),
+        ("the users", place.run(&["user", "list", "-o", "json"])),
+        ("the errors", format!("{denied:?} {revoked:?}")),
+        ("the arguments", std::fs::read_to_string(format!("/proc/{}/cmdline", place.node.pid())).unwrap()),
+    ];
+    let key = std::fs::read_to_string(place.certs.join("node1.key")).unwrap();
+    let key = key.lines().nth(1).unwrap();
+    for (what, text) in &outputs {
+        for secret in [&token["mainstay_".len()..], "private-", key] {
+            assert!(!text.contains(secret), "{what}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_restore_suspends_users_until_they_are_confirmed() {
+    let scratch = Scratch::new();
+    let mut place = Place::new(&scratch);
+    let bucket = scratch.bucket();
+    place.node.stop();
+    place.node.args.extend(["--repository".to_owned(), bucket.clone()]);
+    place.node.start();
+    until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
+    let app = place.user("app", "read-only", &[]).await;
+    app.get("key").await.unwrap();
+    place.run(&["backup", "create"]);
+    place.admin.wait_archived().await.unwrap();
+    place.node.stop();
+
+    place.node.data = scratch.join("restored");
+    succeed(&["restore", "--to-latest", "--repository", &bucket, "--data", place.node.data.to_str().unwrap()]);
+    place.node.start();
+    until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
+    refused("a user after a restore", "UNAUTHENTICATED", app.get("key").await);
+    assert!(place.run(&["user", "list"]).contains("suspended"));
+    place.run(&["user", "confirm", "--yes"]);
+    app.get("key").await.unwrap();
+}

@@ -1,0 +1,142 @@
+//! Certificates that expire, are renewed, or lose their CA while connections are open.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use mainstay_client::{Client, ErrorClass, Tls};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
+
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, refused, succeed, tls, until};
+
+/// Creates or replaces the certificate of a node or of an administrator.
+fn issue(dir: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) -> PathBuf {
+    let read = |file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
+    let issuer = Issuer::from_ca_cert_pem(&read("ca.crt"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap();
+    let mut params = CertificateParams::new([Tls::NODE_NAME.to_owned()]).unwrap();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let unit = if name.starts_with("node") { "mainstay-node" } else { "mainstay-admin" };
+    params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+    change(&mut params);
+    let key = KeyPair::generate().unwrap();
+    let path = dir.join(format!("{name}.crt"));
+    std::fs::write(&path, params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+    std::fs::write(path.with_extension("key"), key.serialize_pem()).unwrap();
+    path
+}
+
+/// Ends of validity to try, until a test has connected in time. A busy machine needs a later one.
+fn ends() -> impl Iterator<Item = SystemTime> {
+    [4, 12, 40].into_iter().map(|seconds| SystemTime::now() + Duration::from_secs(seconds))
+}
+
+fn client(node: &TestNode, tls: Tls) -> Client {
+    Client::builder().endpoints([&node.client]).tls(tls).connect().unwrap()
+}
+
+/// Returns a client that gives up as soon as it cannot connect.
+fn impatient(node: &TestNode, certificate: &Path) -> Client {
+    Client::builder().endpoints([&node.client]).tls(tls(certificate)).no_retries().connect().unwrap()
+}
+
+#[tokio::test]
+async fn an_expired_certificate_loses_its_connection_and_a_renewed_one_continues() {
+    let scratch = Scratch::new();
+    let dir = scratch.join("certs");
+    let mut cluster = Cluster::with_tls(&scratch, 1);
+    cluster.start();
+    for end in ends() {
+        let path = issue(&dir, "app", |p| p.not_after = end.into());
+        let old = impatient(&cluster.nodes[0], &path);
+        let files = Tls::from_files(dir.join("ca.crt"), &path, dir.join("app.key")).unwrap();
+        let renewing = client(&cluster.nodes[0], files);
+        let (Ok(_), Ok(mut ending), Ok(mut lasting)) =
+            tokio::join!(old.get("key"), old.watch(0, "", 0), renewing.watch(0, "", 0))
+        else {
+            continue;
+        };
+        issue(&dir, "app", |_| ());
+        tokio::time::timeout(PATIENCE, ending.next()).await.expect("the idle watch stays open").unwrap_err();
+        assert!(SystemTime::now() > end);
+        assert_eq!(old.put("key", "old").await.unwrap_err().class(), ErrorClass::NotExecuted);
+        let written = renewing.put("key", "new").await.unwrap();
+        assert_eq!(lasting.next().await.unwrap().unwrap().lsn, written.lsn);
+        return;
+    }
+    panic!("the clients never connected in time");
+}
+
+#[tokio::test]
+async fn a_removed_ca_closes_the_connections_of_clients_and_nodes() {
+    let scratch = Scratch::new();
+    let dir = scratch.join("certs");
+    let old = scratch.join("old");
+    let mut cluster = Cluster::with_tls(&scratch, 3);
+    succeed(&["cert", "create-ca", "--dir", old.to_str().unwrap()]);
+    let leaked = issue(&old, "admin", |_| ());
+    *cluster.node(3).args.last_mut().unwrap() = issue(&old, "node3", |_| ()).display().to_string();
+    let cas = [&dir, &old].map(|dir| std::fs::read(dir.join("ca.crt")).unwrap());
+    for dir in [&dir, &old] {
+        std::fs::write(dir.join("ca.crt"), cas.concat()).unwrap();
+    }
+    cluster.start();
+    cluster.whole().await;
+    let admin = cluster.client();
+    let node = &cluster.nodes[0];
+    let thief = impatient(node, &leaked);
+    thief.status(&node.client).await.unwrap();
+
+    std::fs::write(dir.join("ca.crt"), &cas[0]).unwrap();
+    until(
+        "the old certificate to fail",
+        || thief.status(&node.client),
+        |s| s.as_ref().is_err_and(|e| e.code() == "TLS"),
+    )
+    .await
+    .unwrap_err();
+    let is_without = |s: &mainstay_client::StatusResponse| {
+        s.peers.iter().all(|p| p.connected == (p.node_id != 3)) && s.tolerated_failures == 0
+    };
+    until("node 3 to be cut off", || cluster.primary(), is_without).await;
+    admin.put("key", "value").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_with_an_expired_certificate_stays_connected_but_no_failover_is_promised() {
+    let scratch = Scratch::new();
+    let dir = scratch.join("certs");
+    let mut cluster = Cluster::with_tls(&scratch, 3);
+    cluster.start();
+    let id = cluster.whole().await.node_id % 3 + 1;
+    let name = format!("node{id}");
+    for end in ends().skip(1) {
+        // The node looks at its files every few seconds.
+        issue(&dir, &name, |p| p.not_after = end.into());
+        let is_reported = |s: &mainstay_client::StatusResponse| s.trouble.contains("has expired");
+        let is_late = || SystemTime::now() > end + Duration::from_secs(5);
+        let lead = until("the expiry", || cluster.primary(), |s| is_reported(s) || is_late()).await;
+        // A busy machine can break a connection, and the node cannot open another one.
+        if !is_reported(&lead) || !lead.peers.iter().all(|p| p.connected) {
+            continue;
+        }
+        assert!(lead.tolerated_failures == 0 && lead.trouble.contains(&name), "{lead:?}");
+        issue(&dir, &name, |_| ());
+        until("the renewal", || cluster.whole(), |s| s.tolerated_failures == 1).await;
+        return;
+    }
+    panic!("the primary never reported the expired certificate of a connected node");
+}
+
+#[test]
+fn the_certificate_of_a_node_needs_both_roles() {
+    let scratch = Scratch::new();
+    let cluster = Cluster::with_tls(&scratch, 1);
+    let node = &cluster.nodes[0];
+    for role in [ServerAuth, ClientAuth] {
+        let path = issue(&scratch.join("certs"), "node1", |p| p.extended_key_usages = vec![role]);
+        refused(node, "a certificate with one role", &["serverAuth and clientAuth"]);
+        let files = ["doctor", "--data", node.data.to_str().unwrap(), "--tls-cert", path.to_str().unwrap()];
+        let found = json(&[&files[..], &["--listen", &node.client, "--peer-listen", &node.peer]].concat(), &[4]);
+        assert!(found.to_string().contains("serverAuth and clientAuth"), "{found}");
+    }
+}

@@ -1,0 +1,10 @@
+//! TLS, users, quotas, and the limits that protect a node from its clients.
+
+mod access;
+mod certificates;
+mod crowds;
+mod outside_texts;
+mod plain_users;
+mod ports;
+mod quotas;
+mod tls;
