@@ -455,7 +455,8 @@ pub fn succeed(args: &[&str]) -> String {
 pub fn json(args: &[&str], codes: &[i32]) -> serde_json::Value {
     let out = mainstay(&[args, &["-o", "json"]].concat());
     let code = out.status.code().unwrap();
-    assert!(codes.contains(&code), "{args:?} ended with {code}:\n{}", String::from_utf8_lossy(&out.stderr));
+    let [printed, errors] = [&out.stdout, &out.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(codes.contains(&code), "{args:?} ended with {code}:\n{errors}{printed}");
     serde_json::from_slice(&out.stdout).unwrap()
 }
 

@@ -142,6 +142,9 @@ async fn the_repository_alone_knows_the_lag_the_failover_and_the_drill() {
     cluster.node(1).archived("k").await;
     let switch = async || mainstay(&["cluster", "switchover", "--endpoints", &endpoints]);
     until("a switchover", switch, |out| out.status.success()).await;
+    // A restore warns while the repository has the new epoch, but none of its records.
+    let put = async || mainstay(&["put", "k", "2", "--ack", "archived", "--endpoints", &endpoints]);
+    until("an archived write of the new primary", put, |out| out.status.success()).await;
     // Everything that clients wrote is archived, so no age is too high.
     let work = scratch.join("work").display().to_string();
     let drill = ["drill", "run", "restore", "--repository", &bucket, "--dir", &work, "--rpo-seconds", "0"];
