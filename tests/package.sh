@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packs the crates, and checks that each has the files that it includes and names no file of the checkout to users.
-# Run it after a build: instead of compiling everything again, it reads which files the compiler has used.
+# Instead of compiling everything again, it reads which files the compiler has used for the tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 out=$(mktemp -d)
@@ -8,6 +8,8 @@ trap 'rm -rf "$out"' EXIT
 cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$out"
 for crate in "$out"/package/*.crate; do tar -xf "$crate" -C "$out"; done
 
+# The target directory may also have libraries of other workspaces and older releases.
+cargo test --quiet --workspace --no-run --message-format=json-render-diagnostics >"$out/built"
 for dir in engine replication backup proto client server/status server/drill server/node server; do
   name=mainstay-${dir#server/}
   case $dir in
@@ -15,7 +17,7 @@ for dir in engine replication backup proto client server/status server/drill ser
     server) name=mainstay library=mainstay_cli ;;
     *) library=${name//-/_} ;;
   esac
-  library=$(ls -t target/debug/deps/lib"$library"-*.rlib | sed -n 1p)
+  library=$(grep -o "[^\"]*/deps/lib$library-[0-9a-f]*\.rlib" "$out/built" | sed -n 1p)
   list=${library/deps\/lib/deps/}
   files=$(sed -n "s|^$dir/\(.*\):$|\1|p" "${list%.rlib}.d")
   [ -n "$files" ]
