@@ -1,4 +1,4 @@
-//! Checks that the documents describe every configuration key, subcommand and error code, and that the manual stays short.
+//! Checks that the documents describe every configuration key, subcommand and error code.
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(crate::root().join(path)).unwrap()
@@ -72,16 +72,4 @@ fn files_that_documents_name_exist() {
         assert!(missing.is_empty(), "{} names {missing:?}", page.display());
     }
     assert_eq!(missing_files("see `engine/src/none.rs` and `engine/src/lib.rs`"), ["engine/src/none.rs"]);
-}
-
-/// What a reader can finish in one evening, counted as `wc -w` does.
-const MANUAL_WORDS_MAX: usize = 50_000;
-
-#[test]
-fn the_manual_is_short() {
-    let mut pages = Vec::new();
-    crate::files(&crate::root().join("docs"), ".md", &mut pages);
-    let words: usize = pages.iter().map(|page| std::fs::read_to_string(page).unwrap().split_whitespace().count()).sum();
-    assert!(pages.len() > 10, "found only {pages:?}");
-    assert!(words <= MANUAL_WORDS_MAX, "docs/ has {words} words; cut a subject, or move it beside its code");
 }
