@@ -9,25 +9,9 @@ const STEP: Duration = Duration::from_millis(100);
 /// Returns the time since a fixed moment.
 pub(crate) fn now() -> Duration {
     #[cfg(test)]
-    return system() + tests::SUSPENDED.get();
+    return crate::system::uptime() + tests::SUSPENDED.get();
     #[cfg(not(test))]
-    system()
-}
-
-#[cfg(unix)]
-fn system() -> Duration {
-    #[cfg(target_os = "linux")]
-    let id = rustix::time::ClockId::Boottime;
-    #[cfg(not(target_os = "linux"))]
-    let id = rustix::time::ClockId::Monotonic;
-    let t = rustix::time::clock_gettime(id);
-    Duration::new(u64::try_from(t.tv_sec).unwrap_or(0), u32::try_from(t.tv_nsec).unwrap_or(0))
-}
-
-#[cfg(not(unix))]
-fn system() -> Duration {
-    static START: std::sync::LazyLock<tokio::time::Instant> = std::sync::LazyLock::new(tokio::time::Instant::now);
-    START.elapsed()
+    crate::system::uptime()
 }
 
 /// Waits until [`now`] returns at least `end`.

@@ -93,6 +93,7 @@ mod session;
 mod spread;
 mod stats;
 mod switch;
+mod system;
 mod task;
 mod tls;
 mod tls_files;

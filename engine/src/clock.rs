@@ -27,11 +27,7 @@ impl Clock for OsClock {
     }
 
     fn monotonic(&self) -> Duration {
-        #[cfg(target_os = "linux")]
-        let id = rustix::time::ClockId::Boottime;
-        #[cfg(not(target_os = "linux"))]
-        let id = rustix::time::ClockId::Monotonic;
-        let t = rustix::time::clock_gettime(id);
+        let t = rustix::time::clock_gettime(crate::system::CLOCK);
         Duration::new(u64::try_from(t.tv_sec).unwrap_or(0), u32::try_from(t.tv_nsec).unwrap_or(0))
     }
 }

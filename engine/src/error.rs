@@ -168,7 +168,7 @@ pub enum Error {
 /// Returns whether an error means that data is lost: the device or the file system failed, or the file is too short.
 /// Other errors may disappear.
 pub(crate) fn bytes_are_lost(e: &io::Error) -> bool {
-    let lost = |e| matches!(e, Errno::IO | Errno::BADMSG | Errno::ILSEQ | Errno::NODATA | Errno::UCLEAN);
+    let lost = |e| crate::system::DATA_LOSS.contains(&e);
     e.kind() == io::ErrorKind::UnexpectedEof || Errno::from_io_error(e).is_some_and(lost)
 }
 

@@ -107,17 +107,6 @@ const BACKGROUND: i32 = 5;
 /// Niceness of helper threads, which should only use idle processors.
 const IDLE: i32 = 15;
 
-/// Has an effect only on Linux, where niceness is per thread.
-fn lower_priority(nice: i32) {
-    #[cfg(target_os = "linux")]
-    if nice > 0 {
-        // An error is harmless: the thread keeps its priority.
-        let _ = rustix::process::nice(nice);
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = nice;
-}
-
 /// The thread of a worker. Dropping it stops the worker after its current step and joins the thread.
 #[derive(Debug)]
 pub struct WorkerThread {
@@ -156,7 +145,7 @@ impl WorkerThread {
         // The handle may have been used by a worker that was stopped.
         signal.begin();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            lower_priority(nice);
+            crate::system::lower_priority(nice);
             loop {
                 let go_on = match worker.step() {
                     Progress::Worked => !signal.stopped(),

@@ -21,42 +21,49 @@
 //! that indexes its committed part, the store that combines them, and the interfaces to files, time, randomness and threads.
 //! The engine uses no async runtime, network, environment variables or logging. It returns errors and statistics instead.
 
-pub mod batch;
-pub mod clock;
-pub mod codec;
-pub mod db;
-#[cfg(feature = "sim")]
-mod decoder;
-#[cfg(feature = "sim")]
-pub mod decoders;
-pub mod directory;
-pub mod env;
-pub mod error;
-pub mod exec;
-pub mod expiry;
-pub mod fault;
-mod finding;
-pub mod fs;
-pub mod inspect;
-pub mod limits;
-pub mod log;
-pub mod lsn;
-pub mod open_files;
-pub mod record;
-pub mod restore;
-pub mod rng;
-pub mod space;
-pub mod store;
-mod suspects;
-pub mod table;
-pub mod tree;
-pub mod value;
-pub mod watermark;
+cfg_if::cfg_if! {
+    if #[cfg(unix)] {
+        pub mod batch;
+        pub mod clock;
+        pub mod codec;
+        pub mod db;
+        #[cfg(feature = "sim")]
+        mod decoder;
+        #[cfg(feature = "sim")]
+        pub mod decoders;
+        pub mod directory;
+        pub mod env;
+        pub mod error;
+        pub mod exec;
+        pub mod expiry;
+        pub mod fault;
+        mod finding;
+        pub mod fs;
+        pub mod inspect;
+        pub mod limits;
+        pub mod log;
+        pub mod lsn;
+        pub mod open_files;
+        pub mod record;
+        pub mod restore;
+        pub mod rng;
+        pub mod space;
+        pub mod store;
+        mod suspects;
+        mod system;
+        pub mod table;
+        pub mod tree;
+        pub mod value;
+        pub mod watermark;
 
-#[doc(inline)]
-pub use db::Db;
-pub use env::Env;
-pub use error::{Error, Result};
-pub use limits::Options;
-pub use lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
-pub use store::Durability;
+        #[doc(inline)]
+        pub use db::Db;
+        pub use env::Env;
+        pub use error::{Error, Result};
+        pub use limits::Options;
+        pub use lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+        pub use store::Durability;
+    } else {
+        compile_error!("Mainstay's nodes and `Db` need Linux or macOS. On Windows, use WSL; only `mainstay-client` builds without it.");
+    }
+}

@@ -124,6 +124,7 @@ fn scan(store: &Store, rng: &SeededRng, over: &AtomicBool) -> u64 {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn a_busy_store_respects_its_memory_limit() {
     if std::env::var_os(ARENAS).is_none() {
         return again_with_one_arena();

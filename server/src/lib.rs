@@ -21,6 +21,7 @@ mod paths;
 mod progress;
 mod repair;
 mod server;
+mod system;
 mod terminal;
 
 use std::ffi::OsString;
@@ -40,6 +41,7 @@ pub use failure::Usage;
 use observe::{debug, doctor, events, incident, report, runbook, status, top};
 pub use output::Format;
 use server::{config, generate};
+pub use system::raise_open_files;
 
 /// What Mainstay is, as the first line of the help.
 const ABOUT: &str = concat!(

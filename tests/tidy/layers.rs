@@ -1,7 +1,7 @@
 //! Checks that the modules of the node use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 16] = [
+const NODE: [&str; 17] = [
     "node",
     "console",
     "protocols",
@@ -18,6 +18,7 @@ const NODE: [&str; 16] = [
     "limits",
     "events",
     "codes",
+    "system",
 ];
 
 /// Crates that the lower modules of the node must not use, because they belong to one protocol.

@@ -104,7 +104,7 @@ fn dependencies_have_one_crypto_provider_and_need_no_build_tools() {
 
 /// The only files that may contain unsafe code. Benchmarks of other engines may contain it, too.
 const MAY_BE_UNSAFE: [&str; 3] =
-    ["engine/src/fs/window.rs", "server/node/src/node/allocator.rs", "engine/tests/allocations.rs"];
+    ["engine/src/fs/window.rs", "server/node/src/system/allocator.rs", "engine/tests/allocations.rs"];
 
 fn source_violations(name: &str, text: &str) -> Vec<String> {
     let mut out = Vec::new();
@@ -141,6 +141,22 @@ fn sources_have_headers_and_no_leftovers() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(source_violations("x.rs", concat!("fn f() {} // TO", "DO\n")).len(), 2);
     assert_eq!(source_violations("x.rs", concat!("//! X\nuns", "afe { f() }\n")).len(), 1);
+}
+
+/// Whether the code of the product depends on the operating system outside of a module `system`.
+fn is_system_specific(name: &str, text: &str) -> bool {
+    let is_product = name.contains("/src/") && !name.starts_with("benches/") && !name.contains("/tests");
+    let mut code = text.lines().filter(|line| !line.contains("ignore = "));
+    let is_in_system = name.contains("/src/system.rs") || name.contains("/src/system/");
+    is_product && !is_in_system && code.any(|line| line.contains("target_os") || line.contains("\"/proc"))
+}
+
+#[test]
+fn one_module_of_each_crate_depends_on_the_system() {
+    let wrong: Vec<_> =
+        sources().into_iter().filter(|(name, text)| is_system_specific(name, text)).map(|s| s.0).collect();
+    assert!(wrong.is_empty(), "move what depends on the operating system from {wrong:?} to the module `system`");
+    assert!(is_system_specific("engine/src/x.rs", "read(\"/proc/stat\")"));
 }
 
 #[test]

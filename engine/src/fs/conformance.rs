@@ -24,8 +24,12 @@ fn the_simulated_file_system_conforms() {
 
 fn conform(fs: &dyn Fs, root: &Path) {
     reads_and_writes(fs, &root.join("bytes"));
-    windows(fs, &root.join("windows"));
-    direct(fs, &root.join("direct"));
+    if crate::system::SYNCS_MAPPED_PAGES {
+        windows(fs, &root.join("windows"));
+    }
+    if crate::system::DIRECT_WRITES.is_some() {
+        direct(fs, &root.join("direct"));
+    }
     opens(fs, &root.join("opens"));
     renames(fs, &root.join("renames"));
     links(fs, &root.join("links"));

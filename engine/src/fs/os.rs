@@ -170,11 +170,9 @@ impl Fs for OsFs {
         Ok(Arc::new(OsFile(options.open(path)?)))
     }
 
-    #[cfg(target_os = "linux")]
     fn open_direct(&self, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
-        use rustix::fs::OFlags;
-        let flags = (OFlags::DIRECT | OFlags::DSYNC).bits();
-        let flags = i32::try_from(flags).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let Some(flags) = crate::system::DIRECT_WRITES else { return Ok(None) };
+        let flags = i32::try_from(flags.bits()).map_err(|_| io::ErrorKind::InvalidInput)?;
         match fs::OpenOptions::new().read(true).write(true).custom_flags(flags).open(path) {
             Ok(file) => Ok(Some(Arc::new(OsFile(file)))),
             // The file system does not support direct writes.

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use memmap2::{MmapMut, MmapOptions};
 
 use super::Window;
+use crate::system;
 
 /// Alignment of mappings in bytes. No common system has larger pages.
 const ALIGN: u64 = 64 << 10;
@@ -31,6 +32,9 @@ impl Mapped {
     /// Returns `None` if the file system does not support mapped files.
     #[expect(unsafe_code, reason = "creating a mapping is unsafe; see the comment inside")]
     pub(super) fn new(file: &fs::File, from: u64, len: usize) -> io::Result<Option<Self>> {
+        if !system::SYNCS_MAPPED_PAGES {
+            return Ok(None);
+        }
         let start = from / ALIGN * ALIGN;
         let len = len + usize::try_from(from - start).map_err(|_| io::ErrorKind::InvalidInput)?;
         if file.metadata()?.len() < start + len as u64 {
@@ -44,7 +48,7 @@ impl Mapped {
         // The file system does not support mappings, or the process has too many.
         let Ok(map) = mapped else { return Ok(None) };
         // On an error, use normal writes: they report the cause.
-        Ok(populate(&map).is_ok().then_some(Self { map, from: start }))
+        Ok(system::populate(&map).is_ok().then_some(Self { map, from: start }))
     }
 }
 
@@ -61,21 +65,6 @@ fn check_readable(file: &fs::File, from: u64, len: usize) -> io::Result<()> {
         file.read_exact_at(part, at)?;
         at += part.len() as u64;
     }
-    Ok(())
-}
-
-/// Makes all pages present and writable. This is ten times faster than page faults at the first writes.
-#[cfg(target_os = "linux")]
-fn populate(map: &MmapMut) -> io::Result<()> {
-    match map.advise(memmap2::Advice::PopulateWrite) {
-        // Linux before 5.14 does not support this. The first write to each page causes a page fault instead.
-        Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        other => other,
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn populate(_: &MmapMut) -> io::Result<()> {
     Ok(())
 }
 

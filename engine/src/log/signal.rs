@@ -5,7 +5,7 @@
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Signal(imp::Signal);
+pub(super) struct Signal(crate::system::Futex);
 
 /// The state of a signal at some moment.
 #[derive(Clone, Copy, Debug)]
@@ -28,58 +28,5 @@ impl Signal {
 
     pub(super) fn wake_all(&self) {
         self.0.wake(true);
-    }
-}
-
-#[cfg(target_os = "linux")]
-mod imp {
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    use rustix::thread::futex::{self, Flags};
-
-    #[derive(Debug, Default)]
-    pub(super) struct Signal(AtomicU32);
-
-    impl Signal {
-        pub(super) fn value(&self) -> u32 {
-            self.0.load(Ordering::SeqCst)
-        }
-
-        pub(super) fn wait(&self, value: u32) {
-            // Errors are ignored, because the caller checks its condition again anyway.
-            let _ = futex::wait(&self.0, Flags::PRIVATE, value, None);
-        }
-
-        pub(super) fn wake(&self, all: bool) {
-            self.0.fetch_add(1, Ordering::SeqCst);
-            // This can only fail for an invalid address.
-            let _ = futex::wake(&self.0, Flags::PRIVATE, if all { i32::MAX as u32 } else { 1 });
-        }
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-mod imp {
-    use std::sync::{Condvar, Mutex, PoisonError};
-
-    #[derive(Debug, Default)]
-    pub(super) struct Signal(Mutex<u32>, Condvar);
-
-    impl Signal {
-        pub(super) fn value(&self) -> u32 {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner)
-        }
-
-        pub(super) fn wait(&self, value: u32) {
-            let now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            drop(self.1.wait_while(now, |now| *now == value).unwrap_or_else(PoisonError::into_inner));
-        }
-
-        pub(super) fn wake(&self, all: bool) {
-            let mut now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            *now = now.wrapping_add(1);
-            drop(now);
-            if all { self.1.notify_all() } else { self.1.notify_one() }
-        }
     }
 }

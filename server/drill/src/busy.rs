@@ -1,27 +1,12 @@
 //! Notices that this machine is too busy to measure latencies. Then they show the wait for a processor, and not the cluster.
 
-#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer of its machine")]
-
 use super::measure::{Sample, SampleKind};
+use super::system::Ticks;
 
 /// The processors must be idle for at least this share of the time.
 const IDLE_MIN: f64 = 0.15;
 /// Nine of ten writes must be sent at most this late. That also notices a container that gets only a part of the machine.
 const LATE_US_MAX: u64 = 5_000;
-
-/// The time that all processors have spent since the machine started: in total, and idle.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Ticks(u64, u64);
-
-impl Ticks {
-    /// Returns `None` unless this is Linux.
-    pub(super) fn now() -> Option<Self> {
-        let text = String::from_utf8(std::fs::read("/proc/stat").ok()?).ok()?;
-        let ticks: Vec<u64> = text.lines().next()?.split_whitespace().filter_map(|n| n.parse().ok()).take(8).collect();
-        // A processor that waits for the disk is free, too.
-        Some(Self(ticks.iter().sum(), ticks.get(3..5)?.iter().sum()))
-    }
-}
 
 /// Says why the machine was too busy between two readings, during which these samples were taken.
 pub(super) fn why(ticks: Option<(Ticks, Ticks)>, samples: &[Sample]) -> Option<String> {

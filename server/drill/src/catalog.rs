@@ -1,7 +1,6 @@
 //! The list of scenarios. To add one, add it to [`Scenario`], [`Scenario::ALL`] and [`Scenario::about`], and call its
 //! steps in `scenario::run_once`.
 
-use super::network::CAN_CUT;
 use super::strategies::STRATEGIES;
 use super::volume::FileSystem;
 
@@ -225,7 +224,7 @@ impl Choice {
     pub fn scenarios(self) -> Vec<Scenario> {
         match self {
             Choice::One(scenario) => vec![scenario],
-            Choice::All => Scenario::QUICK.into_iter().filter(|s| CAN_CUT || !s.needs_proxies()).collect(),
+            Choice::All => Scenario::QUICK.to_vec(),
             Choice::Strategies => STRATEGIES.map(|(_, scenario)| scenario).to_vec(),
             Choice::Linked(_) | Choice::Chaos | Choice::Restore => Vec::new(),
         }

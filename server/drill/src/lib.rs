@@ -25,12 +25,13 @@ pub mod scenario;
 mod scratch;
 pub mod store;
 pub(crate) mod strategies;
+pub mod system;
 mod verdict;
 mod volume;
 mod workload;
 
 pub use catalog::{Choice, Scenario};
 pub use fault::Sabotage;
-pub use network::CAN_CUT;
 pub use runner::{Options, Progress, Running, run_scenarios};
+pub use system::can_cut;
 pub use verdict::{Allowed, Verdict};

@@ -4,7 +4,7 @@
 //! Bytes in a cut direction wait, and arrive when the cut ends, like packets that TCP resends. A cut never closes or
 //! refuses a connection: the sites must detect the silence.
 
-#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer and reads /proc")]
+#![expect(clippy::disallowed_methods, reason = "the drill is an outside observer, with a clock of its own")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Whether the network between nodes can be cut. The proxies need Linux to find out which node connects.
-pub const CAN_CUT: bool = cfg!(target_os = "linux");
+use crate::system;
+
 /// Maximum size of one read.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks on their way in one direction of a connection.
@@ -261,27 +261,10 @@ async fn copy(mut source: OwnedReadHalf, mut sink: OwnedWriteHalf, mut route: Ro
 
 /// Returns the node whose process has a connection from `local` to `remote`, both ports of the loopback address.
 fn connecting_node(local: u16, remote: u16, proxied_nodes: &[ProxiedNode]) -> Option<u32> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = format!("socket:[{}]", inode(&table, local, remote)?);
-    let owns = |proxied_node: &&ProxiedNode| {
-        let files = std::fs::read_dir(format!("/proc/{}/fd", proxied_node.pid.load(Relaxed)));
-        let mut links = files.into_iter().flatten().flatten().filter_map(|f| std::fs::read_link(f.path()).ok());
-        links.any(|link| link.as_os_str() == socket.as_str())
-    };
-    proxied_nodes.iter().find(owns).map(|p| p.node)
-}
-
-/// Returns the inode of a connection from the kernel's table. Its columns are: number, local
-/// address, remote address, state, queues, timer, retransmits, user, timeout, inode.
-fn inode(table: &str, local: u16, remote: u16) -> Option<&str> {
-    let has_port = |address: &str, port: u16| address.ends_with(&format!(":{port:04X}"));
-    table.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_ascii_whitespace().collect();
-        match columns.as_slice() {
-            [_, from, to, _, _, _, _, _, _, inode, ..] if has_port(from, local) && has_port(to, remote) => Some(*inode),
-            _ => None,
-        }
-    })
+    let running: Vec<_> =
+        proxied_nodes.iter().map(|p| (p.pid.load(Relaxed), p.node)).filter(|(pid, _)| *pid != 0).collect();
+    let owner = system::connection_owner(local, remote, &running.iter().map(|(pid, _)| *pid).collect::<Vec<_>>())?;
+    running.into_iter().find_map(|(pid, node)| (pid == owner).then_some(node))
 }
 
 #[cfg(test)]
@@ -326,7 +309,6 @@ mod tests {
     }
 
     /// This process plays both nodes: it connects as node 1 and echoes as node 2.
-    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn bytes_are_delayed_during_a_cut_and_arrive_after_it() {
         let port = echo().await;

@@ -55,6 +55,15 @@ pub fn run_scenarios<'a>(choice: Choice, options: &'a Options, progress: Progres
     Box::pin(run_each(choice, options, progress))
 }
 
+/// Says why this machine cannot run a scenario.
+async fn obstacle(scenario: Scenario, options: &Options) -> anyhow::Result<Option<String>> {
+    if scenario.needs_proxies() && !super::can_cut() {
+        return Ok(Some("it needs /proc or the program lsof, to see which node has opened a connection".to_owned()));
+    }
+    let Some(file_system) = scenario.file_system() else { return Ok(None) };
+    file_system.obstacle(&options.dir.clone().unwrap_or_else(std::env::temp_dir)).await
+}
+
 async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> anyhow::Result<DrillReport> {
     let mut report = DrillReport::begin();
     if let Some(store) = &options.scratch_repository {
@@ -63,9 +72,7 @@ async fn run_each(choice: Choice, options: &Options, progress: Progress<'_>) -> 
     }
     let mut runs = Vec::new();
     for scenario in choice.scenarios() {
-        if let Some(file_system) = scenario.file_system()
-            && let Some(why) = file_system.obstacle(&options.dir.clone().unwrap_or_else(std::env::temp_dir)).await?
-        {
+        if let Some(why) = obstacle(scenario, options).await? {
             report.skipped.push(report::Skipped { scenario: scenario.as_str(), why });
             continue;
         }

@@ -280,7 +280,7 @@ impl ScenarioRun<'_> {
             mode: Some(self.mode.clone()),
             repository: self.archives().then(|| self.repository.clone()),
             archive_interval_ms: self.options.archive_interval_ms,
-            can_cut: self.scenario.needs_proxies() || self.options.max_lag.is_some() && super::CAN_CUT,
+            can_cut: self.scenario.needs_proxies() || self.options.max_lag.is_some() && super::can_cut(),
         }
     }
 

@@ -134,7 +134,7 @@ fn this_binary() -> anyhow::Result<tokio::process::Command> {
 
 /// The same as [`this_binary`], but as the last argument of another command, if there is one.
 fn this_binary_under(other: &[String]) -> anyhow::Result<Command> {
-    let binary = std::env::current_exe().context("cannot find this binary")?;
+    let binary = crate::system::own_binary().context("cannot find this binary")?;
     let mut command = Command::new(other.first().map_or(binary.as_path(), Path::new));
     if let Some((_, args)) = other.split_first() {
         command.args(args).arg(binary);

@@ -92,7 +92,7 @@ impl Volume {
 
     /// Returns the path at which this process sees the volume.
     fn path(&self, node: &ScratchNode) -> anyhow::Result<PathBuf> {
-        let path = PathBuf::from(format!("/proc/{}/root{}", node.pid(), self.dir.display()));
+        let path = crate::system::in_namespace_of(node.pid(), &self.dir);
         let inside = std::fs::metadata(&path).context("cannot reach the volume of the node")?;
         ensure!(inside.dev() != std::fs::metadata(&self.dir)?.dev(), "the volume of the node is not mounted");
         Ok(path)

@@ -18,5 +18,7 @@ pub mod node;
 pub mod peers;
 pub mod protocols;
 pub mod service;
+mod system;
 
-pub use node::{PORTS, limit_retained_memory, run};
+pub use node::{PORTS, run};
+pub use system::limit_retained_memory;

@@ -17,9 +17,7 @@ use mainstay_drill::page::write_report;
 use mainstay_drill::report::{DrillReport, create_dir, html, table};
 use mainstay_drill::scenario::modes;
 use mainstay_drill::store::ScratchStore;
-use mainstay_drill::{
-    CAN_CUT, Choice, Options, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios,
-};
+use mainstay_drill::{Choice, Options, Sabotage, Scenario, Verdict, comparison, linked, restore, run_scenarios};
 use mainstay_node::codes::Exit;
 use mainstay_replication::policy::MaxLag;
 use mainstay_replication::rule::Mode;
@@ -333,9 +331,6 @@ impl DrillArgs {
             scenarios == [Scenario::Modes] || (scenarios == [Scenario::PrimaryCrash] && self.mode == ["async"]);
         if self.max_lag.is_some() && !takes_bound {
             bail!("--max-lag needs the scenario primary-crash and --mode async, or the scenario modes");
-        }
-        if let Some(scenario) = scenarios.iter().find(|s| s.needs_proxies() && !CAN_CUT) {
-            bail!("{} needs Linux", scenario.as_str());
         }
         if self.scenario == Choice::Strategies && self.mode.len() > 1 {
             bail!("strategies compares them in one mode; give only one");

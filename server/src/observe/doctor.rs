@@ -23,6 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::failure::classify;
 use crate::server::NodeArgs;
+use crate::system::{self, Storage};
 use crate::{Global, output};
 
 /// Number of syncs to measure, and the maximum time for all of them.
@@ -177,36 +178,30 @@ fn data_directory(env: &Env, data: &Path) -> DataDirectory {
 }
 
 /// Finds file systems that lose data or do not support what a node needs.
-#[cfg(target_os = "linux")]
 fn file_system(dir: &Path) -> Finding {
     const CHECK: &str = "file system";
-    let kind = match rustix::fs::statfs(dir) {
-        Ok(found) => found.f_type,
+    let kind = match system::storage(dir) {
+        Ok(kind) => kind,
         Err(e) => return Finding::warning(CHECK, format!("it cannot be identified: {e}"), "check it yourself"),
     };
     match kind {
-        0x0102_1994 | 0x8584_58f6 => Finding::problem(
+        Storage::Memory => Finding::problem(
             CHECK,
             format!("{} is in memory, and a reboot deletes it", dir.display()),
             "choose a directory on a disk with --data",
         ),
-        0x794c_7630 => Finding::warning(
+        Storage::Container => Finding::warning(
             CHECK,
             format!("{} is part of the container, and is deleted with it", dir.display()),
             "mount a volume there",
         ),
-        0x6969 | 0xff53_4d42 | 0xfe53_4d42 => Finding::warning(
+        Storage::Network => Finding::warning(
             CHECK,
             format!("{} is on a network file system, which can lose synced data", dir.display()),
             "use a local disk: the other nodes and the repository hold the copies",
         ),
-        _ => Finding::ok(CHECK, "local disk"),
+        Storage::Local => Finding::ok(CHECK, "local disk"),
     }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn file_system(_: &Path) -> Finding {
-    Finding::warning("file system", "it can only be identified on Linux", "use a local disk")
 }
 
 fn room(env: &Env, dir: &Path, config: &Config) -> Finding {
@@ -282,8 +277,8 @@ fn sync_latency(measured: std::io::Result<Vec<Duration>>) -> Finding {
 
 fn open_files() -> Finding {
     use rustix::process::{Resource, getrlimit};
-    // The process raises its soft limit to the hard limit when it starts.
-    match getrlimit(Resource::Nofile).maximum {
+    // The process has raised its limit as far as a node would.
+    match getrlimit(Resource::Nofile).current {
         Some(max) if max < FILES_ENOUGH => Finding::warning(
             "open files",
             format!("at most {max}; a node with much data and many clients needs more"),

@@ -7,7 +7,6 @@ mod node_args;
 
 use std::io::IsTerminal;
 
-use anyhow::Context;
 use clap::Args;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::Config;
@@ -47,29 +46,9 @@ pub struct ServerArgs {
     end_with: Option<i32>,
 }
 
-/// Asks the kernel to kill this process when its parent ends, however that happens.
-///
-/// # Errors
-/// Fails if the parent has already ended.
-#[cfg(target_os = "linux")]
-fn end_with(parent: i32) -> anyhow::Result<()> {
-    use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
-
-    set_parent_process_death_signal(Some(Signal::KILL)).context("cannot watch the parent process")?;
-    if getppid() != Pid::from_raw(parent) {
-        anyhow::bail!("process {parent}, which started this node, has ended");
-    }
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn end_with(_: i32) -> anyhow::Result<()> {
-    Ok(())
-}
-
 pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exit> {
     if let Some(parent) = args.end_with {
-        end_with(parent)?;
+        crate::system::end_with(parent)?;
     }
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;

@@ -22,6 +22,7 @@ use crate::machine::SHORT_TIMERS;
 use crate::node::{CLIENT_PORT, ETCD_PORT, HTTP_PORT, PEER_PORT, Side, SoakNode};
 use crate::shell::{Shell, Status};
 use crate::story::Line;
+use crate::system::connects;
 use crate::{Machine, printed, until};
 
 /// The token of administrators and nodes, in a cluster with users but without TLS.
@@ -478,29 +479,6 @@ impl Cluster {
         })
         .await
     }
-}
-
-/// Whether a process has a connection between these ports. The kernel's table of all connections would take too long to read.
-#[cfg(target_os = "linux")]
-fn connects(pid: u32, from: u16, to: u16) -> bool {
-    use std::net::{SocketAddr, TcpStream};
-
-    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
-    let find = || {
-        let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-        let copies = files.filter_map(|file| {
-            pidfd_getfd(&process, file.file_name().to_str()?.parse().ok()?, PidfdGetfdFlags::empty()).ok()
-        });
-        let has_port = |address: std::io::Result<SocketAddr>, port| address.is_ok_and(|a| a.port() == port);
-        copies.map(TcpStream::from).find(|s| has_port(s.local_addr(), from) && has_port(s.peer_addr(), to))
-    };
-    find().is_some()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn connects(_: u32, _: u16, _: u16) -> bool {
-    false
 }
 
 /// The last error with which a node has exited.

@@ -16,6 +16,7 @@ mod printed;
 mod search;
 mod shell;
 mod story;
+mod system;
 
 use std::collections::BTreeSet;
 use std::fs;

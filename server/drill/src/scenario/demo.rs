@@ -15,7 +15,7 @@ use crate::network::Direction;
 use crate::report::Rto;
 use crate::scratch::Cluster;
 use crate::workload::{Load, Plan, preload_key};
-use crate::{CAN_CUT, Options, Progress, Scenario, ledger};
+use crate::{Options, Progress, Scenario, can_cut, ledger};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
 const RECORDS_LEFT: u64 = 100;
@@ -66,7 +66,7 @@ impl<'a> DemoCluster<'a> {
     /// Fails if the nodes do not start, or do not accept the load.
     pub async fn start(options: &'a Options, progress: Progress<'a>) -> anyhow::Result<Self> {
         // The network can be cut only in this scenario.
-        let scenario = if CAN_CUT { Scenario::Partition } else { Scenario::PrimaryCrash };
+        let scenario = if can_cut() { Scenario::Partition } else { Scenario::PrimaryCrash };
         let mut run = ScenarioRun::new(options, scenario, "quorum", options.seed, progress)?;
         let (cluster, client) = run.create_cluster().await?;
         let load = run.measure_baseline(&cluster.endpoints(), options.duration).await?;

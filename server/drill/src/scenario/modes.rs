@@ -15,12 +15,13 @@ use rustix::process::Signal;
 
 use super::bounded_loss::set_bound;
 use super::{ReadBack, STEP_TIMEOUT, ScenarioRun};
-use crate::busy::{self, Ticks};
+use crate::busy;
 use crate::fault::{Sabotage, lose_acked};
 use crate::measure::{SampleKind, call_latency, first, first_write_of_epoch_after};
 use crate::network::{Cut, Direction, Network};
 use crate::report::ModeCosts;
 use crate::scratch::{Cluster, wait_for};
+use crate::system::Ticks;
 use crate::workload::{Load, preload_key};
 
 /// The default round-trip times to the near replica and to the far ones.

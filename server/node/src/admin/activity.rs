@@ -2,15 +2,13 @@
 //!
 //! `/readyz` needs no authentication, so these texts contain no addresses and no errors.
 
-use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use mainstay_engine::Env;
-use mainstay_engine::fs::OpenMode;
 use mainstay_replication::driver::{LongStep, RoleName};
 use mainstay_status::format::size::bytes;
 
 use super::Node;
+use crate::system::bytes_read;
 
 impl Node {
     /// Returns what the node is doing and how far it is, or `None` during normal operation.
@@ -40,14 +38,4 @@ impl Node {
             None => "waiting for the other nodes".to_owned(),
         })
     }
-}
-
-/// Returns how many bytes this process has read from files, in whole MiB, if the system counts them.
-fn bytes_read() -> Option<u64> {
-    let mut counters = [0; 64];
-    let file = Env::real().fs.open(Path::new("/proc/self/io"), OpenMode::Read).ok()?;
-    file.read_at(&mut counters, 0).ok()?;
-    let read: u64 = String::from_utf8_lossy(&counters).lines().next()?.strip_prefix("rchar: ")?.parse().ok()?;
-    // Reading the counter raises it, and that must not look like progress.
-    Some(read >> 20 << 20)
 }

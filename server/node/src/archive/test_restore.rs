@@ -256,7 +256,7 @@ impl TestRestore {
 
     /// Runs a command of this program with a low priority. The process ends with the future, or with this node.
     async fn command(&self, arguments: &[&str]) -> anyhow::Result<()> {
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(crate::system::own_binary());
         let mut key_file = &self.archive.inner.key_file;
         if self.copying.is_some() {
             key_file = &self.archive.inner.copy_key_file;

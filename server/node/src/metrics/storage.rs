@@ -110,9 +110,11 @@ impl StorageFacts {
 
 /// Adds the memory and the open files of the process, if the operating system tells them.
 pub(super) fn add_process(m: &mut Samples<'_>) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib = status.lines().find_map(|l| l.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse::<f64>().ok());
-    m.gauge("process_resident_memory_bytes", "Memory of the process", kib.map(|n| n * 1024.0));
+    m.gauge(
+        "process_resident_memory_bytes",
+        "Memory of the process",
+        crate::system::resident_bytes().map(|n| n as f64),
+    );
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     m.gauge("process_max_open_files", "Maximum number of open files and connections", limit.map(|n| n as f64));
 }

@@ -49,7 +49,6 @@ use crate::net::{AdminToken, Channels, Tls};
 use crate::peers::GrpcTransport;
 use crate::protocols::links::follow_links;
 use crate::service::Service;
-pub use allocator::limit_retained_memory;
 use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
 use new_cluster::NewCluster;
 use ports::{HttpPort, Listeners, bind_and_lock};
@@ -121,8 +120,7 @@ async fn run_until_signal(mut config: Config) -> anyhow::Result<()> {
 /// remains. Returns only if that fails.
 fn restart(has_taken_over: bool) -> anyhow::Error {
     use std::os::unix::process::CommandExt;
-    // Use the binary that is running now, even if another version has been installed since.
-    let mut command = std::process::Command::new("/proc/self/exe");
+    let mut command = std::process::Command::new(crate::system::own_binary());
     let why = if has_taken_over { PROMOTED } else { "1" };
     let error = command.args(std::env::args_os().skip(1)).env(signs::RESTARTED, why).exec();
     anyhow::Error::from(error).context("cannot restart with the new data; start the node again")

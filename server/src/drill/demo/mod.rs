@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_drill::scenario::demo::{Accident, AccidentReport, DemoCluster};
-use mainstay_drill::{CAN_CUT, Options};
+use mainstay_drill::{Options, can_cut};
 use mainstay_node::codes::Exit;
 use serde::Serialize;
 use tokio::signal::unix::SignalKind;
@@ -102,7 +102,7 @@ async fn show(format: Format) -> anyhow::Result<Vec<AccidentReport>> {
 async fn tour(cluster: &mut DemoCluster<'_>) -> anyhow::Result<Vec<AccidentReport>> {
     let mut reports = Vec::new();
     for accident in [Accident::Kill, Accident::Cut, Accident::Delete] {
-        if accident == Accident::Cut && !CAN_CUT {
+        if accident == Accident::Cut && !can_cut() {
             continue;
         }
         output::eprint(format!("{}…", view::doing(accident)));

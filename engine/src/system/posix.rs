@@ -1,0 +1,43 @@
+//! macOS and the BSDs, for which the engine relies only on POSIX. `linux.rs` describes the items.
+
+use std::io;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use memmap2::MmapMut;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::time::ClockId;
+
+pub(crate) const CLOCK: ClockId = ClockId::Monotonic;
+pub(crate) const DATA_LOSS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
+pub(crate) const DIRECT_WRITES: Option<OFlags> = None;
+/// POSIX promises that only for `msync`, so the log uses normal writes \[I3\].
+pub(crate) const SYNCS_MAPPED_PAGES: bool = false;
+
+/// Does nothing, because the niceness would apply to the whole process.
+pub(crate) fn lower_priority(_: i32) {}
+
+pub(crate) fn populate(_: &MmapMut) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Futex(Mutex<u32>, Condvar);
+
+impl Futex {
+    pub(crate) fn value(&self) -> u32 {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn wait(&self, value: u32) {
+        let now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self.1.wait_while(now, |now| *now == value).unwrap_or_else(PoisonError::into_inner));
+    }
+
+    pub(crate) fn wake(&self, all: bool) {
+        let mut now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *now = now.wrapping_add(1);
+        drop(now);
+        if all { self.1.notify_all() } else { self.1.notify_one() }
+    }
+}

@@ -1,0 +1,89 @@
+//! What differs between operating systems.
+
+use std::io;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
+
+/// Raises the soft limit of open files as far as the system allows. The usual one of 1024 or 256 is too low, because every table
+/// and every connection needs an open file. If this fails, the process keeps the limit that it has.
+pub fn raise_open_files() {
+    let now = getrlimit(Resource::Nofile);
+    let _ = higher_limits(now).find(|current| setrlimit(Resource::Nofile, Rlimit { current: *current, ..now }).is_ok());
+}
+
+/// Returns the soft limits to try, highest first. macOS reports no hard limit, but can refuse more files than its kernel allows.
+fn higher_limits(now: Rlimit) -> impl Iterator<Item = Option<u64>> {
+    let [soft, hard] = [now.current, now.maximum].map(|limit| limit.unwrap_or(u64::MAX));
+    let powers_of_two = (0..=20).rev().map(|power| 1 << power).filter(move |files| soft < *files && *files < hard);
+    std::iter::once(now.maximum).chain(powers_of_two.map(Some))
+}
+
+/// Kills this process when its parent ends, however that happens.
+///
+/// # Errors
+/// Fails if the parent has already ended.
+pub(crate) fn end_with(parent: i32) -> anyhow::Result<()> {
+    watch_parent().context("cannot watch the parent process")?;
+    ensure!(getppid() == Pid::from_raw(parent), "process {parent}, which started this node, has ended");
+    Ok(())
+}
+
+#[cfg(target_os = "linux")]
+fn watch_parent() -> io::Result<()> {
+    Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+#[expect(clippy::disallowed_methods, reason = "a command has no executor, and this only waits")]
+fn watch_parent() -> io::Result<()> {
+    let parent = getppid();
+    let watch = move || {
+        while getppid() == parent {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+        }
+        rustix::process::kill_process(rustix::process::getpid(), Signal::KILL)
+    };
+    std::thread::Builder::new().spawn(watch).map(drop)
+}
+
+/// Where a file system keeps its files.
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux identifies its file systems"))]
+pub(crate) enum Storage {
+    Local,
+    Memory,
+    Container,
+    Network,
+}
+
+/// Identifies the file system of a directory.
+#[cfg(target_os = "linux")]
+pub(crate) fn storage(dir: &Path) -> io::Result<Storage> {
+    Ok(match rustix::fs::statfs(dir)?.f_type {
+        0x0102_1994 | 0x8584_58f6 => Storage::Memory,
+        0x794c_7630 => Storage::Container,
+        0x6969 | 0xff53_4d42 | 0xfe53_4d42 => Storage::Network,
+        _ => Storage::Local,
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn storage(_: &Path) -> io::Result<Storage> {
+    Err(io::Error::other("this check needs Linux"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_system_that_refuses_the_hard_limit_gets_a_lower_one() {
+        let accepted = |soft, maximum, most| {
+            higher_limits(Rlimit { current: Some(soft), maximum }).flatten().find(|files| *files <= most)
+        };
+        assert_eq!(accepted(1024, Some(5000), 5000), Some(5000));
+        assert_eq!(accepted(256, None, 10_240), Some(8192));
+        assert_eq!(accepted(10_000, None, 10_240), None, "the limit is never lowered");
+    }
+}
