@@ -13,22 +13,31 @@ pub fn parse(text: &str) -> Option<Duration> {
     span(text)?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
-/// Parses any span of time, also a negative one. Rejects `1,800s`, which means 1800 s in some countries and 1.8 s in others.
+/// Parses any span of time, also a negative one.
 #[must_use]
 pub fn span(text: &str) -> Option<Span> {
+    text.trim().parse().ok()
+}
+
+/// Returns a warning for a duration like `1,800s`. It means 1.8 s here, but 1800 s in some countries.
+#[must_use]
+pub fn warning(text: &str) -> Option<String> {
     let may_separate_thousands =
         text.match_indices(',').filter_map(|(at, _)| text.split_at_checked(at)).any(|(before, after)| {
             let whole = before.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
             whole.starts_with(|c| c != '0') && after.bytes().skip(1).take_while(u8::is_ascii_digit).count() == 3
         });
     // In `00:00:10,500`, it cannot.
-    text.trim().parse().ok().filter(|_| !may_separate_thousands || text.contains(':'))
+    let span = span(text).filter(|_| may_separate_thousands && !text.contains(':'))?;
+    Some(format!(
+        "the comma in {text:?} is a decimal point, so this means {span:#}; write a point, or leave the comma out"
+    ))
 }
 
 /// Rewrites the months and years of a duration as days, so that [`parse`] accepts it. A month has 31 days and a year has 366,
 /// so the result is never shorter than the calendar says. Returns `None` if there are no months or years.
 pub(crate) fn in_days(text: &str) -> Option<String> {
-    let span: Span = text.trim().parse().ok()?;
+    let span = span(text)?;
     let days = Some(366 * i64::from(span.get_years()) + 31 * i64::from(span.get_months())).filter(|days| *days > 0)?;
     Some(format!("{:#}", span.years(0).months(0).try_days(days + i64::from(span.get_days())).ok()?))
 }
@@ -74,8 +83,20 @@ mod tests {
     }
 
     #[test]
+    fn a_comma_is_a_decimal_point_and_gets_a_warning_if_it_could_separate_thousands() {
+        for (text, warns) in [("1,500s", true), ("PT1,500S", true), ("1,5s", false), ("00:00:01,500", false)] {
+            assert_eq!(parse(text), Some(Duration::from_millis(1500)), "{text}");
+            assert_eq!(warning(text).is_some_and(|said| said.contains("means 1s 500ms")), warns, "{text}");
+        }
+        assert_eq!(
+            ["0,500s", "1s,500ms", "7d,365 daily", "a:7401,127.0.0.1:7401"].map(warning),
+            [None, None, None, None]
+        );
+    }
+
+    #[test]
     fn other_texts_are_rejected() {
-        for text in ["", "10", "soon", "-5s", "5s ago", "1mo", "1y", "30s 1m", "1,800s", "9223372036854775807h"] {
+        for text in ["", "10", "soon", "-5s", "5s ago", "1mo", "1y", "30s 1m", "9223372036854775807h"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

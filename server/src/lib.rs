@@ -7,6 +7,7 @@ mod backup;
 mod cluster;
 mod connect;
 mod data;
+mod doubtful;
 mod drill;
 mod failure;
 mod guess;
@@ -198,7 +199,11 @@ pub enum Command {
 
 /// Parses the command line, runs the command and reports its error.
 pub fn main() -> ExitCode {
-    let parsed = paths::with_home(Cli::command()).try_get_matches();
+    let mut command = paths::with_home(Cli::command());
+    let parsed =
+        command.try_get_matches_from_mut(std::env::args_os()).inspect(|matches| doubtful::warn(&command, matches));
+    // A node would otherwise keep all help texts in memory.
+    drop(command);
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         // Only help and errors need the layout, so other commands do not pay for it.

@@ -30,7 +30,7 @@ pub struct HistoryArgs {
     #[command(flatten)]
     keys: KeysArgs,
     /// Show only changes since this time
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: Option<u64>,
     /// Maximum number of changes; the newest ones are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]

@@ -27,7 +27,7 @@ Each node keeps its last 1000 events. The times are those of the nodes' clocks. 
 pub struct EventsArgs {
     /// Show only events since this time: 2h, '10 minutes ago', 2026-11-23T10:00:00Z
     #[arg(long, value_name = "TIME", default_value = "24h", allow_hyphen_values = true)]
-    #[arg(value_parser = time::parse_moment)]
+    #[arg(value_parser = time::parse_since)]
     since: u64,
 }
 

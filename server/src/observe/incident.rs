@@ -32,11 +32,11 @@ The report contains only what the reachable nodes can prove, and says what is mi
 answer.")]
 pub struct ReportArgs {
     /// Start of the incident: 2h, '10 minutes ago', 2026-11-23T10:00:00Z
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: u64,
     /// End of the incident
     #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true)]
-    #[arg(value_parser = time::parse_moment)]
+    #[arg(value_parser = time::parse_since)]
     until: u64,
 }
 

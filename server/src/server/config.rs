@@ -84,7 +84,7 @@ pub(crate) fn run(global: &Global, command: ConfigCommand) -> anyhow::Result<Exi
 /// Returns the configuration, and prints its warnings.
 fn check(layers: &Layers) -> anyhow::Result<Config> {
     let config = Config::without_data(layers)?;
-    for warning in config.warnings() {
+    for warning in layers.warnings().chain(config.warnings()) {
         output::eprint(format!("warning: {warning}"));
     }
     Ok(config)

@@ -53,7 +53,7 @@ pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exi
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;
     log_to_stderr()?;
-    for note in layers.notes().iter().chain(&config.warnings()) {
+    for note in layers.notes().iter().cloned().chain(layers.warnings()).chain(config.warnings()) {
         tracing::warn!(target: "mainstay::cli::server", "{note}");
     }
     let ended = mainstay_node::run(config).await;

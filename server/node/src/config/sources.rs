@@ -44,6 +44,15 @@ impl Layers {
         &self.notes
     }
 
+    /// Returns a warning for each duration that may not mean what its author intended.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.values.iter().filter_map(|(path, value)| {
+            // A schedule has this word before its duration.
+            let warning = mainstay_backup::duration::warning(value.text.trim().trim_start_matches("every "))?;
+            Some(format!("{path}: {warning}"))
+        })
+    }
+
     /// Returns the value of a key, if any layer has one.
     #[must_use]
     pub fn get(&self, path: &str) -> Option<&Value> {

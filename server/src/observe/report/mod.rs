@@ -36,10 +36,10 @@ pub struct ReportArgs {
     /// Directory for report.html and report.json
     dir: PathBuf,
     /// Start of the period: 30d, '2 weeks ago', 2026-11-01
-    #[arg(long, value_name = "TIME", default_value = "30d", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    #[arg(long, value_name = "TIME", default_value = "30d", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: u64,
     /// End of the period
-    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = time::parse_moment)]
+    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = time::parse_since)]
     until: u64,
     #[command(flatten)]
     repository: ClusterRepositoryArgs,

@@ -38,6 +38,31 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
     parse_moment_at(text, Timestamp::now())
 }
 
+/// Parses the start or the end of a period as [`parse_moment`] does. Any duration counts back from now, also `+15m`, and one
+/// that reaches back before 1970 includes everything.
+///
+/// # Errors
+/// Returns the accepted forms.
+pub fn parse_since(text: &str) -> Result<u64, String> {
+    parse_since_at(text, Timestamp::now())
+}
+
+fn parse_since_at(text: &str, now: Timestamp) -> Result<u64, String> {
+    // 06:42:19 is a valid duration, but users mean a time of day.
+    let span = mainstay_backup::duration::span(text).filter(|_| !text.contains(':'));
+    match span.and_then(|span| span.abs().to_duration(SpanRelativeTo::days_are_24_hours()).ok()) {
+        Some(ago) => Ok(micros(now)?.saturating_sub(ago.as_micros().try_into().unwrap_or(u64::MAX))),
+        None => parse_moment_at(text, now),
+    }
+}
+
+/// Returns a warning if an accepted time may not mean what its author intended.
+#[must_use]
+pub fn warning(text: &str) -> Option<String> {
+    let counts_back = |ago| format!("{text:?} means {ago} ago, not a time in the future; leave the + out");
+    mainstay_backup::duration::warning(text).or_else(|| text.trim().strip_prefix('+').map(counts_back))
+}
+
 /// Parses the time of a failure as [`parse_moment`] does. It cannot be in the future.
 ///
 /// # Errors
@@ -71,7 +96,7 @@ fn parse_moment_at(text: &str, now: Timestamp) -> Result<u64, String> {
     let span = mainstay_backup::duration::span(text).ok_or(accepted)?;
     let offset = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let offset = offset.map_err(|_| format!("{text:?}: months and years vary in length; use days"))?;
-    if text.starts_with('+') {
+    if text.starts_with('+') && !offset.is_zero() {
         return Err(format!("{text} is in the future; for the past, write -15m or \"15 minutes ago\""));
     }
     micros(now.checked_sub(offset.abs()).map_err(|e| e.to_string())?)
@@ -302,7 +327,6 @@ mod tests {
             ("+15m", "-15m"),
             ("1 month ago", "use days"),
             ("soon", "expected a time"),
-            ("1,800s ago", "expected a time"),
             ("@-1", "microseconds"),
             ("1960-01-01T00:00:00Z", "1970"),
             ("", "expected a time"),
@@ -310,6 +334,17 @@ mod tests {
             let e = parse_moment_at(text, now).unwrap_err();
             assert!(e.contains(advice), "{text}: {e}");
         }
+    }
+
+    #[test]
+    fn a_period_counts_any_duration_back_from_now() {
+        let now: Timestamp = "2026-11-23T10:00:00Z".parse().unwrap();
+        for text in ["15m", "+15m", "-15m", "15 minutes ago", "15,000m", "09:45Z"] {
+            assert_eq!(parse_since_at(text, now).map(utc_seconds).as_deref(), Ok("2026-11-23T09:45:00Z"), "{text}");
+            assert_eq!(warning(text).is_some(), text.contains(['+', ',']), "{text}");
+        }
+        assert_eq!(parse_since_at("36500d", now), Ok(0));
+        assert!(parse_since_at("06:42:19", now).unwrap_err().contains("append Z"));
     }
 
     #[test]

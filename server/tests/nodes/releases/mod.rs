@@ -15,6 +15,7 @@ mod messages;
 mod metadata;
 mod settings;
 mod upgrade;
+mod values;
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

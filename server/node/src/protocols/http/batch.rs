@@ -12,7 +12,6 @@ use axum::response::{IntoResponse, Response};
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 use mainstay_status::format::text::unbase64;
-use mainstay_status::format::time::parse_duration;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -123,7 +122,7 @@ fn condition(json: JsonCondition) -> Result<Condition, String> {
 fn change(json: JsonOperation) -> Result<(Vec<u8>, Change), String> {
     let key = bytes("key", json.key, json.key_base64)?.filter(|key| !key.is_empty());
     let key = key.ok_or("the key is missing or empty")?;
-    let ttl = json.ttl.as_deref().map(parse_duration).transpose()?;
+    let ttl = json.ttl.as_deref().map(super::query::parse_duration).transpose()?;
     let change = match (json.op, bytes("value", json.value, json.value_base64)?, ttl, json.by) {
         (Op::Put, Some(value), ttl, None) => Change::Put(value, ttl),
         (Op::Put, ..) => return Err("a put takes key, value and optionally ttl".into()),

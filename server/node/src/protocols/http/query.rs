@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use mainstay_engine::Lsn;
-use mainstay_status::format::time::{parse_duration, parse_moment};
+use mainstay_status::format::time;
 
 use crate::service::{Failure, ReadAt};
 
@@ -78,7 +78,7 @@ impl Query {
 
     /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
-        self.get(name, parse_moment)
+        self.get(name, time::parse_since)
     }
 }
 
@@ -90,6 +90,16 @@ impl fmt::Display for Query {
         }
         Ok(())
     }
+}
+
+/// Parses a duration in a request. Only the first doubtful one is logged, so that clients cannot flood the log.
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    let duration = time::parse_duration(text)?;
+    if let Some(warning) = mainstay_backup::duration::warning(text) {
+        WARNED.call_once(|| tracing::warn!("in an HTTP request, {warning}"));
+    }
+    Ok(duration)
 }
 
 /// Decodes a percent-encoded text. Returns `None` if a `%` has no two hexadecimal digits.
