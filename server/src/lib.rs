@@ -50,6 +50,10 @@ const ABOUT: &str = concat!(
     "snapshot backups to object storage, and point-in-time restore. It measures its RPO and RTO."
 );
 
+/// What an unoptimized build says about itself where speed matters.
+const UNOPTIMIZED: Option<&str> =
+    if cfg!(debug_assertions) { Some("this build is not optimized; one with `--release` is faster") } else { None };
+
 const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failed, 2 usage, 3 done with warnings, 4 a check found a problem,
 5 not found, 6 condition not met, 7 outcome unknown, 8 unavailable, 130 interrupted.";

@@ -39,6 +39,13 @@ pub(crate) fn print(format: Format, body: &impl Serialize, table: impl FnOnce() 
     Ok(())
 }
 
+/// Tells the user of a command that measures that another build is faster.
+pub(crate) fn note_if_unoptimized() {
+    if let Some(note) = crate::UNOPTIMIZED {
+        eprint(format!("note: {note}"));
+    }
+}
+
 /// Prints a line to stderr. Errors are ignored, because there is nowhere to report them.
 pub(crate) fn eprint(text: impl AsRef<str>) {
     let _ = writeln!(std::io::stderr(), "{}", escape::lines(text.as_ref()));

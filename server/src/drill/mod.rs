@@ -35,6 +35,9 @@ use spinner::Spinner;
 const RPO_SECONDS: f64 = 5.0;
 const RTO_SECONDS: f64 = 60.0;
 
+/// The default load. At the higher one, an unoptimized build keeps two cores too busy to measure latencies.
+const WRITES_PER_SECOND: u32 = if crate::UNOPTIMIZED.is_some() { 100 } else { 400 };
+
 /// Headings in the help.
 const SCRATCH: &str = "Options of a scratch cluster";
 const LOAD: &str = "Options of a scratch cluster and of chaos";
@@ -133,7 +136,7 @@ pub struct DrillArgs {
     clients: u32,
     /// Writes per second of all clients together
     #[arg(help_heading = LOAD)]
-    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=100_000), value_name = "N")]
+    #[arg(long, default_value_t = WRITES_PER_SECOND, value_parser = clap::value_parser!(u32).range(1..=100_000), value_name = "N")]
     writes_per_second: u32,
     /// Time under load of one run, half of it before the fault; recovery time is added
     #[arg(help_heading = LOAD)]
@@ -405,6 +408,7 @@ pub(super) async fn run(global: &Global, command: DrillCommand) -> anyhow::Resul
     // Find a wrong path now, and not after minutes of measuring.
     let old = args.compare.as_deref().map(comparison::read).transpose()?;
     args.report.as_deref().map(create_dir).transpose()?;
+    output::note_if_unoptimized();
     if args.scenario == Choice::Chaos {
         return chaos::run(global, &args).await;
     }

@@ -53,6 +53,9 @@ pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exi
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;
     log_to_stderr()?;
+    if let Some(note) = crate::UNOPTIMIZED {
+        tracing::info!(target: "mainstay::cli::server", "{note}");
+    }
     for note in layers.notes().iter().cloned().chain(layers.warnings()).chain(config.warnings()) {
         tracing::warn!(target: "mainstay::cli::server", "{note}");
     }
