@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a command with a container in Azurite, the emulator of Azure Blob Storage:
 #
-#   tests/with-azurite.sh cargo test --workspace in_any_store
+#   tests/with-azurite.sh cargo test --workspace -- --ignored in_any_store
 #
 # Needs azurite-blob (npm install azurite) and python3. The server listens only on a free port of this machine, and sends no telemetry.
 set -euo pipefail

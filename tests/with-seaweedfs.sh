@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a command with a bucket in SeaweedFS, an S3 server that checks signatures and stores objects on disk:
 #
-#   tests/with-seaweedfs.sh cargo test --workspace s3::
+#   tests/with-seaweedfs.sh cargo test --workspace -- --ignored in_any_store
 #
 # Needs weed, curl and python3. The server listens only on free ports of this machine, and sends no telemetry.
 set -euo pipefail
@@ -37,6 +37,6 @@ ask() {
 ask -X PUT -d ready "http://127.0.0.1:${PORT[4]}/buckets/mainstay/ready"
 ask "http://127.0.0.1:${PORT[6]}/status"
 
-export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test/secret MAINSTAY_REQUIRE_S3=1
+export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test/secret
 export MAINSTAY_TEST_S3_URL="s3://mainstay/test?endpoint=http://127.0.0.1:${PORT[6]}&region=us-east-1"
 "$@"

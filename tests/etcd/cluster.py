@@ -21,11 +21,8 @@ PORTS = iter(random.sample(range(20000, 32000), 1000))
 os.environ["no_proxy"] = "127.0.0.1"
 
 
-def skip(missing):
-    if "MAINSTAY_REQUIRE_ETCD" in os.environ:
-        sys.exit(f"{missing} must be installed")
-    print(f"skipped: install {missing} to run this test")
-    sys.exit(0)
+def lacks(missing):
+    sys.exit(f"install {missing} to run this test")
 
 
 def passed(what):

@@ -14,13 +14,13 @@ import shutil
 import signal
 import subprocess
 
-from cluster import cluster, fetch, free_address, passed, primary, skip, until
+from cluster import cluster, fetch, free_address, passed, primary, lacks, until
 
-PATRONI = shutil.which("patroni") or skip("patroni")
+PATRONI = shutil.which("patroni") or lacks("patroni")
 # Earlier versions do not know version 3 of etcd's API.
 if subprocess.check_output([PATRONI, "--version"], text=True).split()[-1].startswith("1."):
-    skip("Patroni 2.0 or later")
-INITDB = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None) or skip("PostgreSQL")
+    lacks("Patroni 2.0 or later")
+INITDB = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/initdb"), default=None) or lacks("PostgreSQL")
 PROGRAMS = pathlib.Path(INITDB).resolve().parent
 # PostgreSQL refuses to run as root.
 USER = "postgres" if os.geteuid() == 0 else None

@@ -7,13 +7,13 @@
 import asyncio
 import signal
 
-from cluster import PATIENCE_S, cluster, passed, primary, skip
+from cluster import PATIENCE_S, cluster, passed, primary, lacks
 
 try:
     import aetcd
     import etcd3gw
 except ImportError:
-    skip("the Python packages aetcd and etcd3gw")
+    lacks("the Python packages aetcd and etcd3gw")
 
 
 def over_json(client):

@@ -11,26 +11,21 @@ unset MAINSTAY_ENDPOINTS MAINSTAY_REPOSITORY MAINSTAY_KEY_FILE MAINSTAY_TOKEN
 dir=$(mktemp -d)
 export KUBECONFIG=$dir/kubeconfig KUBECACHEDIR=$dir/cache
 
-# skip WHY: ends the script, with a failure if MAINSTAY_REQUIRE_KUBE is set.
-skip() {
-  [ -z "${MAINSTAY_REQUIRE_KUBE:-}" ] || { echo "MAINSTAY_REQUIRE_KUBE forbids skipping this test: $1"; exit 1; }
-  echo "skipped: $1; see tests/README.md"
-  exit 0
-}
+refuse() { echo "$1; see tests/README.md"; exit 1; }
 
-# need PROGRAM...: skips the script if a program is missing.
+# need PROGRAM...: fails if a program is missing.
 need() {
   local program
   for program in python3 openssl curl "$@"; do
-    command -v "$program" >/dev/null || skip "$program is not installed"
+    command -v "$program" >/dev/null || refuse "$program is not installed"
   done
 }
 
-# need_version OLDEST COMMAND...: skips the script if the command prints an older version.
+# need_version OLDEST COMMAND...: fails if the command prints an older version.
 need_version() {
   local found
   found=$("${@:2}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | sed -n 1p) || true
-  printf '%s\n' "$1" "$found" | sort -CV || skip "it needs $2 $1 or later, and found ${found:-none}"
+  printf '%s\n' "$1" "$found" | sort -CV || refuse "it needs $2 $1 or later, and found ${found:-none}"
 }
 
 # spawn NAME COMMAND...: runs a program in the background.

@@ -145,18 +145,10 @@ async fn a_restore_that_differs_from_its_plan_fails() {
 }
 
 #[tokio::test]
+#[ignore = "needs an S3 server"]
 async fn an_s3_bucket_can_be_used_as_a_repository() {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let Ok(url) = std::env::var("MAINSTAY_TEST_S3_URL") else {
-        assert!(
-            std::env::var_os("MAINSTAY_REQUIRE_S3").is_none(),
-            "MAINSTAY_TEST_S3_URL must name a bucket of an S3 server"
-        );
-        // The harness hides what a test that passes prints with `eprintln!`.
-        let line = "skipped an_s3_bucket_can_be_used_as_a_repository: set MAINSTAY_TEST_S3_URL and AWS_*\n";
-        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
-        return;
-    };
+    let url = std::env::var("MAINSTAY_TEST_S3_URL").expect("set MAINSTAY_TEST_S3_URL; see tests/README.md");
     // Without credentials, a machine in a cloud would use those of its role.
     assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
     archive_back_up_and_restore(&Repository::open(&url).unwrap()).await;

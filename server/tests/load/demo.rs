@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{BINARY, PATIENCE, Scratch, skips_load};
+use crate::support::{BINARY, PATIENCE, Scratch};
 
 fn demo(scratch: &Scratch) -> Command {
     let mut demo = Command::new(BINARY);
@@ -14,9 +14,6 @@ fn demo(scratch: &Scratch) -> Command {
 
 #[test]
 fn the_tour_kills_a_node_and_restores_data_without_loss() {
-    if skips_load() {
-        return;
-    }
     let scratch = Scratch::new();
     let out = demo(&scratch).output().unwrap();
     let err = String::from_utf8_lossy(&out.stderr);

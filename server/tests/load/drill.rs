@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::support::{Scratch, TestNode, json, mainstay, skip_unless_set, skips_load, succeed, wrong_clock};
+use crate::support::{Scratch, TestNode, json, mainstay, succeed, wrong_clock};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -86,25 +86,16 @@ fn a_primary_crash_loses_nothing_in_quorum_and_sync() {
 
 #[test]
 fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
-    if skips_load() {
-        return;
-    }
     passes(&["primary-crash", "--mode", "async"]);
 }
 
 #[test]
 fn an_async_cluster_fails_over_by_itself_within_its_bound() {
-    if skips_load() {
-        return;
-    }
     passes(&["primary-crash", "--mode", "async", "--max-lag", "100ms", "--repeat", "2"]);
 }
 
 #[test]
 fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
-    if skips_load() {
-        return;
-    }
     passes(&["primary-pause"]);
     #[cfg(target_os = "linux")]
     passes(&["partition"]);
@@ -112,9 +103,6 @@ fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
 
 #[test]
 fn a_rolling_restart_loses_nothing() {
-    if skips_load() {
-        return;
-    }
     passes(&["rolling-restart"]);
 }
 
@@ -150,9 +138,6 @@ fn a_lost_increment_fails_the_drill_of_linked_clusters() {
 
 #[test]
 fn the_strategies_of_recovery_are_compared() {
-    if skips_load() {
-        return;
-    }
     let (code, report) = drill(&["strategies", "--rpo-seconds", "60"]);
     let rows = report["strategies"].as_array().unwrap();
     let reasons = report["runs"].as_array().unwrap().iter().flat_map(|run| run["reasons"].as_array().unwrap());
@@ -167,9 +152,6 @@ fn the_strategies_of_recovery_are_compared() {
 #[cfg(target_os = "linux")]
 #[test]
 fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
-    if skips_load() {
-        return;
-    }
     let (code, report) = drill(&["modes", "--rpo-seconds", "60"]);
     let runs = report["runs"].as_array().unwrap();
     let reasons = runs.iter().flat_map(|run| run["reasons"].as_array().unwrap());
@@ -230,26 +212,14 @@ async fn real_backups_are_measured_against_their_objectives_and_not_changed() {
 
 #[test]
 fn a_lost_bucket_is_replaced() {
-    if skips_load() {
-        return;
-    }
     passes(&["bucket-loss"]);
 }
 
 #[test]
+#[ignore = "needs root and loop devices on Linux"]
 fn a_full_disk_and_a_slow_disk_lose_nothing() {
-    if skips_load() {
-        return;
-    }
-    for scenario in ["disk-full", "slow-disk"] {
-        let (code, report) = drill(&[scenario]);
-        if let Some(skipped) = report.get("skipped") {
-            assert_eq!(code, 3, "{skipped}");
-            skip_unless_set("MAINSTAY_REQUIRE_MOUNT", &skipped.to_string());
-        } else {
-            has_passed(code, &report);
-        }
-    }
+    passes(&["disk-full"]);
+    passes(&["slow-disk"]);
 }
 
 #[test]
@@ -273,9 +243,6 @@ fn an_unrecorded_key_fails_the_drill() {
 
 #[test]
 fn a_gap_in_the_archive_fails_the_drill() {
-    if skips_load() {
-        return;
-    }
     // If the deleted object is the newest one, the archive ends early instead of having a gap.
     let reasons = ["the archive lacks", "was archived before the fault, but the restore ended at"];
     // A short interval, so that there are log objects to delete.
@@ -283,8 +250,9 @@ fn a_gap_in_the_archive_fails_the_drill() {
 }
 
 #[tokio::test]
+#[ignore = "needs faketime"]
 async fn a_cluster_whose_time_is_ahead_does_not_make_its_backups_look_new() {
-    let Some(clock) = wrong_clock("+1h") else { return };
+    let clock = wrong_clock("+1h");
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     node.env.extend(clock);
@@ -295,7 +263,7 @@ async fn a_cluster_whose_time_is_ahead_does_not_make_its_backups_look_new() {
     // An hour later, the last write has the timestamp of the present.
     let mut drill = std::process::Command::new(crate::support::BINARY);
     drill.args(["drill", "run", "restore", "--repository", &scratch.bucket(), "--rpo-seconds", "1800"]);
-    let out = drill.envs(wrong_clock("+1h").unwrap()).env("NO_FAKE_STAT", "1").output().unwrap();
+    let out = drill.envs(wrong_clock("+1h")).env("NO_FAKE_STAT", "1").output().unwrap();
     let says = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.code() == Some(4) && says.contains("ahead of the repository's clock"), "{out:?}");
 }

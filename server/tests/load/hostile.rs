@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, skips_load, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, until};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -165,9 +165,6 @@ async fn check_health(node: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_clients_keep_working_beside_hostile_ones() {
-    if skips_load() {
-        return;
-    }
     raise_open_files();
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);

@@ -2,7 +2,7 @@
 //! many clients.
 
 use crate::support::web::{http, request};
-use crate::support::{Cluster, Scratch, TestNode, skips_load, until};
+use crate::support::{Cluster, Scratch, TestNode, until};
 use mainstay_client::{Client, ReadOptions, Scan, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
 
@@ -41,9 +41,6 @@ async fn load(endpoint: String, seed: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_respects_its_memory_limit() {
-    if skips_load() {
-        return;
-    }
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));

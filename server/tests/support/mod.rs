@@ -6,10 +6,10 @@
 pub mod load;
 pub mod proxy;
 pub mod stores;
+pub mod system;
 pub mod web;
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -36,42 +36,24 @@ fn is_stopped(pid: u32) -> bool {
     states.all(|status| !status.contains("State:\tR") && !status.contains("State:\tS"))
 }
 
-/// Reports that the current test is skipped, and why.
-pub fn skip(why: &str) {
-    let line = format!("skipped {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
-    // The harness hides what a test that passes prints with `eprintln!`.
-    std::io::stderr().write_all(line.as_bytes()).unwrap();
-}
-
-/// Like [`skip`], but fails the test if this environment variable is set.
-#[track_caller]
-pub fn skip_unless_set(variable: &str, why: &str) {
-    assert!(std::env::var_os(variable).is_none(), "{variable} forbids skipping this test: {why}");
-    skip(why);
+/// Returns the path of an example program.
+pub fn example(name: &str) -> PathBuf {
+    let example = Path::new(BINARY).with_file_name("examples").join(name);
+    assert!(example.exists(), "the example {name} is not built; `cargo test --workspace -- NAME` builds it");
+    example
 }
 
 /// Returns the environment of a process whose wall clock is off by `offset`, such as `+2h`.
-pub fn wrong_clock(offset: &str) -> Option<Vec<(String, String)>> {
+pub fn wrong_clock(offset: &str) -> Vec<(String, String)> {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        skip_unless_set("MAINSTAY_REQUIRE_FAKETIME", "install faketime to run it");
-        return None;
-    }
+    assert!(Path::new(&library).exists(), "install faketime: there is no {library}");
     let variables = [("LD_PRELOAD", &library[..]), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-    Some(variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into())
+    variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
 }
 
 /// Whether tests repeat and load as much as they can, as in CI.
 pub fn is_full() -> bool {
     std::env::var_os("MAINSTAY_TEST_FULL").is_some()
-}
-
-/// Returns whether a test that loads the machine for long is skipped, and reports that. Only a full run has such tests.
-pub fn skips_load() -> bool {
-    if !is_full() {
-        skip("it loads the machine for long; set MAINSTAY_TEST_FULL=1 to run it");
-    }
-    !is_full()
 }
 
 /// A temporary directory for a test. It is kept if the test fails.
@@ -527,15 +509,9 @@ pub fn assert_same(expected: &BTreeMap<String, String>, found: &BTreeMap<String,
     );
 }
 
-/// Returns a new repository on the S3 server that `MAINSTAY_TEST_S3_URL` names (bucket and prefix,
-/// with credentials in `AWS_*`). Without it, the test is skipped, or fails if `MAINSTAY_REQUIRE_S3`
-/// is set.
-pub fn s3_repository(name: &str) -> Option<String> {
-    let Ok(url) = std::env::var("MAINSTAY_TEST_S3_URL") else {
-        skip_unless_set("MAINSTAY_REQUIRE_S3", "set MAINSTAY_TEST_S3_URL and AWS_* to run it against an S3 server");
-        return None;
-    };
-    stores::require_credentials();
-    let (place, query) = url.split_once('?').unwrap_or((&url, ""));
-    Some(format!("{}/{name}-{}?{query}", place.trim_end_matches('/'), std::process::id()))
+/// Returns the file with Debian's package index, and its 63,440 records.
+pub fn package_index() -> (PathBuf, BTreeMap<String, String>) {
+    let path = std::env::var_os("MAINSTAY_DEBIAN_DATA").expect("set MAINSTAY_DEBIAN_DATA; see tests/README.md");
+    let text = zstd::decode_all(std::fs::File::open(&path).unwrap()).unwrap();
+    (path.into(), read_jsonl(std::str::from_utf8(&text).unwrap()))
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::LazyLock;
 
-use super::{Scratch, skip_unless_set};
+use super::Scratch;
 
 /// Returns the variables that replace the metadata addresses of all clouds with a server of this test. On a machine in a cloud,
 /// a process without credentials would otherwise get those of the machine.
@@ -23,11 +23,6 @@ pub fn no_cloud() -> [(&'static str, String); 6] {
     ]
 }
 
-/// Ends a test that would ask a cloud for credentials.
-pub fn require_credentials() {
-    assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
-}
-
 /// A bucket on the S3 server that `MAINSTAY_TEST_S3_URL` names.
 pub struct S3 {
     pub bucket: String,
@@ -38,24 +33,20 @@ pub struct S3 {
 }
 
 impl S3 {
-    /// Returns the server, or `None` if there is none. The test is then skipped, or fails if
-    /// `MAINSTAY_REQUIRE_S3` is set.
-    pub fn of(scratch: &Scratch) -> Option<Self> {
-        let Ok(url) = std::env::var("MAINSTAY_TEST_S3_URL") else {
-            skip_unless_set("MAINSTAY_REQUIRE_S3", "set MAINSTAY_TEST_S3_URL and AWS_* to run it against an S3 server");
-            return None;
-        };
-        require_credentials();
+    pub fn of(scratch: &Scratch) -> Self {
+        let url = std::env::var("MAINSTAY_TEST_S3_URL").expect("set MAINSTAY_TEST_S3_URL; see tests/README.md");
+        // Without credentials, a machine in a cloud would use those of its role.
+        assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");
         let url = url::Url::parse(&url).unwrap();
         let option = |name: &str| url.query_pairs().find(|(n, _)| n == name).map(|(_, v)| v.into_owned());
         let endpoint = option("endpoint").unwrap();
-        Some(Self {
+        Self {
             bucket: url.host_str().unwrap().to_owned(),
             endpoint: endpoint.strip_prefix("http://").unwrap().trim_end_matches('/').to_owned(),
             // The name of the scratch directory is unique to this test.
             prefix: format!("{}/{}", url.path().trim_matches('/'), unique(scratch)),
             region: option("region").unwrap_or_else(|| "us-east-1".to_owned()),
-        })
+        }
     }
 
     /// Returns the URL of a repository that no other test uses.
@@ -86,10 +77,10 @@ impl S3 {
 }
 
 /// Returns the URL of a new repository in the container that `MAINSTAY_TEST_AZURE_URL` names, or else as [`S3::of`] does.
-pub fn any_store(scratch: &Scratch) -> Option<String> {
-    let Ok(url) = std::env::var("MAINSTAY_TEST_AZURE_URL") else { return S3::of(scratch).map(|s3| s3.url()) };
+pub fn any_store(scratch: &Scratch) -> String {
+    let Ok(url) = std::env::var("MAINSTAY_TEST_AZURE_URL") else { return S3::of(scratch).url() };
     assert!(std::env::var_os("AZURE_STORAGE_ACCOUNT_KEY").is_some(), "{url} needs AZURE_STORAGE_ACCOUNT_KEY");
-    Some(format!("{url}/{}", unique(scratch)))
+    format!("{url}/{}", unique(scratch))
 }
 
 /// Returns the name of the scratch directory in a form that is valid for buckets and objects.

@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use super::{TestNode, free_port, skip_unless_set, until};
+use super::{TestNode, free_port, until};
 
 const JSON: &str = "content-type: application/json";
 
@@ -100,15 +100,11 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium with its driver. Returns `None` if they are not installed in matching versions, unless
-    /// `MAINSTAY_REQUIRE_BROWSER` is set.
-    pub async fn start(profile: &Path) -> Option<Self> {
+    /// Starts Chromium with its driver. Their versions must match.
+    pub async fn start(profile: &Path) -> Self {
         let port = free_port();
         let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
-        let Ok(driver) = driver else {
-            skip_unless_set("MAINSTAY_REQUIRE_BROWSER", "chromedriver is not installed");
-            return None;
-        };
+        let driver = driver.expect("cannot start chromedriver");
         let address = format!("127.0.0.1:{port}");
         let mut browser = Self { driver, address, session: String::new() };
         until("chromedriver", || async { TcpStream::connect(&browser.address).is_ok() }, |up| *up).await;
@@ -123,16 +119,9 @@ impl Browser {
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}});
         let (code, answer) = request(&browser.address, "POST", "/session", &[JSON], &wanted.to_string());
         let session = serde_json::from_str::<Value>(&answer).unwrap()["value"].take();
-        // Each version of the driver works with one version of the browser.
-        let lacks_browser =
-            |why: &&str| why.contains("only supports Chrome version") || why.contains("cannot find Chrome");
-        if let Some(why) = session["message"].as_str().filter(lacks_browser) {
-            skip_unless_set("MAINSTAY_REQUIRE_BROWSER", why);
-            return None;
-        }
         assert_eq!(code, 200, "{answer}");
         browser.session = session["sessionId"].as_str().unwrap().to_owned();
-        Some(browser)
+        browser
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {

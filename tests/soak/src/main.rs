@@ -108,11 +108,8 @@ impl Soak {
         let read = |path| read(path).with_context(|| format!("cannot read {}", path.display()));
         let stories = self.args.stories.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
         let replay = async |(name, story): (String, Story)| {
-            let is_required = std::env::var_os("MAINSTAY_REQUIRE_MOUNT").is_some();
-            if story.0.iter().any(|line| line.has("small-disks")) && !machine::can_mount() && !is_required {
-                println!("{name}: skipped, because small disks need root or user namespaces");
-                return Ok(());
-            }
+            let needs_mount = story.0.iter().any(|line| line.has("small-disks"));
+            anyhow::ensure!(!needs_mount || machine::can_mount(), "{name}: small disks need root or user namespaces");
             self.judge(&name, &story).await.map(drop)
         };
         stream::iter(stories).map(Ok).try_for_each_concurrent(self.args.jobs, replay).await

@@ -3,11 +3,9 @@
 use std::process::Command;
 
 #[test]
+#[ignore = "needs root or user namespaces on Linux"]
 #[expect(clippy::disallowed_methods, reason = "reads the source tree")]
 fn no_story_breaks_a_promise() {
-    if !cfg!(target_os = "linux") {
-        return println!("skipped no_story_breaks_a_promise: it needs Linux");
-    }
     let stories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/stories")).unwrap();
     let stories: Vec<_> = stories.map(|entry| entry.unwrap().path()).collect();
     assert!(!stories.is_empty());

@@ -1,7 +1,6 @@
 //! An embedded database grows into a cluster, as in `docs/guides/embed.md`.
 
 use std::io::{BufRead, BufReader, Lines, Write};
-use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use mainstay_client::Scan;
 use mainstay_engine::Db;
 
 use crate::support::stores::no_cloud;
-use crate::support::{BINARY, Cluster, PATIENCE, Scratch, TestNode, json, refused, skip, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, example, json, refused, succeed, until};
 
 fn bases(bucket: &str) -> usize {
     json(&["backup", "list", "--repository", bucket], &[0])["bases"].as_array().unwrap().len()
@@ -39,14 +38,10 @@ impl Drop for Shop {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_example_is_killed_restored_and_served_by_a_cluster_that_loses_its_first_node() {
-    let example = Path::new(BINARY).with_file_name("examples/embed");
-    if !example.exists() {
-        return skip("the example embed is not built");
-    }
     let scratch = Scratch::new();
     let (store, old) = (Bucket::start(), TestNode::new(&scratch, 9, &[]));
     let bucket = store.url();
-    let mut command = Command::new(example);
+    let mut command = Command::new(example("embed"));
     command.arg(&old.data).arg(&bucket).envs(no_cloud());
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, skip, succeed, until,
+    BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, succeed, until,
 };
 use mainstay_bucket::{Answer, Behavior, Bucket};
 use mainstay_client::{Client, Write};
@@ -72,8 +72,9 @@ async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 582d390"]
 async fn no_command_guesses_the_endpoint_that_an_older_primary_leaves_out() {
-    let Some(released) = crate::releases::binary("582d390") else { return };
+    let released = crate::releases::binary("582d390");
     let (scratch, bucket, other) = (Scratch::new(), Bucket::start(), Bucket::start());
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
     with_credentials(&mut node, "");
@@ -340,20 +341,25 @@ fn owners(path: &std::path::Path) -> Vec<u32> {
 }
 
 #[test]
-fn root_leaves_nothing_that_the_owner_of_a_repository_cannot_use() {
-    const OWNER: u32 = 4711;
+fn doctor_leaves_no_repository_behind() {
     let scratch = Scratch::new();
     let bucket = scratch.join("bucket");
     let url = scratch.bucket();
-    let mut node = TestNode::new(&scratch, 1, &["--repository", &url]);
+    let node = TestNode::new(&scratch, 1, &[]);
     let doctor = ["doctor", "--data", node.data.to_str().unwrap(), "--repository", &url];
     let found = json(&[&doctor[..], &["--listen", &node.client, "--peer-listen", &node.peer]].concat(), &[0, 3, 4]);
     assert!(found.to_string().contains("listed and written") && !bucket.exists(), "{found}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_leaves_nothing_that_the_owner_of_a_repository_cannot_use() {
+    const OWNER: u32 = 4711;
+    let scratch = Scratch::new();
+    let (bucket, url) = (scratch.join("bucket"), scratch.bucket());
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &url]);
     std::fs::create_dir(&bucket).unwrap();
-    if std::os::unix::fs::chown(&bucket, Some(OWNER), Some(OWNER)).is_err() {
-        skip("its second part needs root");
-        return;
-    }
+    std::os::unix::fs::chown(&bucket, Some(OWNER), Some(OWNER)).unwrap();
     node.start();
     let base = json(&["backup", "create", "--endpoints", &node.client], &[0]);
     node.stop();

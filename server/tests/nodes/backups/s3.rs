@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::stores::{S3, any_store, forbidding, shown, unique};
 use crate::support::{
-    BINARY, Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, sample, skip, succeed,
-    until,
+    BINARY, Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
 };
 use mainstay_client::{Ack, Client, Write};
 use serde_json::Value;
@@ -132,9 +131,10 @@ fn gives_up(args: &[&str], env: &[(&str, &str)]) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state_in_any_store() {
     let scratch = Scratch::new();
-    let Some(url) = any_store(&scratch) else { return };
+    let url = any_store(&scratch);
     let args = [&["--repository", &url], &FAST[..]].concat();
     let mut node = TestNode::new(&scratch, 1, &args);
     node.start();
@@ -186,10 +186,11 @@ async fn data_is_restored_to_an_lsn_to_a_time_and_to_the_latest_state_in_any_sto
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign_in_any_store() {
     use mainstay_engine::rng::{Rng, SeededRng};
     let scratch = Scratch::new();
-    let Some(url) = any_store(&scratch) else { return };
+    let url = any_store(&scratch);
     let url = url.replacen(shown(&url), &format!("{}/a#b", shown(&url)), 1);
     let mut node = TestNode::new(&scratch, 1, &["--repository", &url]);
     node.start();
@@ -207,9 +208,10 @@ async fn large_values_are_uploaded_in_parts_under_a_path_with_a_number_sign_in_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn the_key_is_changed_in_any_store() {
     let scratch = Scratch::new();
-    let Some(url) = any_store(&scratch) else { return };
+    let url = any_store(&scratch);
     let [old, new] = ["old.key", "new.key"].map(|name| scratch.join(name).to_str().unwrap().to_owned());
     for file in [&old, &new] {
         succeed(&["backup", "create-key", file]);
@@ -233,9 +235,10 @@ fn first_timeline(bases: &[Value]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn a_lost_cluster_is_restored_after_a_failover_in_any_store() {
     let scratch = Scratch::new();
-    let Some(url) = any_store(&scratch) else { return };
+    let url = any_store(&scratch);
     let args = [&["--repository", &url], &FAST[..]].concat();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
     cluster.start();
@@ -281,24 +284,35 @@ fn nothing_of(data: &Path) -> bool {
     there.flatten().all(|e| !e.file_name().to_string_lossy().starts_with(&name))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_bucket_is_reported_and_used_once_it_exists() {
-    let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
-    let bucket = format!("mainstay-{}-{}", std::process::id(), unique(&scratch));
+/// Starts a node whose bucket does not exist, and checks that this is reported. Also returns the name of the bucket.
+async fn without_bucket(scratch: &Scratch, s3: &S3) -> (TestNode, History, String) {
+    let bucket = format!("mainstay-{}-{}", std::process::id(), unique(scratch));
     let url = s3.url_in(&bucket);
-    let mut node = TestNode::new(&scratch, 1, &[&["--repository", &url], &FAST[..]].concat());
+    let mut node = TestNode::new(scratch, 1, &[&["--repository", &url], &FAST[..]].concat());
     node.start();
     let mut history = History::new(&[node.client.clone()]);
     history.load(100).await;
     let said = until_attention(&node.client, &[shown(&url), "NoSuchBucket"]).await;
     assert_eq!(said["nodes"][0]["archived_lsn"], 0, "{said}");
-    commands_fail(&scratch, &node.client, &url, &[], &["NoSuchBucket"]);
+    commands_fail(scratch, &node.client, &url, &[], &["NoSuchBucket"]);
+    (node, history, bucket)
+}
 
-    if !s3.create_bucket(&bucket) {
-        skip("its second part needs an S3 server that makes a bucket for an unsigned request");
-        return;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
+async fn a_missing_bucket_is_reported() {
+    let scratch = Scratch::new();
+    without_bucket(&scratch, &S3::of(&scratch)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server that creates buckets for unsigned requests"]
+async fn a_missing_bucket_is_used_once_it_exists() {
+    let scratch = Scratch::new();
+    let s3 = S3::of(&scratch);
+    let (node, mut history, bucket) = without_bucket(&scratch, &s3).await;
+    let url = s3.url_in(&bucket);
+    assert!(s3.create_bucket(&bucket));
     history.churn("later", 3).await;
     until_attention(&node.client, &[]).await;
     history.client.wait_archived().await.unwrap();
@@ -355,9 +369,10 @@ async fn commands_time_out_without_a_store_and_writes_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn an_archive_catches_up_after_an_outage() {
     let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
+    let s3 = S3::of(&scratch);
     let proxy = Proxy::before(&s3.endpoint);
     let url = s3.through(&proxy.addr);
     let mut node = TestNode::new(&scratch, 1, &[&["--repository", &url], &FAST[..]].concat());
@@ -390,8 +405,9 @@ async fn an_archive_catches_up_after_an_outage() {
 }
 
 #[test]
+#[ignore = "needs an S3 server"]
 fn credentials_may_end_with_a_line_end() {
-    let Some(url) = crate::support::s3_repository("line-end") else { return };
+    let url = S3::of(&Scratch::new()).url();
     let mut list = Command::new(BINARY);
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
         list.env(name, std::env::var(name).unwrap() + "\r\n");

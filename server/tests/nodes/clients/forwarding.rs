@@ -103,8 +103,9 @@ async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the binary of release 3da5262"]
 async fn a_primary_of_an_earlier_release_is_named_instead() {
-    let Some(released) = crate::releases::binary("3da5262") else { return };
+    let released = crate::releases::binary("3da5262");
     let scratch = Scratch::new();
     let cluster = pair(&scratch, |node| node.binary.clone_from(&released)).await;
     for method in ["PUT", "GET", "DELETE"] {

@@ -8,12 +8,12 @@ use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use crate::support::{
-    BINARY, Cluster, Scratch, Signal, TestNode, check_refusal, json, mainstay, read_jsonl, refused, skip,
-    skip_unless_set, succeed, until,
+    BINARY, Cluster, Scratch, Signal, TestNode, check_refusal, json, mainstay, read_jsonl, refused, succeed, system,
+    until,
 };
 use mainstay_client::{Client, ErrorClass, Write};
 use mainstay_engine::rng::{Rng, SeededRng};
@@ -104,6 +104,11 @@ fn a_data_directory_that_cannot_be_read_or_written_is_refused() {
     node.data = scratch.join("closed");
     fs::create_dir(&node.data).unwrap();
     let root = fs::metadata(&node.data).unwrap().uid() == 0;
+    if root {
+        // The checkout may be closed to other users.
+        node.binary = scratch.join("mainstay");
+        assert!(Command::new("install").arg(BINARY).arg(&node.binary).status().unwrap().success());
+    }
     for (mode, action) in [(0o500, "read"), (0o555, "write to")] {
         let mode = if root || action == "write to" { mode } else { 0 };
         fs::set_permissions(&node.data, fs::Permissions::from_mode(mode)).unwrap();
@@ -112,10 +117,7 @@ fn a_data_directory_that_cannot_be_read_or_written_is_refused() {
             // Root can access everything, so run the node as another user.
             command.uid(65_534).gid(65_534);
         }
-        let out = match command.output() {
-            Ok(out) => out,
-            Err(e) => return skip(&format!("the user nobody may not run the binary ({e})")),
-        };
+        let out = command.output().unwrap();
         let what = format!("cannot {action} the data directory {}", node.data.display());
         check_refusal(&out, "closed", 1, &[&what, "Permission denied", "the user that owns it", "--data"]);
         fs::set_permissions(&node.data, fs::Permissions::from_mode(0o700)).unwrap();
@@ -240,42 +242,32 @@ async fn a_repository_of_another_cluster_is_refused_and_not_written_to() {
     assert_unchanged(&before, &scratch.join("bucket"), "another cluster's node");
 }
 
-/// Returns a command prefix that mounts a small disk at `dir`, or `None` if mounting is not allowed.
-fn own_disk(dir: &Path, size: &str) -> Option<Vec<String>> {
+/// Returns a command prefix that mounts a small disk at `dir`.
+fn own_disk(dir: &Path, size: &str) -> Vec<String> {
     fs::create_dir(dir).unwrap();
-    let script = format!("mount -t tmpfs -o size={size} none \"$0\" && exec \"$@\"");
-    let root = fs::metadata(dir).unwrap().uid() == 0;
-    let user: &[&str] = if root { &[] } else { &["--user", "--map-root-user"] };
-    let words = [&["unshare", "--mount"], user, &["sh", "-c", &script, dir.to_str().unwrap()]].concat();
-    let tried = Command::new(words[0]).args(&words[1..]).arg("true").stderr(Stdio::null()).status();
-    if !tried.is_ok_and(|s| s.success()) {
-        skip_unless_set("MAINSTAY_REQUIRE_MOUNT", "this machine lets the test mount no small disk");
-        return None;
-    }
-    Some(words.into_iter().map(str::to_owned).collect())
+    system::with_tmpfs(dir, size)
 }
 
 #[test]
+#[ignore = "needs root or user namespaces on Linux"]
 fn a_disk_that_is_too_small_is_reported() {
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &SMALL);
-    let Some(under) = own_disk(&node.data, "8m") else { return };
-    node.under = under;
+    node.under = own_disk(&node.data, "8m");
     refused(&node, "a full disk", &["disk full", node.data.to_str().unwrap(), "free some space"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root or user namespaces on Linux"]
 async fn a_full_disk_rejects_writes_until_there_is_space() {
     let scratch = Scratch::new();
     // The memtable is larger than the disk, because a flush would compress the values and free space.
     let sizes = ["--set", "storage.memtable_bytes=256MiB", "--set", "storage.disk_reserve=8MiB"];
     let mut node = TestNode::new(&scratch, 1, &[&SMALL[..2], &sizes].concat());
     // Room for the first segments, and for two more.
-    let Some(under) = own_disk(&node.data, "96m") else { return };
-    node.under = under;
+    node.under = own_disk(&node.data, "96m");
     node.start();
-    // The disk is only mounted for the node, so access it through `/proc`.
-    let disk = Path::new("/proc").join(node.pid().to_string()).join("root").join(node.data.strip_prefix("/").unwrap());
+    let disk = mainstay_drill::system::in_namespace_of(node.pid(), &node.data);
     let ballast = disk.join("ballast");
     // Text that does not compress.
     let mut word = 1u64;
@@ -331,13 +323,13 @@ async fn a_full_disk_rejects_writes_until_there_is_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root or user namespaces on Linux"]
 async fn deletes_free_the_full_disks_of_a_cluster() {
     let scratch = Scratch::new();
     let sizes = ["--set", "storage.memtable_bytes=4MiB", "--set", "storage.disk_reserve=8MiB"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[&SMALL[..], &sizes].concat());
     for node in &mut cluster.nodes {
-        let Some(under) = own_disk(&node.data, "90m") else { return };
-        node.under = under;
+        node.under = own_disk(&node.data, "90m");
     }
     cluster.start();
     cluster.whole().await;
@@ -373,12 +365,12 @@ async fn deletes_free_the_full_disks_of_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root or user namespaces on Linux"]
 async fn a_primary_with_a_larger_disk_leaves_its_replica_space_for_deletes() {
     let scratch = Scratch::new();
     let sizes = ["--set", "storage.memtable_bytes=4MiB", "--set", "storage.disk_reserve=8MiB"];
     let mut cluster = Cluster::new(&scratch, 2, "quorum", &[&SMALL[..], &sizes].concat());
-    let Some(under) = own_disk(&cluster.nodes[1].data, "90m") else { return };
-    cluster.nodes[1].under = under;
+    cluster.nodes[1].under = own_disk(&cluster.nodes[1].data, "90m");
     cluster.start();
     cluster.whole().await;
     let (client, all) = (cluster.client(), cluster.endpoint_list());

@@ -1,13 +1,11 @@
 //! Runs the configurations in `deploy/balancers` with the real programs, in front of a cluster with TLS.
-//!
-//! A test runs only if `MAINSTAY_REQUIRE_BALANCERS` names its program, because an installed one may lack a module.
 
 use std::path::Path;
 use std::process::{Child, Command};
 
 use mainstay_client::{Client, Tls};
 
-use crate::support::{Cluster, Scratch, free_port, skip, succeed, until};
+use crate::support::{Cluster, Scratch, free_port, succeed, until};
 
 struct Balancer {
     process: Child,
@@ -21,11 +19,7 @@ struct Balancer {
 
 impl Balancer {
     /// Starts three nodes, and `program` with `args` and its configuration. Only addresses and paths are changed in it.
-    async fn start(program: &str, args: &[&str], file: &str) -> Option<Self> {
-        if !std::env::var("MAINSTAY_REQUIRE_BALANCERS").is_ok_and(|required| required.contains(program)) {
-            skip(&format!("install {program} and set MAINSTAY_REQUIRE_BALANCERS={program}"));
-            return None;
-        }
+    async fn start(program: &str, args: &[&str], file: &str) -> Self {
         let scratch = Scratch::new();
         let [client, http, grpc, writes, reads] = [(); 5].map(|()| free_port());
         let mut cluster = Cluster::with_tls(&scratch, 3);
@@ -58,7 +52,7 @@ impl Balancer {
             .stderr(log)
             .spawn()
             .unwrap();
-        Some(Self { process, cluster, token, grpc, writes, reads, scratch })
+        Self { process, cluster, token, grpc, writes, reads, scratch }
     }
 
     /// Returns the body and the status of an answer.
@@ -123,41 +117,38 @@ impl Drop for Balancer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs haproxy on Linux"]
 async fn haproxy_follows_the_primary() {
-    if let Some(mut haproxy) = Balancer::start("haproxy", &["-n", "100", "-f"], "haproxy.cfg").await {
-        haproxy.check(true).await;
-        haproxy.check_without_majority().await;
-    }
+    let mut haproxy = Balancer::start("haproxy", &["-n", "100", "-f"], "haproxy.cfg").await;
+    haproxy.check(true).await;
+    haproxy.check_without_majority().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs envoy on Linux"]
 async fn envoy_follows_the_primary() {
-    if let Some(mut envoy) =
-        Balancer::start("envoy", &["--disable-hot-restart", "--concurrency", "1", "-c"], "envoy.yaml").await
-    {
-        envoy.check(true).await;
-    }
+    let mut envoy =
+        Balancer::start("envoy", &["--disable-hot-restart", "--concurrency", "1", "-c"], "envoy.yaml").await;
+    envoy.check(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nginx on Linux"]
 async fn nginx_finds_a_node_that_answers() {
     let run = Scratch::new();
     let settings = format!("daemon off; master_process off; pid {};", run.join("pid").display());
     let args = ["-g", &settings, "-c"];
-    if let Some(mut nginx) = Balancer::start("nginx", &args, "nginx.conf").await {
-        nginx.check(false).await;
-        nginx.check_without_majority().await;
-    }
+    let mut nginx = Balancer::start("nginx", &args, "nginx.conf").await;
+    nginx.check(false).await;
+    nginx.check_without_majority().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs traefik on Linux"]
 async fn traefik_follows_the_primary_and_leaves_keys_alone() {
-    if let Some(mut traefik) = Balancer::start("traefik", &["--configFile"], "traefik.yaml").await {
-        traefik
-            .until_always(traefik.writes, "/v1/kv/a//../b%2Fc", &["--path-as-is", "-X", "PUT", "-d", "v"], " 204")
-            .await;
-        assert!(traefik.cluster.client().get("a//../b/c").await.unwrap().is_some());
-        traefik.check(true).await;
-        traefik.check_without_majority().await;
-    }
+    let mut traefik = Balancer::start("traefik", &["--configFile"], "traefik.yaml").await;
+    traefik.until_always(traefik.writes, "/v1/kv/a//../b%2Fc", &["--path-as-is", "-X", "PUT", "-d", "v"], " 204").await;
+    assert!(traefik.cluster.client().get("a//../b/c").await.unwrap().is_some());
+    traefik.check(true).await;
+    traefik.check_without_majority().await;
 }

@@ -101,9 +101,10 @@ async fn check_backups(browser: &Browser, scratch: &Scratch) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and chromedriver"]
 async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     let (scratch, abroad) = (Scratch::new(), Scratch::new());
-    let Some(browser) = Browser::start(&scratch.join("browser")).await else { return };
+    let browser = Browser::start(&scratch.join("browser")).await;
     let args = ["--repository", &scratch.bucket(), "--set", "recovery.rpo=10m", "--set", "recovery.rto=1h"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
     cluster.start();

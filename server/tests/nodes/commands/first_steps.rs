@@ -3,19 +3,15 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::{BINARY, Scratch, free_port, skip};
+use crate::support::{BINARY, Scratch, free_port};
 
 fn read(page: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
 }
 
-/// Returns the command that runs an example. `cargo test --workspace` builds it, but a run of only these tests does not.
-fn example(name: &str) -> Option<String> {
-    let example = Path::new(BINARY).with_file_name("examples").join(name);
-    if !example.exists() {
-        skip(&format!("the example {name} is not built"));
-    }
-    example.exists().then(|| format!("'{}'\n", example.display()))
+/// Returns the command that runs an example.
+fn example(name: &str) -> String {
+    format!("'{}'\n", crate::support::example(name).display())
 }
 
 /// Returns the commands in the code blocks of a page. One that the page shows with an error must fail.
@@ -33,7 +29,7 @@ fn commands(page: &str) -> String {
         };
         while let Some(line) = lines.next() {
             if line.ends_with("--example hello") {
-                script += example("hello").as_deref().unwrap_or("mainstay put user/1 Ada\n");
+                script += &example("hello");
             } else if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
                 script += command;
                 script += match lines.peek() {
@@ -90,7 +86,7 @@ fn get_started_survives_the_death_of_the_primary() {
 
 #[test]
 fn the_readme_embeds_a_database_that_a_node_can_serve() {
-    let Some(run) = example("db") else { return };
+    let run = example("db");
     assert!(read("README.md").contains(read("examples/db.rs").split_once("\n\n").unwrap().1));
     let printed = paste(&format!("```sh\n{run}mainstay server --data data &\nmainstay scan user/\n```"));
     assert!(printed.contains("user/1 is Ada\n") && printed.contains("user/1\tAda\n"), "{printed}");
@@ -98,7 +94,7 @@ fn the_readme_embeds_a_database_that_a_node_can_serve() {
 
 #[test]
 fn the_guide_grows_an_embedded_database_into_a_cluster() {
-    let Some(run) = example("embed") else { return };
+    let run = example("embed");
     let page = read("docs/guides/embed.md").replace("cargo run -p mainstay-backup --example embed --", run.trim());
     let printed = paste(&page[page.find("\n## Grow into a cluster").unwrap()..]);
     assert!(printed.contains("order/000001\ttea\norder/000002\tcake\n"), "{printed}");

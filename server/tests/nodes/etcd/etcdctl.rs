@@ -91,9 +91,10 @@ async fn transcript(scratch: &Scratch, url: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd 3.5"]
 async fn a_replica_answers_like_etcd() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let mut cluster = cluster(&scratch, 3);
     let primary = cluster.settled().await.node_id;
     let replica = url(cluster.node(primary % 3 + 1));
@@ -109,9 +110,10 @@ async fn a_replica_answers_like_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd 3.5"]
 async fn an_operator_finds_all_members_compares_them_and_moves_the_primary() {
     let scratch = Scratch::new();
-    let Some(_) = program("etcdctl") else { return };
+    program("etcdctl");
     let mut cluster = cluster(&scratch, 3);
     cluster.client().put("k", "1").await.unwrap();
     let lsn = cluster.client().put("k", "2").await.unwrap().lsn;
@@ -147,9 +149,10 @@ async fn an_operator_finds_all_members_compares_them_and_moves_the_primary() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd 3.5"]
 async fn a_user_logs_in_with_a_token_or_a_certificate() {
     let scratch = Scratch::new();
-    let Some(_) = program("etcdctl") else { return };
+    program("etcdctl");
     let mut cluster = Cluster::with_tls(&scratch, 1);
     let certs = scratch.join("certs").display().to_string();
     succeed(&["cert", "create-node", "named", "--host", "127.0.0.1", "--dir", &certs]);

@@ -39,9 +39,10 @@ fn comparable(json: Value) -> Value {
 }
 
 #[test]
+#[ignore = "needs etcd 3.5"]
 fn the_gateway_answers_as_that_of_etcd() {
     let scratch = Scratch::new();
-    let Some(real) = RealEtcd::start(&scratch) else { return };
+    let real = RealEtcd::start(&scratch);
     let cluster = cluster(&scratch, 1);
     let both = [real.url.replace("http://", ""), address(&cluster.nodes[0])];
     let watch = r#"{"create_request": {"key": "YQ==", "prev_kv": true, "filters": []}}"#;

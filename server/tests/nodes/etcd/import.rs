@@ -92,9 +92,10 @@ impl Import {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn a_prepared_cluster_continues_etcd_even_if_its_primary_dies() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let old = Api::of(&etcd);
     futures::future::join_all((0..150).map(|n| old.put(format!("k/{n}"), n.to_string(), 0))).await;
     old.put(b"\0\xff", vec![0xfe; 1 << 20], 0).await;
@@ -142,11 +143,12 @@ async fn a_prepared_cluster_continues_etcd_even_if_its_primary_dies() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn changes_that_etcd_compacts_during_an_outage_are_not_lost() {
     use crate::support::proxy::{Fault, Proxy};
 
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let old = Api::of(&etcd);
     for key in ["a", "b", "c", "d", "e"] {
         old.put(key, "1", 0).await;
@@ -167,9 +169,10 @@ async fn changes_that_etcd_compacts_during_an_outage_are_not_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn keys_return_if_their_lease_ended_while_the_import_was_suspended() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let cluster = cluster(&scratch, 1);
     let old = Api::of(&etcd);
     let new = Api(channel(&cluster.nodes[0]));
@@ -188,6 +191,7 @@ async fn keys_return_if_their_lease_ended_while_the_import_was_suspended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn an_etcd_with_tls_and_users_replaces_the_keys() {
     let scratch = Scratch::new();
     let dir = scratch.join("certs").display().to_string();
@@ -200,7 +204,7 @@ async fn an_etcd_with_tls_and_users_replaces_the_keys() {
         let files = files.map(|(flag, file)| format!("--{flag}-file={dir}/{file}"));
         [&files[..], &[format!("--listen-client-urls={url},https://{addr}")]].concat()
     };
-    let Some(etcd) = RealEtcd::start_with(&scratch, flags) else { return };
+    let etcd = RealEtcd::start_with(&scratch, flags);
     for command in ["put a 1", "user add root:secret", "auth enable"] {
         let flags = ["--endpoints", &etcd.url, "--command-timeout", "60s"];
         let out = Command::new("etcdctl").args(flags).args(command.split(' ')).output().unwrap();
@@ -284,9 +288,10 @@ async fn a_cluster_does_not_import_itself() {
 }
 
 #[test]
+#[ignore = "needs etcd 3.5"]
 fn the_backups_of_a_prepared_cluster_are_complete() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     succeed(&["import", "--from", &etcd.url, "--prepare", node.data.to_str().unwrap()]);
     node.start();

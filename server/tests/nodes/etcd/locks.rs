@@ -86,8 +86,9 @@ async fn clients_of_a_replica_take_turns_in_the_order_of_their_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn clients_of_a_real_etcd_take_the_same_turns() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     take_turns(Channel::from_shared(etcd.url.clone()).unwrap().connect_lazy()).await;
 }

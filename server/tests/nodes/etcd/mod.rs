@@ -22,7 +22,7 @@ use bytes::Bytes;
 use mainstay_proto::etcd::RangeRequest;
 use tonic::transport::Channel;
 
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, free_port, skip_unless_set};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, free_port};
 
 /// Turns on the etcd port of a node that is not running.
 pub(crate) fn enable(node: &mut TestNode) {
@@ -60,18 +60,14 @@ pub(crate) fn prefix(prefix: &str) -> RangeRequest {
 /// The version of `etcd` and `etcdctl` that the tests compare with. Other versions have other answers and flags.
 const VERSION: &str = "3.5";
 
-/// Returns `etcd` or `etcdctl` from `PATH`, if it has the right version. Otherwise the test is skipped, or fails if
-/// `MAINSTAY_REQUIRE_ETCD` is set.
-pub(crate) fn program(name: &str) -> Option<Command> {
+/// Returns `etcd` or `etcdctl` from `PATH`. It must have the right version.
+pub(crate) fn program(name: &str) -> Command {
     let out = Command::new(name).arg(if name == "etcd" { "--version" } else { "version" }).output();
     let printed = out.map(|out| String::from_utf8_lossy(&out.stdout).into_owned()).unwrap_or_default();
     // The first line is like "etcd Version: 3.5.16".
     let found = printed.lines().next().and_then(|line| line.split_whitespace().last()).unwrap_or("none");
-    if found.starts_with(&format!("{VERSION}.")) {
-        return Some(Command::new(name));
-    }
-    skip_unless_set("MAINSTAY_REQUIRE_ETCD", &format!("it needs {name} {VERSION} in PATH, and found {found}"));
-    None
+    assert!(found.starts_with(&format!("{VERSION}.")), "this test needs {name} {VERSION} in PATH, and found {found}");
+    Command::new(name)
 }
 
 /// A real etcd with one member.
@@ -81,17 +77,17 @@ pub(crate) struct RealEtcd {
 }
 
 impl RealEtcd {
-    /// Starts an empty etcd, if the right version is installed.
-    pub(crate) fn start(scratch: &Scratch) -> Option<Self> {
+    /// Starts an empty etcd.
+    pub(crate) fn start(scratch: &Scratch) -> Self {
         Self::start_with(scratch, |_| Vec::new())
     }
 
     /// Starts it with more flags, which may depend on its URL.
-    pub(crate) fn start_with(scratch: &Scratch, flags: impl FnOnce(&str) -> Vec<String>) -> Option<Self> {
-        let mut health = program("etcdctl")?;
+    pub(crate) fn start_with(scratch: &Scratch, flags: impl FnOnce(&str) -> Vec<String>) -> Self {
+        let mut health = program("etcdctl");
         let url = format!("http://127.0.0.1:{}", free_port());
         let peer = format!("http://127.0.0.1:{}", free_port());
-        let child = program("etcd")?
+        let child = program("etcd")
             .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &format!("default={peer}"), "--data-dir"])
@@ -107,7 +103,7 @@ impl RealEtcd {
         while !health.output().unwrap().status.success() {
             assert!(Instant::now() < end, "etcd did not start");
         }
-        Some(etcd)
+        etcd
     }
 }
 

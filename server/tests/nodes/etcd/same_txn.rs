@@ -111,9 +111,10 @@ async fn prepare(channel: Channel) -> KvClient<Channel> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn random_transactions_get_the_responses_of_etcd() {
     let scratch = Scratch::new();
-    let Some(etcd) = RealEtcd::start(&scratch) else { return };
+    let etcd = RealEtcd::start(&scratch);
     let cluster = cluster(&scratch, 1);
     cluster.settled().await;
     let theirs = prepare(Channel::from_shared(etcd.url.clone()).unwrap().connect_lazy()).await;

@@ -128,15 +128,21 @@ async fn create_and_cancel(channel: Channel) -> Vec<WatchResponse> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_are_numbered_refused_and_canceled_as_in_etcd() {
+async fn watches_are_numbered_refused_and_canceled() {
     let scratch = Scratch::new();
     let cluster = cluster(&scratch, 1);
     let responses = create_and_cancel(channel(&cluster.nodes[0])).await;
     let ids: Vec<_> = responses.iter().map(|response| (response.watch_id, response.canceled)).collect();
     assert_eq!(ids, [(0, false), (1, false), (2, false), (-1, true), (7, false), (1, true), (3, false)]);
-    if let Some(real) = RealEtcd::start(&scratch) {
-        assert_eq!(responses, create_and_cancel(Channel::from_shared(real.url.clone()).unwrap().connect_lazy()).await);
-    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
+async fn etcd_numbers_refuses_and_cancels_watches_in_the_same_way() {
+    let scratch = Scratch::new();
+    let (cluster, real) = (cluster(&scratch, 1), RealEtcd::start(&scratch));
+    let responses = create_and_cancel(channel(&cluster.nodes[0])).await;
+    assert_eq!(responses, create_and_cancel(Channel::from_shared(real.url.clone()).unwrap().connect_lazy()).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

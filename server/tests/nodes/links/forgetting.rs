@@ -102,14 +102,16 @@ async fn what_a_cluster_has_confirmed_before_it_was_set_back_no_longer_counts() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 582d390"]
 async fn a_linked_cluster_of_582d390_keeps_the_writes_that_the_other_one_has_forgotten() {
-    let Some(released) = binary("582d390") else { return };
+    let released = binary("582d390");
     set_back_and_check(&mut Region::single("eu").await, &mut Region::running("us", &released).await, |_| ()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 582d390"]
 async fn clusters_that_were_upgraded_from_582d390_survive_a_disk_from_before_the_upgrade() {
-    let Some(released) = binary("582d390") else { return };
+    let released = binary("582d390");
     let (mut eu, mut us) = (Region::running("eu", &released).await, Region::running("us", &released).await);
     set_back_and_check(&mut eu, &mut us, Region::upgrade).await;
 }
@@ -147,8 +149,9 @@ async fn a_running_cluster_draws_a_new_origin_if_a_reader_has_read_other_records
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
 async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere() {
-    let Some(ahead) = wrong_clock("+1h") else { return };
+    let ahead = wrong_clock("+1h");
     let mut us = Region::start("us", |scratch| {
         let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
         cluster.node(1).env = ahead;
@@ -177,8 +180,9 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 3da5262"]
 async fn writes_of_a_promoted_standby_that_knows_no_stamps_reach_the_linked_cluster() {
-    let Some(old) = binary("3da5262") else { return };
+    let old = binary("3da5262");
     let (mut eu, us) = (with_repository("eu", &old).await, Region::single("us").await);
     eu.client.put("before", "old").await.unwrap();
     let mut standby = TestNode::new(&eu.scratch, 2, &["--repository", &eu.scratch.bucket(), "--standby"]);

@@ -3,10 +3,11 @@
 //! index if it is available.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use crate::support::stores::S3;
 use crate::support::{
-    Cluster, Scratch, TestNode, assert_same, read_jsonl, s3_repository, sample, skip_unless_set, succeed, write_jsonl,
+    Cluster, Scratch, TestNode, assert_same, package_index, read_jsonl, sample, succeed, write_jsonl,
 };
 use mainstay_client::{Client, Write};
 
@@ -91,25 +92,20 @@ async fn generated_records_are_restored_after_losing_all_nodes() {
 
 /// The same with a real S3 server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn generated_records_are_restored_from_s3() {
-    let Some(bucket) = s3_repository("end-to-end") else { return };
     let scratch = Scratch::new();
+    let bucket = S3::of(&scratch).url();
     let path = scratch.join("sample.jsonl");
     let records = sample(1500);
     write_jsonl(&path, &records);
     round_trip(&scratch, &bucket, &path, &records).await;
 }
 
-/// Uses the full package index with 63,440 records. `MAINSTAY_DEBIAN_DATA` names the file. Without
-/// it, the test is skipped, or fails if `MAINSTAY_REQUIRE_DATA` is set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the package index"]
 async fn the_package_index_is_restored_after_losing_all_nodes() {
-    let Some(path) = std::env::var_os("MAINSTAY_DEBIAN_DATA").map(PathBuf::from).filter(|p| p.exists()) else {
-        skip_unless_set("MAINSTAY_REQUIRE_DATA", "set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd)");
-        return;
-    };
-    let text = zstd::decode_all(std::fs::File::open(&path).unwrap()).unwrap();
-    let records = read_jsonl(std::str::from_utf8(&text).unwrap());
+    let (path, records) = package_index();
     assert!(records.len() > 60_000, "{} records", records.len());
     let scratch = Scratch::new();
     round_trip(&scratch, &scratch.bucket(), &path, &records).await;

@@ -275,13 +275,14 @@ async fn a_lost_region_does_not_lead_although_it_lacks_the_new_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
 async fn a_clone_of_a_quiet_cluster_archives_nothing() {
     let regions = Regions::start().await;
     let bucket = regions.scratch.bucket();
     let mut clone = TestNode::new(&regions.scratch, 3, &["--repository", &bucket, "--archive-interval-ms", "50"]);
     succeed(&["restore", "--repository", &bucket, "--data", clone.data.to_str().unwrap(), "--to-latest"]);
     // By the clock of its machine, the cluster has been quiet for long.
-    clone.env = wrong_clock("+1h").unwrap_or_default();
+    clone.env = wrong_clock("+1h");
     // The flag does not make it a standby, and so not a promoted one either.
     clone.args.push("--standby".to_owned());
     clone.start();

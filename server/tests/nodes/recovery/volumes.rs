@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use crate::support::web::get;
-use crate::support::{Scratch, TestNode, check_refusal, mainstay, refused, skip_unless_set, succeed, until};
+use crate::support::{Scratch, TestNode, check_refusal, mainstay, refused, succeed, until};
 
 fn back_up(scratch: &Scratch) {
     let mut node = TestNode::new(scratch, 9, &["--repository", &scratch.bucket()]);
@@ -99,12 +99,9 @@ fn on_ext4(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs root and loop devices on Linux"]
 async fn a_standby_starts_on_a_volume_and_shows_its_use_as_df_does() {
     let scratch = Scratch::new();
-    let trial = on_ext4(&scratch.join("trial"));
-    if !Command::new(&trial[0]).args(&trial[1..]).arg("true").output().is_ok_and(|out| out.status.success()) {
-        return skip_unless_set("MAINSTAY_REQUIRE_MOUNT", "run it as root where loop devices can be mounted");
-    }
     back_up(&scratch);
     let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket(), "--standby"]);
     node.under = on_ext4(&node.data);

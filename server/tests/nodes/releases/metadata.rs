@@ -7,8 +7,9 @@ use mainstay_client::{Client, Metadata, Scan, Write};
 use crate::support::{BINARY, Cluster, Scratch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 3da5262"]
 async fn a_released_primary_reads_values_with_metadata_and_ends_their_leases() {
-    let Some(released) = super::binary("3da5262") else { return };
+    let released = super::binary("3da5262");
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.nodes.iter_mut().for_each(|node| node.binary.clone_from(&released));

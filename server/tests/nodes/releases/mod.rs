@@ -22,7 +22,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use crate::support::{Scratch, mainstay, read_jsonl, skip, succeed, until};
+use crate::support::{Scratch, mainstay, read_jsonl, succeed, until};
 
 /// The directory with everything that releases left. It is read at run time: a copied target directory would otherwise
 /// use the original checkout.
@@ -31,15 +31,13 @@ fn stored(name: &str) -> PathBuf {
     Path::new(&package).join("tests/releases").join(name)
 }
 
-/// Returns the binary of the release with this commit, or `None` if the test must be skipped. `.ci/full` builds them all.
-pub(crate) fn binary(commit: &str) -> Option<PathBuf> {
-    let Some(dir) = std::env::var_os("MAINSTAY_RELEASED_BINARIES") else {
-        skip("MAINSTAY_RELEASED_BINARIES does not name a directory with the binaries of the releases");
-        return None;
-    };
+/// Returns the binary of the release with this commit.
+pub(crate) fn binary(commit: &str) -> PathBuf {
+    let dir =
+        std::env::var_os("MAINSTAY_RELEASED_BINARIES").expect("set MAINSTAY_RELEASED_BINARIES; see tests/README.md");
     let binary = Path::new(&dir).join(format!("mainstay-{commit}"));
     assert!(binary.is_file(), "{} does not exist", binary.display());
-    Some(binary)
+    binary
 }
 
 /// Adds the addresses of a cluster and a long timeout to a command.

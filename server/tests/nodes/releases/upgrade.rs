@@ -69,8 +69,9 @@ async fn upgrade(cluster: &mut Cluster, released: &Path, while_mixed: impl Async
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 3da5262"]
 async fn a_rolling_upgrade_from_3da5262_loses_nothing_and_can_be_undone_before_it_is_complete() {
-    let Some(released) = super::binary("3da5262") else { return };
+    let released = super::binary("3da5262");
     let scratch = Scratch::new();
     let mut cluster = cluster_of(&scratch, &released);
     cluster.start();
@@ -110,8 +111,9 @@ async fn leases(node: &TestNode) -> Vec<i64> {
 
 /// The linked cluster keeps the old binary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release 582d390"]
 async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone() {
-    let Some(released) = super::binary("582d390") else { return };
+    let released = super::binary("582d390");
     let dirs = [Scratch::new(), Scratch::new()];
     let mut cluster = cluster_of(&dirs[0], &released);
     cluster.nodes.iter_mut().for_each(etcd::enable);
@@ -151,8 +153,9 @@ async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone
 
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release bd2be677"]
 async fn a_rolling_upgrade_from_bd2be677_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    let Some(released) = super::binary("bd2be677") else { return };
+    let released = super::binary("bd2be677");
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
     let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
     let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];

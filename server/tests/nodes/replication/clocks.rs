@@ -13,8 +13,9 @@ async fn minutes_ahead(cluster: &Cluster) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
 async fn a_node_that_returns_with_a_wrong_clock_does_not_move_the_time() {
-    let Some(ahead) = wrong_clock("+2h") else { return };
+    let ahead = wrong_clock("+2h");
     // The third node has run all the time, or has restarted as well.
     for restarts in [false, true] {
         let scratch = Scratch::new();
@@ -31,8 +32,9 @@ async fn a_node_that_returns_with_a_wrong_clock_does_not_move_the_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
 async fn an_early_cluster_is_reported_and_runs_slow() {
-    let Some(ahead) = wrong_clock("+1h") else { return };
+    let ahead = wrong_clock("+1h");
     let scratch = Scratch::new();
     let bucket = scratch.bucket();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
@@ -57,8 +59,9 @@ async fn an_early_cluster_is_reported_and_runs_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
 async fn a_late_cluster_is_set_forward() {
-    let Some(behind) = wrong_clock("-1h") else { return };
+    let behind = wrong_clock("-1h");
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.nodes.iter_mut().for_each(|node| node.env.clone_from(&behind));

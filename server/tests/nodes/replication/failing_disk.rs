@@ -3,9 +3,7 @@
 //! and then reports success. A process that continues after the first failure loses acknowledged
 //! data, so it must exit \[I3\].
 //!
-//! The tests need root and loop devices. Without them they are skipped, or fail if
-//! `MAINSTAY_REQUIRE_MOUNT` is set. Each runs in its own mount namespace, so that nothing stays
-//! mounted.
+//! The tests need root and loop devices. Each runs in its own mount namespace, so that nothing stays mounted.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -22,12 +20,10 @@ use mainstay_engine::{ClusterId, Env, Error, Options, TimelineId};
 use mainstay_proto::v1::GetRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 
-use crate::support::{Cluster, Scratch, Signal, TestNode, mainstay, skip_unless_set, succeed, until};
+use crate::support::{Cluster, Scratch, Signal, TestNode, mainstay, succeed, until};
 
 const INSIDE: &str = "MAINSTAY_TEST_INSIDE";
 const CHILD: &str = "MAINSTAY_TEST_CHILD";
-/// Exit code of a test that could not mount its disk.
-const NO_DISK: i32 = 77;
 const ABORTED: Option<i32> = Some(6);
 
 fn run(words: &[&str]) -> bool {
@@ -126,21 +122,15 @@ fn path_of(test: &str) -> String {
 fn inside(test: &str, mib: u32) -> Option<(Scratch, Disk)> {
     if std::env::var_os(INSIDE).is_some() {
         let scratch = Scratch::new();
-        let Some(disk) = Disk::new(&scratch, mib) else { std::process::exit(NO_DISK) };
+        let disk = Disk::new(&scratch, mib).expect("cannot mount a disk");
         return Some((scratch, disk));
     }
     let test_binary = std::env::current_exe().unwrap();
     let mut command = Command::new("unshare");
-    command.args(["--mount", "--"]).arg(test_binary).args(["--exact", &path_of(test), "--nocapture"]).env(INSIDE, "1");
-    let ended = command.stdin(Stdio::null()).status().ok().and_then(|s| s.code());
-    match ended {
-        Some(0) => {}
-        Some(101) => panic!("{test} failed in its namespace"),
-        other => {
-            let why = format!("this machine lets the test mount no disk (ended with {other:?})");
-            skip_unless_set("MAINSTAY_REQUIRE_MOUNT", &why);
-        }
-    }
+    command.args(["--mount", "--"]).arg(test_binary).args(["--exact", &path_of(test), "--ignored"]).env(INSIDE, "1");
+    let out = command.stdin(Stdio::null()).output().unwrap();
+    let [printed, errors] = [&out.stdout, &out.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(out.status.success() && printed.contains("ok. 1 passed"), "in its namespace: {printed}{errors}");
     None
 }
 
@@ -237,6 +227,7 @@ fn an_embedded_store_ends(durability: &str, disk: &Disk) {
 }
 
 #[test]
+#[ignore = "needs root and loop devices on Linux"]
 fn an_embedded_store_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledged() {
     let name = "an_embedded_store_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledged";
     let Some((_scratch, disk)) = inside(name, 48) else { return };
@@ -244,12 +235,14 @@ fn an_embedded_store_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledge
 }
 
 #[test]
+#[ignore = "needs root and loop devices on Linux"]
 fn buffered_writes_end_with_the_sync_that_fails_behind_them() {
     let Some((_scratch, disk)) = inside("buffered_writes_end_with_the_sync_that_fails_behind_them", 48) else { return };
     an_embedded_store_ends("Buffered", &disk);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and loop devices on Linux"]
 async fn a_node_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledged() {
     let name = "a_node_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledged";
     let Some((scratch, disk)) = inside(name, 128) else { return };
@@ -290,6 +283,7 @@ async fn a_node_ends_at_the_first_failed_sync_and_keeps_what_it_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and loop devices on Linux"]
 async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() {
     let name = "an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes";
     let Some((scratch, disk)) = inside(name, 256) else { return };
@@ -328,6 +322,7 @@ async fn an_idle_primary_with_a_stuck_disk_is_replaced_before_a_client_writes() 
 
 /// Otherwise, a client that reads the key and then decides would write again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and loop devices on Linux"]
 async fn a_read_after_an_unknown_outcome_waits_for_the_write() {
     let Some((scratch, disk)) = inside("a_read_after_an_unknown_outcome_waits_for_the_write", 128) else { return };
     let mut node = TestNode::new(&scratch, 1, &[]);

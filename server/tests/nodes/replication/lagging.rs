@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::{
-    BINARY, Cluster, Scratch, Signal, TestNode, assert_same, json, read_jsonl, sample, skips_load, succeed, until, web,
-    write_jsonl,
+    BINARY, Cluster, Scratch, Signal, TestNode, assert_same, json, read_jsonl, sample, succeed, until, web, write_jsonl,
 };
 use mainstay_client::{Client, Write};
 
@@ -220,10 +219,8 @@ async fn an_import_leaves_no_hole_when_the_primary_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_write_passes_however_long_it_takes_to_reach_the_replicas() {
-    if skips_load() {
-        return;
-    }
     let scratch = Scratch::new();
     let distant = Distant::start(&scratch, "quorum", &[]).await;
     distant.set(Fault::Slow(RATE));

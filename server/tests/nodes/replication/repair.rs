@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, sample,
-    skip_unless_set, succeed, until, write_jsonl,
+    Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, mainstay, package_index, read_jsonl,
+    sample, succeed, until, write_jsonl,
 };
 use mainstay_client::{Client, Condition, ErrorClass, StatusResponse, Write};
 use mainstay_engine::batch::Keyspace;
@@ -184,15 +184,11 @@ fn a_damaged_table_is_repaired_from_the_repository() {
     repair_from_the_repository(&scratch, &path, &records);
 }
 
-/// The same with the full package index, see `end_to_end.rs`.
+/// The same with the full package index.
 #[test]
+#[ignore = "needs the package index"]
 fn a_damaged_table_of_the_package_index_is_repaired_from_the_repository() {
-    let Some(path) = std::env::var_os("MAINSTAY_DEBIAN_DATA").map(PathBuf::from).filter(|p| p.exists()) else {
-        skip_unless_set("MAINSTAY_REQUIRE_DATA", "set MAINSTAY_DEBIAN_DATA to the package index (JSON lines, zstd)");
-        return;
-    };
-    let text = zstd::decode_all(std::fs::File::open(&path).unwrap()).unwrap();
-    let records = read_jsonl(std::str::from_utf8(&text).unwrap());
+    let (path, records) = package_index();
     repair_from_the_repository(&Scratch::new(), &path, &records);
 }
 

@@ -93,9 +93,10 @@ async fn a_node_that_is_behind_the_copy_or_empty_does_not_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server"]
 async fn a_node_that_learns_late_that_it_is_behind_serves_but_archives_nothing() {
     let scratch = Scratch::new();
-    let Some(s3) = S3::of(&scratch) else { return };
+    let s3 = S3::of(&scratch);
     let proxy = Proxy::before(&s3.endpoint);
     let bucket = s3.through(&proxy.addr);
     let mut node = behind_its_archive(&scratch, &bucket).await;

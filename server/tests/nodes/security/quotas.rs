@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::etcd;
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, skip, succeed, until, write_jsonl};
+use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until, write_jsonl};
 
 /// A cluster with TLS and the users `noisy` and `quiet`.
 struct Place {
@@ -76,6 +76,16 @@ const ETCD_PUT: &str = r#"{"key": "aw==", "value": "dg=="}"#;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
+    for _ in 0..5 {
+        if check_every_port().await {
+            return;
+        }
+    }
+    panic!("the primary has changed in each attempt");
+}
+
+/// Returns false if the primary has changed meanwhile, because each node counts for itself.
+async fn check_every_port() -> bool {
     let place = Place::new(2).await;
     let nodes = &place.cluster.nodes;
     place.quota("--bytes 100").await;
@@ -101,7 +111,7 @@ async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
     let keep_alive = format!(r#"{{"ID": "{}"}}"#, lease.id().cast_signed());
     let kept = place.send(&nodes[0], &place.noisy, "POST /v3/lease/keepalive", &keep_alive).await;
     if place.cluster.primary().await.epoch != epoch {
-        return skip("the primary has changed, and each node counts for itself");
+        return false;
     }
     assert_eq!(counted, 4.0);
     large.unwrap();
@@ -120,6 +130,7 @@ async fn a_quota_holds_on_every_port_and_a_forwarded_request_counts_once() {
     // The stream of the client is still open.
     place.quota("--bytes 0").await;
     until("a write without the quota", || noisy.put("k", "v"), Result::is_ok).await.unwrap();
+    true
 }
 
 #[tokio::test(flavor = "multi_thread")]

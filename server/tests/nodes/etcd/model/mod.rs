@@ -210,8 +210,9 @@ async fn transactions_and_watches_agree_with_the_model_across_failovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd 3.5"]
 async fn etcd_itself_agrees_with_the_model() {
     let scratch = Scratch::new();
-    let Some(real) = RealEtcd::start(&scratch) else { return };
+    let real = RealEtcd::start(&scratch);
     run(vec![Channel::from_shared(real.url.clone()).unwrap().connect_lazy()], Load::work).await;
 }
