@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{BINARY, PATIENCE, Scratch};
+use crate::support::{BINARY, PATIENCE, Scratch, system};
 
 fn demo(scratch: &Scratch) -> Command {
     let mut demo = Command::new(BINARY);
@@ -20,7 +20,7 @@ fn the_tour_kills_a_node_and_restores_data_without_loss() {
     assert!(out.status.success(), "{}: {err}\n{}", out.status, String::from_utf8_lossy(&out.stdout));
     let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
     let accidents = report["accidents"].as_array().unwrap();
-    assert_eq!(accidents.len(), if cfg!(target_os = "linux") { 3 } else { 2 }, "{report:#}");
+    assert_eq!(accidents.len(), 3, "{report:#}");
     assert!(accidents[0]["accident"].as_str().unwrap().starts_with("SIGKILL to the primary"), "{report:#}");
     for accident in accidents {
         assert_eq!(accident["lost_writes"], 0, "{report:#}");
@@ -32,15 +32,10 @@ fn the_tour_kills_a_node_and_restores_data_without_loss() {
 }
 
 /// Returns the number of nodes whose data is below `dir`.
-#[cfg(target_os = "linux")]
 fn nodes(dir: &Path) -> usize {
-    let dir = dir.to_str().unwrap();
-    let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let command_lines = processes.filter_map(|p| std::fs::read(p.path().join("cmdline")).ok());
-    command_lines.filter(|line| String::from_utf8_lossy(line).contains(dir)).count()
+    system::commands_with(dir).len()
 }
 
-#[cfg(target_os = "linux")]
 fn wait_for_nodes(dir: &Path, count: usize) {
     let end = Instant::now() + PATIENCE;
     while nodes(dir) != count {
@@ -50,7 +45,6 @@ fn wait_for_nodes(dir: &Path, count: usize) {
 }
 
 /// Starts the demo, and sends it a signal as soon as its nodes run.
-#[cfg(target_os = "linux")]
 fn end_with(signal: &str, scratch: &Scratch) {
     let mut child = demo(scratch).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_for_nodes(scratch.path(), 3);
@@ -58,7 +52,6 @@ fn end_with(signal: &str, scratch: &Scratch) {
     child.wait().unwrap();
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn no_node_survives_the_demo() {
     let killed = Scratch::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::support::{Scratch, TestNode, json, mainstay, succeed, wrong_clock};
+use crate::support::{Scratch, TestNode, json, mainstay, succeed, system, wrong_clock};
 
 fn drill(args: &[&str]) -> (i32, serde_json::Value) {
     let scratch = Scratch::new();
@@ -97,7 +97,6 @@ fn an_async_cluster_fails_over_by_itself_within_its_bound() {
 #[test]
 fn a_replaced_primary_serves_no_stale_reads_and_rejoins() {
     passes(&["primary-pause"]);
-    #[cfg(target_os = "linux")]
     passes(&["partition"]);
 }
 
@@ -149,7 +148,6 @@ fn the_strategies_of_recovery_are_compared() {
     assert!(rows.iter().all(|row| row["first_write_s"].is_f64()) && rows[3]["lost_writes"] == 0, "{rows:#?}");
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn only_async_loses_writes_and_only_sync_waits_for_a_slow_replica() {
     let (code, report) = drill(&["modes", "--rpo-seconds", "60"]);
@@ -229,6 +227,29 @@ fn a_scenario_that_cannot_mount_its_disk_is_skipped_visibly() {
     let out = drill.args(["drill", "run", "slow-disk"]).env("PATH", nothing.path()).output().unwrap();
     let says = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.code() == Some(3) && says.starts_with("slow-disk is skipped: it needs Linux, root"), "{out:?}");
+}
+
+/// As on macOS, the drill has no `/proc`. On Linux, `lsof` needs it, and gets it back.
+#[test]
+#[ignore = "needs root and lsof on Linux"]
+fn without_proc_the_drill_asks_lsof_or_says_what_it_skips() {
+    let scratch = Scratch::new();
+    let path = std::env::var("PATH").unwrap();
+    let with_lsof = |script: &str| {
+        // A process writes it, because a file that a forked thread of this one still has open cannot be run.
+        let install =
+            r#"printf '#!/bin/sh\n%s\n' "$1" >"$0/lsof" && chmod +x "$0/lsof" && shift && PATH=$0:$PATH exec "$@""#;
+        let mut drill = std::process::Command::new("sh");
+        drill.args(["-c", install]).arg(scratch.path()).arg(script).args(system::with_tmpfs(Path::new("/proc"), "4k"));
+        drill.args([crate::support::BINARY, "drill", "run", "partition", "--records=500", "--duration=2s", "-ojson"]);
+        let out = drill.arg("--writes-per-second=100").output().unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap_or_else(|_| panic!("{out:?}"));
+        (out.status.code().unwrap(), report)
+    };
+    let (code, report) = with_lsof(&format!(r#"PATH='{path}' exec unshare --mount-proc lsof "$@""#));
+    has_passed(code, &report);
+    let (code, report) = with_lsof("exit 127");
+    assert!(code == 3 && report["skipped"][0]["why"].as_str().unwrap().contains("lsof"), "{report:#}");
 }
 
 #[test]

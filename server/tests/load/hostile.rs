@@ -38,13 +38,6 @@ async fn connect(node: &str) -> Channel {
     Endpoint::from_shared(format!("http://{node}")).unwrap().connect().await.unwrap()
 }
 
-/// Lets this process open enough connections.
-fn raise_open_files() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
-}
-
 /// Sends random bytes, again and again.
 async fn send_noise(node: String, seed: u64) {
     let random = SeededRng::new(seed);
@@ -165,7 +158,6 @@ async fn check_health(node: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_clients_keep_working_beside_hostile_ones() {
-    raise_open_files();
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     for node in &mut cluster.nodes {

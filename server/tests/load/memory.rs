@@ -40,6 +40,7 @@ async fn load(endpoint: String, seed: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn a_node_respects_its_memory_limit() {
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &[]);
@@ -68,6 +69,7 @@ async fn a_node_respects_its_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn a_replica_holds_the_largest_value_at_most_six_times() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);

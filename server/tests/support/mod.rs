@@ -29,13 +29,6 @@ pub fn free_port() -> u16 {
     mainstay_drill::ports::unused(1).unwrap()[0]
 }
 
-/// Whether each thread of a process has stopped, or is in a system call that it cannot leave without stopping.
-fn is_stopped(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
-    states.all(|status| !status.contains("State:\tR") && !status.contains("State:\tS"))
-}
-
 /// Returns the path of an example program.
 pub fn example(name: &str) -> PathBuf {
     let example = Path::new(BINARY).with_file_name("examples").join(name);
@@ -61,7 +54,9 @@ pub struct Scratch(Option<tempfile::TempDir>);
 
 impl Scratch {
     pub fn new() -> Self {
-        Self(Some(tempfile::tempdir().unwrap()))
+        // macOS starts with 256 open files, and its temporary directory is behind a link, which nodes would resolve.
+        mainstay_cli::raise_open_files();
+        Self(Some(tempfile::tempdir_in(std::env::temp_dir().canonicalize().unwrap()).unwrap()))
     }
 
     pub fn path(&self) -> &Path {
@@ -178,7 +173,7 @@ impl TestNode {
         self.process.as_ref().unwrap().signal(signal).unwrap();
         // A process goes on until one of its threads is scheduled and takes the signal. On a busy machine, that takes a while.
         let end = Instant::now() + PATIENCE;
-        while signal == Signal::STOP && !is_stopped(self.pid()) {
+        while signal == Signal::STOP && !system::is_stopped(self.pid()) {
             assert!(Instant::now() < end, "node {} does not stop", self.id);
             std::thread::yield_now();
         }
@@ -186,21 +181,6 @@ impl TestNode {
 
     pub fn pid(&self) -> u32 {
         self.process.as_ref().unwrap().id()
-    }
-
-    /// Returns the peak memory of the process in MiB.
-    pub fn peak_mib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).unwrap();
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
-    }
-
-    /// Returns how many MiB of the process are the pages of its binary. Without optimization, they are most of an idle node.
-    pub fn binary_mib(&self) -> u64 {
-        let binary = std::fs::read_link(format!("/proc/{}/exe", self.pid())).unwrap();
-        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", self.pid())).unwrap();
-        let resident = |map: &str| map.split_once("Rss:")?.1.split_whitespace().next()?.parse::<u64>().ok();
-        maps.split(binary.to_str().unwrap()).skip(1).filter_map(resident).sum::<u64>() >> 10
     }
 
     /// Runs a subcommand against this node.

@@ -15,6 +15,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 
+use super::system::second_loopback;
+
 /// Proxies also work while their test blocks, or has no runtime.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
@@ -56,12 +58,19 @@ struct Routes {
 
 impl Proxy {
     /// The flags of a node that is behind a proxy.
-    pub const ARGS: [&str; 2] = ["--advertise", "127.0.0.2"];
+    pub fn args() -> [&'static str; 2] {
+        ["--advertise", second_loopback()]
+    }
 
-    /// Starts a proxy for a node with [`Self::ARGS`] that listens at `node`. The proxy has the same port at 127.0.0.2, so
-    /// everybody who follows the node's hints passes it.
+    /// Replaces the addresses of nodes in a text with those at which [`Self::start`] puts their proxies.
+    pub fn addresses(nodes: &str) -> String {
+        nodes.replace("127.0.0.1", second_loopback())
+    }
+
+    /// Starts a proxy for a node with [`Self::args`] that listens at `node`. The proxy has the same port at another loopback
+    /// address, so everybody who follows the node's hints passes it.
     pub fn start(node: &str) -> Self {
-        Self::at(&node.replace("127.0.0.1", "127.0.0.2"), node)
+        Self::at(&Self::addresses(node), node)
     }
 
     /// Starts a proxy at a free port, for the server that listens at `server`.

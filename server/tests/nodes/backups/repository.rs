@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, succeed, until,
+    BINARY, Cluster, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, succeed, system, until,
 };
 use mainstay_bucket::{Answer, Behavior, Bucket};
 use mainstay_client::{Client, Write};
@@ -201,7 +201,6 @@ async fn an_audit_that_an_outage_interrupts_is_repeated_soon() {
 }
 
 /// It would go on writing to the data directory, also after an operator has emptied that.
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_test_restore_ends_with_its_node() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
@@ -210,12 +209,8 @@ async fn a_test_restore_ends_with_its_node() {
     with_credentials(&mut node, "");
     bucket.set(Behavior { delay: Duration::from_millis(50), ..Behavior::default() });
     node.start();
-    let target = node.data.join("seeds").display().to_string();
-    let is_running = async || {
-        let processes = std::fs::read_dir("/proc").unwrap().flatten();
-        let mut lines = processes.filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok());
-        lines.any(|line| line.contains(&target))
-    };
+    let target = node.data.join("seeds");
+    let is_running = async || !system::commands_with(&target).is_empty();
     until("a test restore", is_running, |is_running| *is_running).await;
     bucket.set(Behavior { delay: Duration::from_secs(3600), ..Behavior::default() });
     node.kill();

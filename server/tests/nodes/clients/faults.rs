@@ -11,7 +11,7 @@ use mainstay_client::{Breaker, CircuitState, Client, ErrorClass, NodeStats, Oper
 const MS: Duration = Duration::from_millis(1);
 
 async fn start(scratch: &Scratch) -> (Cluster, Vec<Proxy>) {
-    let mut cluster = Cluster::new(scratch, 3, "quorum", &Proxy::ARGS);
+    let mut cluster = Cluster::new(scratch, 3, "quorum", &Proxy::args());
     let mut proxies = Vec::new();
     for node in &cluster.nodes {
         proxies.push(Proxy::start(&node.client));
@@ -122,7 +122,7 @@ async fn the_circuit_of_a_primary_opens_while_it_cannot_be_reached_and_closes_af
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_value_gets_through_a_slow_network() {
     let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::ARGS);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::args());
     let mut proxies = Vec::new();
     let mut for_clients = Vec::new();
     for node in &mut cluster.nodes {
@@ -130,7 +130,7 @@ async fn a_large_value_gets_through_a_slow_network() {
         for_clients.push(Proxy::start(&node.client));
         // The nodes reach each other through the proxies.
         let peers = node.args.iter_mut().skip_while(|a| *a != "--peers").nth(1).unwrap();
-        *peers = peers.replace("127.0.0.1", "127.0.0.2");
+        *peers = Proxy::addresses(peers);
     }
     cluster.start();
     // 64 KiB in 20 ms, so the value needs about two seconds.

@@ -80,7 +80,7 @@ async fn a_forwarded_request_gets_the_same_answer_as_a_direct_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
     let scratch = Scratch::new();
-    let cluster = pair(&scratch, |node| node.args.extend(Proxy::ARGS.map(str::to_owned))).await;
+    let cluster = pair(&scratch, |node| node.args.extend(Proxy::args().map(str::to_owned))).await;
     let [primary, replica] = [0, 1].map(|n| http(&cluster.nodes[n]));
     let count = move || request(&replica, "POST", "/v1/kv/n?increment=1", &[], "");
 

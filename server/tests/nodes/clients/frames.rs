@@ -40,7 +40,7 @@ async fn until_frames(client: &Client, proxy: &Proxy, key: &str) -> i64 {
 }
 
 async fn behind_a_proxy(scratch: &Scratch) -> (TestNode, Proxy) {
-    let mut node = TestNode::new(scratch, 1, &Proxy::ARGS);
+    let mut node = TestNode::new(scratch, 1, &Proxy::args());
     node.start();
     let proxy = Proxy::start(&node.client);
     (node, proxy)
@@ -50,7 +50,7 @@ async fn behind_a_proxy(scratch: &Scratch) -> (TestNode, Proxy) {
 async fn a_busy_client_moves_to_frames_with_its_certificate_or_token_and_keeps_only_its_rights() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::with_tls(&scratch, 1);
-    cluster.node(1).args.extend(Proxy::ARGS.map(String::from));
+    cluster.node(1).args.extend(Proxy::args().map(String::from));
     let proxy = Proxy::start(&cluster.node(1).client);
     cluster.start();
     let admin = builder(&proxy).tls(tls(&scratch.join("certs/admin.crt"))).no_retries().connect().unwrap();
@@ -115,7 +115,7 @@ async fn a_client_stays_with_grpc_if_its_next_connection_leads_to_another_node()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_leaves_frames_that_lead_to_a_former_primary() {
     let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::ARGS);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::args());
     cluster.start();
     let old = cluster.settled().await.node_id;
     let balancer = Proxy::start(&cluster.node(old).client);

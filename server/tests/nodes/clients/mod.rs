@@ -4,7 +4,6 @@ mod cache;
 mod contract;
 mod counters;
 mod expiry;
-#[cfg(target_os = "linux")]
 mod faults;
 mod forms;
 mod forwarding;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use mainstay_client::{Client, Consistency, ReadOptions, Scan};
+use mainstay_drill::system::connection_owner;
 
 use crate::support::proxy::Proxy;
 use crate::support::{Cluster, PATIENCE, Scratch, until};
@@ -17,24 +18,13 @@ struct Firewall {
     passed: AtomicU32,
 }
 
-/// Whether a socket of this process has this address.
-fn is_own(addr: SocketAddr) -> bool {
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
-    let sockets: Vec<_> = rows
-        .filter(|row| row[1].ends_with(&format!(":{:04X}", addr.port())))
-        .map(|row| format!("socket:[{}]", row[9]))
-        .collect();
-    let mut files =
-        std::fs::read_dir("/proc/self/fd").unwrap().flatten().filter_map(|fd| std::fs::read_link(fd.path()).ok());
-    files.any(|file| sockets.iter().any(|socket| file.as_os_str() == &socket[..]))
-}
-
 impl Firewall {
     fn guard(self: &Arc<Self>, node: &str) -> Proxy {
         let (firewall, proxy) = (Arc::clone(self), Proxy::start(node));
+        let port = node.parse::<SocketAddr>().unwrap().port();
         proxy.admit(move |from| {
-            let (is_own, is_open) = (is_own(from), firewall.is_open.load(Relaxed));
+            let is_own = connection_owner(from.port(), port, &[std::process::id()]).is_some();
+            let is_open = firewall.is_open.load(Relaxed);
             firewall.passed.fetch_add((is_own && is_open).into(), Relaxed);
             !is_own || is_open
         });
@@ -45,7 +35,7 @@ impl Firewall {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_forwards_for_a_client_until_the_primary_answers() {
     let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::ARGS);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &Proxy::args());
     let firewall = Arc::<Firewall>::default();
     let _proxies: Vec<_> = cluster.nodes.iter().map(|node| firewall.guard(&node.client)).collect();
     cluster.start();

@@ -1,9 +1,12 @@
 //! Pastes the commands of the README and of the page "Get started" into a shell, without a pause.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use crate::support::{BINARY, Scratch, free_port};
+use mainstay_drill::process::NodeProcess;
+
+use crate::support::{BINARY, PATIENCE, Scratch, free_port};
 
 fn read(page: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
@@ -58,11 +61,12 @@ fn paste(page: &str) -> String {
     }
     let scratch = Scratch::new();
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
-    let mut shell = Command::new("timeout");
-    shell.args(["120", "bash", "-exc", &script]).env("PATH", path).current_dir(scratch.path());
-    let out = shell.stdin(Stdio::null()).output().unwrap();
-    let printed = String::from_utf8(out.stdout).unwrap();
-    assert!(out.status.success(), "{printed}\n{}", String::from_utf8_lossy(&out.stderr));
+    let mut shell = Command::new("bash");
+    // With a group of its own, the nodes end together with a shell that takes too long.
+    shell.args(["-exc", &script]).env("PATH", path).current_dir(scratch.path()).process_group(0);
+    let end = NodeProcess::spawn(&mut shell, &scratch.join("shell.log")).unwrap().blocking_exited(PATIENCE * 2);
+    let [printed, log] = ["shell.out", "shell.log"].map(|name| std::fs::read_to_string(scratch.join(name)).unwrap());
+    assert!(end.as_ref().is_ok_and(|end| end.success()), "{end:?}: {printed}\n{log}");
     printed
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use axum::http::{StatusCode, Uri};
 use serde_json::Value;
 
-use crate::support::{Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, system, until};
 
 /// Asserts that neither the log, nor the events, nor a bundle contain the word `secret`.
 fn keeps_secret(scratch: &Scratch, node: &TestNode) {
@@ -97,7 +97,5 @@ async fn a_command_that_hangs_holds_up_nothing_and_ends_with_the_node() {
     let pid = until("the hook", read, |pid| pid.ends_with('\n')).await;
     succeed(&["put", "k", "v", "--endpoints", &node.client]);
     node.stop();
-    // A process that has ended has no command line.
-    let command = || async { std::fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default() };
-    until("the end of the hook's child", command, Vec::is_empty).await;
+    until("the end of the hook's child", async || system::has_ended(pid.trim().parse().unwrap()), |ended| *ended).await;
 }

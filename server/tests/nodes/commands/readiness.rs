@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, mpsc};
 use mainstay_bucket::{Answer, Behavior, Bucket};
 
 use crate::support::web::{get, http};
-use crate::support::{Cluster, PATIENCE, Scratch, Signal, TestNode, check_refusal, json, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, Signal, TestNode, check_refusal, json, succeed, system, until};
 
 /// The reports that systemd receives from a service.
 struct Systemd(mpsc::Receiver<String>);
@@ -240,8 +240,7 @@ async fn a_signal_ends_a_node_that_is_about_to_restart() {
     unfinished.write_all(b"GET /livez HTTP/1.1\r\n").unwrap();
     standby.promote("--exercise");
     standby.signal(Signal::TERM);
-    let state = async || std::fs::read_to_string(format!("/proc/{}/status", standby.pid())).unwrap();
-    until("the end of the process", state, |state| state.contains("State:\tZ")).await;
+    until("the end of the process", async || system::has_ended(standby.pid()), |ended| *ended).await;
     // On a busy machine, the signal may reach the new process before that can handle it.
     let end = standby.ended();
     assert!(end.success() || end.signal() == Some(15), "{end}: {}", standby.log());

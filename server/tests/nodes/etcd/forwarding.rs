@@ -17,7 +17,7 @@ const NOT_EXECUTED: &str = "there is no connection available";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_asks_clients_to_repeat_only_writes_that_were_not_executed() {
     let scratch = Scratch::new();
-    let mut cluster = Cluster::new(&scratch, 1, "quorum", &Proxy::ARGS);
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &Proxy::args());
     // The primary needs no etcd port of its own.
     cluster.node(1).start();
     enable(cluster.newcomer(&scratch, 2, "learner"));

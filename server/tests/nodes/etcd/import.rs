@@ -141,7 +141,6 @@ async fn a_prepared_cluster_continues_etcd_even_if_its_primary_dies() {
     check_refusal(&again, "a second import", 1, &["--replace"]);
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd 3.5"]
 async fn changes_that_etcd_compacts_during_an_outage_are_not_lost() {

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::support::web::get;
 use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed, until, write_jsonl,
+    BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed, system, until, write_jsonl,
 };
 
 /// Adds the address of a node to a command, and a long timeout unless it has one.
@@ -90,10 +90,8 @@ async fn a_cluster_with_keys_joins_and_imports_them_again() {
     check_refusal(&mainstay(&at(&us, &join)), "no invitation", 2, &["no complete invitation"]);
     let join = format!("link join {} --name us", invite(&eu, &dirs[0]));
     assert!(String::from_utf8_lossy(&mainstay(&at(&us, &join)).stderr).contains("has 3 keys"));
-    // `script` gives the command a terminal, and passes on the end of its input as the answer.
-    let asking = format!("{BINARY} {}", at(&us, &format!("{join} --replace")).join(" "));
-    let asked = Command::new("script").args(["-qec", &asking, "/dev/null"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&asked.stdout).contains("nothing was changed"), "{asked:?}");
+    let asked = system::in_terminal(Command::new(BINARY).args(at(&us, &format!("{join} --replace"))), "\n");
+    assert!(String::from_utf8_lossy(&asked.stderr).contains("nothing was changed"), "{asked:?}");
     succeed(&at(&us, &format!("{join} --replace")));
     let imported = json(&at(&us, &format!("import {} --if-absent", saved.display())), &[0]);
     assert_eq!((&imported["records"], &imported["left_out"]), (&1.into(), &2.into()), "{imported}");

@@ -3,7 +3,6 @@
 mod end_to_end;
 mod instant;
 mod one_cluster;
-#[cfg(target_os = "linux")]
 mod recoveries;
 mod restore;
 mod standby;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, refused, sample, succeed, until,
+    Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, refused, sample, succeed, system, until,
     write_jsonl,
 };
 
@@ -106,4 +106,23 @@ async fn a_standby_releases_the_log_that_it_has_applied() {
         client.put("k", vec![7; 1 << 20]).await.unwrap();
     }
     until("the release of a segment", &oldest, |oldest| *oldest > first).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root or user namespaces on Linux"]
+async fn a_standby_without_proc_is_promoted_and_tests_its_backups() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut primary = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    primary.start();
+    primary.archived("old").await;
+    primary.kill();
+    let args = ["--repository", &bucket, "--standby", "--set", "archive.test_restore_interval_s=1"];
+    let mut standby = TestNode::new(&scratch, 2, &args);
+    standby.under = system::with_tmpfs(Path::new("/proc"), "4k");
+    standby.start();
+    standby.promote("--accept-loss");
+    standby.archived("new").await;
+    assert_eq!(standby.run(&["get", "old"]).stdout, b"1");
+    until("a test restore", async || standby.log(), |log| log.contains("test_restore_succeeded")).await;
 }

@@ -27,7 +27,7 @@ impl Distant {
         for node in &mut cluster.nodes {
             lines.push(Proxy::start(&node.peer));
             let peers = node.args.iter_mut().filter(|arg| arg.starts_with("1="));
-            peers.for_each(|peers| *peers = peers.replace("127.0.0.1", "127.0.0.2"));
+            peers.for_each(|peers| *peers = Proxy::addresses(peers));
         }
         cluster.start();
         cluster.settled().await;

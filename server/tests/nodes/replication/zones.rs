@@ -72,7 +72,7 @@ async fn with_80_ms_between_zones_the_primary_chooses_longer_times_and_reads_alo
     let mut cluster = in_zones(&scratch, ["a", "b", "c"]);
     let mut proxies = Vec::new();
     for node in &mut cluster.nodes {
-        node.args.iter_mut().for_each(|peers| *peers = peers.replace("=127.0.0.1", "=127.0.0.2"));
+        node.args.iter_mut().for_each(|peers| *peers = Proxy::addresses(peers));
         proxies.push(Proxy::start(&node.peer));
     }
     proxies.iter().for_each(|proxy| proxy.set(Fault::Delay(ROUND_TRIP / 2)));

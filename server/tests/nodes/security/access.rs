@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, tls, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, system, tls, until};
 use mainstay_client::{Client, Condition, Error, ErrorClass, Operation, ReadOptions, Scan, Tls, Write};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -333,7 +333,7 @@ async fn secrets_appear_nowhere() {
         ("the status", place.run(&["status", "-o", "json"])),
         ("the users", place.run(&["user", "list", "-o", "json"])),
         ("the errors", format!("{denied:?} {revoked:?}")),
-        ("the arguments", std::fs::read_to_string(format!("/proc/{}/cmdline", place.node.pid())).unwrap()),
+        ("the arguments", system::commands_with(&place.node.data).remove(0)),
     ];
     let key = std::fs::read_to_string(place.certs.join("node1.key")).unwrap();
     let key = key.lines().nth(1).unwrap();

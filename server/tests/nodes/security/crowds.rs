@@ -47,6 +47,7 @@ impl Message for Encoded {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn a_message_with_millions_of_empty_parts_is_refused() {
     let scratch = Scratch::new();
     let node = started(&scratch);
@@ -82,6 +83,7 @@ async fn a_message_with_millions_of_empty_parts_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn unfinished_uploads_share_a_limit() {
     let scratch = Scratch::new();
     let node = started(&scratch);
