@@ -1,6 +1,6 @@
 //! Mainstay's gRPC services and messages, generated from the files in `proto/proto`.
 //!
-//! After changing a `.proto` file, run `cargo run -p mainstay-proto-gen` and commit the result.
+//! After changing a `.proto` file, run `cargo run --manifest-path proto/gen/Cargo.toml` and commit the result.
 
 mod checked;
 #[doc(hidden)]

@@ -10,6 +10,7 @@
 )]
 
 mod documents;
+mod features;
 mod functions;
 mod fuzzing;
 mod layers;

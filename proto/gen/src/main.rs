@@ -69,7 +69,7 @@ mod tests {
     fn the_committed_code_is_current() -> anyhow::Result<()> {
         for (path, fresh) in super::generate()? {
             let current = std::fs::read(&path)? == fresh;
-            assert!(current, "{} is not current; run: cargo run -p mainstay-proto-gen", path.display());
+            assert!(current, "{} is not current; run: cargo run --manifest-path proto/gen/Cargo.toml", path.display());
         }
         Ok(())
     }

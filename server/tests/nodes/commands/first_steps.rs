@@ -99,7 +99,7 @@ fn the_readme_embeds_a_database_that_a_node_can_serve() {
 #[test]
 fn the_guide_grows_an_embedded_database_into_a_cluster() {
     let run = example("embed");
-    let page = read("docs/guides/embed.md").replace("cargo run -p mainstay-backup --example embed --", run.trim());
+    let page = read("docs/guides/embed.md").replace("cargo run --example embed --", run.trim());
     let printed = paste(&page[page.find("\n## Grow into a cluster").unwrap()..]);
     assert!(printed.contains("order/000001\ttea\norder/000002\tcake\n"), "{printed}");
 }
