@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use futures::future::BoxFuture;
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 
@@ -146,9 +147,14 @@ fn unless_transient<T>(read: Result<T>) -> Result<Option<T>> {
 /// # Errors
 /// `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it began; `NoBase` if
 /// there is none; or one of [`Catalog::load`].
-pub async fn current_timeline(repository: &Repository, documents: &Remembered) -> Result<TimelineId> {
-    let catalog = Catalog::load_with(repository, documents).await?;
-    choose_timeline(&repository.access().await?, &catalog, None).await
+pub fn current_timeline<'a>(
+    repository: &'a Repository,
+    documents: &'a Remembered,
+) -> BoxFuture<'a, Result<TimelineId>> {
+    Box::pin(async move {
+        let catalog = Catalog::load_with(repository, documents).await?;
+        choose_timeline(&repository.access().await?, &catalog, None).await
+    })
 }
 
 /// Returns the wanted timeline if it exists, or the newest one.

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::log::Chunk;
 use mainstay_engine::record::{Kind, TimelineStart};
@@ -237,55 +238,57 @@ impl Archiver {
     /// # Errors
     /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in
     /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
-    pub async fn run(mut self, shutdown: CancellationToken) -> Result<()> {
-        let mut pause = self.options.interval.max(PAUSE_MIN);
-        let mut reported = String::new();
-        let result = loop {
-            let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
-            // `drain` may be canceled at any point: the next attempt continues with the same object.
-            let round = tokio::select! {
-                biased;
-                () = shutdown.cancelled() => None,
-                reached = tokio::time::timeout(IDLE_CHECK, self.committed.reached(next)) => match reached {
-                    Ok(Err(_)) => None,
-                    Ok(Ok(_)) | Err(_) => tokio::select! {
-                        () = shutdown.cancelled() => None,
-                        result = self.drain() => Some(result),
+    pub fn run(mut self, shutdown: CancellationToken) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let mut pause = self.options.interval.max(PAUSE_MIN);
+            let mut reported = String::new();
+            let result = loop {
+                let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
+                // `drain` may be canceled at any point: the next attempt continues with the same object.
+                let round = tokio::select! {
+                    biased;
+                    () = shutdown.cancelled() => None,
+                    reached = tokio::time::timeout(IDLE_CHECK, self.committed.reached(next)) => match reached {
+                        Ok(Err(_)) => None,
+                        Ok(Ok(_)) | Err(_) => tokio::select! {
+                            () = shutdown.cancelled() => None,
+                            result = self.drain() => Some(result),
+                        },
                     },
-                },
-            };
-            let wait = match round {
-                None => break self.last_drain().await,
-                Some(Ok(())) => {
-                    if !std::mem::take(&mut reported).is_empty() {
-                        tracing::debug!("archiving the log again");
+                };
+                let wait = match round {
+                    None => break self.last_drain().await,
+                    Some(Ok(())) => {
+                        if !std::mem::take(&mut reported).is_empty() {
+                            tracing::debug!("archiving the log again");
+                        }
+                        pause = self.options.interval.max(PAUSE_MIN);
+                        self.options.interval
                     }
-                    pause = self.options.interval.max(PAUSE_MIN);
-                    self.options.interval
-                }
-                Some(Err(e)) if can_pass(&e) => {
-                    let error = e.to_string();
-                    if reported != error {
-                        tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
-                        reported = error;
+                    Some(Err(e)) if can_pass(&e) => {
+                        let error = e.to_string();
+                        if reported != error {
+                            tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
+                            reported = error;
+                        }
+                        let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
+                        pause = (pause * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
+                        pause
                     }
-                    let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
-                    pause = (pause * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
-                    pause
+                    Some(Err(e)) => break Err(e),
+                };
+                tokio::select! {
+                    () = tokio::time::sleep(wait) => {}
+                    () = shutdown.cancelled() => {}
                 }
-                Some(Err(e)) => break Err(e),
             };
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = shutdown.cancelled() => {}
+            let mut status = self.handle.lock();
+            if !matches!(status.state, ArchiverState::AtGap | ArchiverState::NoRepository) {
+                status.state = ArchiverState::Stopped;
             }
-        };
-        let mut status = self.handle.lock();
-        if !matches!(status.state, ArchiverState::AtGap | ArchiverState::NoRepository) {
-            status.state = ArchiverState::Stopped;
-        }
-        drop(status);
-        result
+            drop(status);
+            result
+        })
     }
 
     async fn last_drain(&mut self) -> Result<()> {

@@ -10,6 +10,7 @@ mod documents;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, Position};
 
@@ -107,22 +108,26 @@ impl Auditor {
     ///
     /// # Errors
     /// `NewerEpoch`, `RepositoryGone` or an error of the store. The state of the repository is unknown then.
-    pub async fn run(&mut self, archived: Lsn, suspects: &[ObjectName]) -> Result<Audit> {
-        let mut audit = Audit::default();
-        self.reached = self.reached.max(archived);
-        audit.damage = match self.check(self.reached, suspects, &mut audit.repaired).await {
-            Ok(damage) => damage,
-            Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
-                let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
-                let what = match e.unusable_object() {
-                    Some(ObjectName::Timeline(_) | ObjectName::Epoch(..)) => format!("no audit is possible: {e}{next}"),
-                    _ => format!("nothing can be restored: {e}{next}"),
-                };
-                Some(Damage { what, restorable: None, needs_base: false })
-            }
-            Err(e) => return Err(e),
-        };
-        Ok(audit)
+    pub fn run<'a>(&'a mut self, archived: Lsn, suspects: &'a [ObjectName]) -> BoxFuture<'a, Result<Audit>> {
+        Box::pin(async move {
+            let mut audit = Audit::default();
+            self.reached = self.reached.max(archived);
+            audit.damage = match self.check(self.reached, suspects, &mut audit.repaired).await {
+                Ok(damage) => damage,
+                Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
+                    let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
+                    let what = match e.unusable_object() {
+                        Some(ObjectName::Timeline(_) | ObjectName::Epoch(..)) => {
+                            format!("no audit is possible: {e}{next}")
+                        }
+                        _ => format!("nothing can be restored: {e}{next}"),
+                    };
+                    Some(Damage { what, restorable: None, needs_base: false })
+                }
+                Err(e) => return Err(e),
+            };
+            Ok(audit)
+        })
     }
 
     async fn check(

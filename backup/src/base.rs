@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{Checkpoint, CheckpointFiles};
@@ -154,75 +155,77 @@ pub async fn create_base(
     repository.prepare_for(writer.cluster).await?;
     // A prune must not delete a table that this backup finds in the repository and relies on.
     let pin = repository.pin(&format!("node {} creates a base backup", writer.node)).await?;
-    let made = upload_base(repository, source, writer, &pin, progress).await;
+    let made = upload_base(repository, source, writer, &pin, &progress).await;
     pin.release().await;
     made
 }
 
-async fn upload_base(
-    repository: &Repository,
-    source: &BaseSource,
-    writer: &WriterId,
-    pin: &Pin,
-    progress: impl Fn(u64, u64) + Send + Sync,
-) -> Result<BaseInfo> {
-    let access = repository.access().await?;
-    repository.state_format(&access).await?;
-    let manifest = BlobRef { blake3: ContentHash::of(&source.manifest), bytes: source.manifest.len() as u64 };
-    let total = source.tables.iter().map(|t| t.bytes).fold(manifest.bytes, u64::saturating_add);
-    let done = AtomicU64::new(0);
-    let uploaded = AtomicU64::new(0);
-    let advance = |bytes: u64| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
-    progress(0, total);
-    let upload = |table: &TableFile| {
-        let table = *table;
-        let fs = Arc::clone(&repository.env().fs);
-        let (access, advance, uploaded) = (&access, &advance, &uploaded);
-        async move {
-            let name = ObjectName::Table(ContentHash(table.blake3));
-            let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
-            let send = |replace| upload_table(access, fs, &source.files, &name, &table, replace, paced);
-            if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
-                uploaded.fetch_add(table.bytes, Ordering::Relaxed);
-            } else {
-                advance(table.bytes);
+fn upload_base<'a>(
+    repository: &'a Repository,
+    source: &'a BaseSource,
+    writer: &'a WriterId,
+    pin: &'a Pin,
+    progress: &'a (dyn Fn(u64, u64) + Send + Sync),
+) -> BoxFuture<'a, Result<BaseInfo>> {
+    Box::pin(async move {
+        let access = repository.access().await?;
+        repository.state_format(&access).await?;
+        let manifest = BlobRef { blake3: ContentHash::of(&source.manifest), bytes: source.manifest.len() as u64 };
+        let total = source.tables.iter().map(|t| t.bytes).fold(manifest.bytes, u64::saturating_add);
+        let done = AtomicU64::new(0);
+        let uploaded = AtomicU64::new(0);
+        let advance = |bytes: u64| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
+        progress(0, total);
+        let upload = |table: &TableFile| {
+            let table = *table;
+            let fs = Arc::clone(&repository.env().fs);
+            let (access, advance, uploaded) = (&access, &advance, &uploaded);
+            async move {
+                let name = ObjectName::Table(ContentHash(table.blake3));
+                let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
+                let send = |replace| upload_table(access, fs, &source.files, &name, &table, replace, paced);
+                if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
+                    uploaded.fetch_add(table.bytes, Ordering::Relaxed);
+                } else {
+                    advance(table.bytes);
+                }
+                Ok::<_, Error>(())
             }
-            Ok::<_, Error>(())
+        };
+        let uploads: Vec<_> = source.tables.iter().map(upload).collect();
+        stream::iter(uploads).buffer_unordered(parallel_tables(&access)).try_collect::<()>().await?;
+        if ensure_manifest(repository, writer.cluster, source.manifest.clone().into()).await? {
+            uploaded.fetch_add(manifest.bytes, Ordering::Relaxed);
         }
-    };
-    let uploads: Vec<_> = source.tables.iter().map(upload).collect();
-    stream::iter(uploads).buffer_unordered(parallel_tables(&access)).try_collect::<()>().await?;
-    if ensure_manifest(repository, writer.cluster, source.manifest.clone().into()).await? {
-        uploaded.fetch_add(manifest.bytes, Ordering::Relaxed);
-    }
-    advance(manifest.bytes);
-    let table_ref = |t: &TableFile| TableRef {
-        id: TableId(t.id),
-        bytes: t.bytes,
-        blake3: ContentHash(t.blake3),
-        entries: t.entries,
-    };
-    let env = repository.env();
-    let doc = BaseDoc {
-        format: FORMAT,
-        id: new_ulid(env),
-        cluster: writer.cluster,
-        timeline: writer.timeline,
-        at: source.position.into(),
-        manifest,
-        tables: source.tables.iter().map(table_ref).collect(),
-        node: writer.node,
-        tool: concat!("mainstay ", env!("CARGO_PKG_VERSION")).to_owned(),
-        created_us: env.clock.wall().0,
-    };
-    let name = ObjectName::Base(doc.id);
-    pin.check()?;
-    if create_document(&access, &name, &doc).await?.is_some() {
-        return Err(access.conflict(&name));
-    }
-    // If the repository disappeared meanwhile, the uploads may have gone into a directory that is not the repository.
-    repository.check_present(writer.cluster).await?;
-    Ok(BaseInfo { uploaded_bytes: uploaded.into_inner(), ..BaseInfo::from(&doc) })
+        advance(manifest.bytes);
+        let table_ref = |t: &TableFile| TableRef {
+            id: TableId(t.id),
+            bytes: t.bytes,
+            blake3: ContentHash(t.blake3),
+            entries: t.entries,
+        };
+        let env = repository.env();
+        let doc = BaseDoc {
+            format: FORMAT,
+            id: new_ulid(env),
+            cluster: writer.cluster,
+            timeline: writer.timeline,
+            at: source.position.into(),
+            manifest,
+            tables: source.tables.iter().map(table_ref).collect(),
+            node: writer.node,
+            tool: concat!("mainstay ", env!("CARGO_PKG_VERSION")).to_owned(),
+            created_us: env.clock.wall().0,
+        };
+        let name = ObjectName::Base(doc.id);
+        pin.check()?;
+        if create_document(&access, &name, &doc).await?.is_some() {
+            return Err(access.conflict(&name));
+        }
+        // If the repository disappeared meanwhile, the uploads may have gone into a directory that is not the repository.
+        repository.check_present(writer.cluster).await?;
+        Ok(BaseInfo { uploaded_bytes: uploaded.into_inner(), ..BaseInfo::from(&doc) })
+    })
 }
 
 /// Makes sure that a table or a manifest of this size can be read. If it cannot, calls `send` with whether that has to replace an

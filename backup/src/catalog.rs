@@ -11,6 +11,7 @@ mod salvage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -237,8 +238,8 @@ impl Catalog {
     ///
     /// # Errors
     /// `NoRepository`, an error of the store, or `Damaged` if the document of an epoch or a timeline is invalid.
-    pub async fn load(repository: &Repository) -> Result<Self> {
-        Self::load_with(repository, &Remembered::default()).await
+    pub fn load(repository: &Repository) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move { Self::load_with(repository, &Remembered::default()).await })
     }
 
     /// As [`Catalog::load`], but downloads only new documents of epochs and timelines.

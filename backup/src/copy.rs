@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -148,51 +149,64 @@ impl Copier {
     ///
     /// # Errors
     /// `NoCopy`, `NoBase`, `Ambiguous`, `UnknownTimeline`, `Damaged`, or those of [`Repository::prepare_for`].
-    pub async fn start(
-        from: &Repository,
-        to: &Repository,
+    pub fn start<'a>(
+        from: &'a Repository,
+        to: &'a Repository,
         timeline: Option<TimelineId>,
         scope: Scope,
         progress: CopyProgress,
-    ) -> Result<Self> {
-        let catalog = Catalog::load(from).await?;
-        let source = from.access().await?;
-        let chosen = choose_timeline(&source, &catalog, timeline).await?;
-        let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
-        if is_inside(from, to) || is_inside(to, from) {
-            return Err(Error::NoCopy {
-                url: to.url().to_owned(),
-                what: "one repository is inside the other".to_owned(),
-            });
-        }
-        to.prepare_for(catalog.repo.cluster).await?;
-        let target = to.access().await?;
-        check_distinct(from, to).await?;
-        let known_at = Mutex::new(to.env().clock.monotonic());
-        let copy = Catalog::load(to).await?;
-        let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
-        let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
-        let newest_history = Mutex::default();
-        let this =
-            Self { from, to, source, target, timeline, scope, progress, documents, known, known_at, newest_history };
-        let scope = match scope {
-            Scope::Continue if copy.bases.is_empty() => Scope::Latest,
-            scope => scope,
-        };
-        for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != Scope::Latest) {
-            let finished = async {
-                this.begin(&catalog, &copy, doc, scope).await?;
-                this.log_of(doc).await?;
-                this.bases_of(doc).await
-            };
-            match finished.await {
-                // The source cannot restore the rest of this timeline either, or an operator has given up that of the copy.
-                Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. } | Error::Diverged { .. }) => {}
-                Err(e) => return Err(e),
+    ) -> BoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            let catalog = Catalog::load(from).await?;
+            let source = from.access().await?;
+            let chosen = choose_timeline(&source, &catalog, timeline).await?;
+            let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
+            if is_inside(from, to) || is_inside(to, from) {
+                return Err(Error::NoCopy {
+                    url: to.url().to_owned(),
+                    what: "one repository is inside the other".to_owned(),
+                });
             }
-        }
-        this.begin(&catalog, &copy, &this.timeline, scope).await?;
-        Ok(this)
+            to.prepare_for(catalog.repo.cluster).await?;
+            let target = to.access().await?;
+            check_distinct(from, to).await?;
+            let known_at = Mutex::new(to.env().clock.monotonic());
+            let copy = Catalog::load(to).await?;
+            let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
+            let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
+            let newest_history = Mutex::default();
+            let this = Self {
+                from,
+                to,
+                source,
+                target,
+                timeline,
+                scope,
+                progress,
+                documents,
+                known,
+                known_at,
+                newest_history,
+            };
+            let scope = match scope {
+                Scope::Continue if copy.bases.is_empty() => Scope::Latest,
+                scope => scope,
+            };
+            for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != Scope::Latest) {
+                let finished = async {
+                    this.begin(&catalog, &copy, doc, scope).await?;
+                    this.log_of(doc).await?;
+                    this.bases_of(doc).await
+                };
+                match finished.await {
+                    // The source cannot restore the rest of this timeline either, or an operator has given up that of the copy.
+                    Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. } | Error::Diverged { .. }) => {}
+                    Err(e) => return Err(e),
+                }
+            }
+            this.begin(&catalog, &copy, &this.timeline, scope).await?;
+            Ok(this)
+        })
     }
 
     /// Returns the timelines to copy before the chosen one, oldest first. One that is older than the newest in the copy would look
@@ -229,8 +243,8 @@ impl Copier {
     ///
     /// # Errors
     /// `Gap` or `Uncopied` if there is no such base backup yet; `Diverged`, `NewerData`, `NoCopy`, `RepositoryGone`, or an error of a store.
-    pub async fn copy_log(&self) -> Result<()> {
-        self.log_of(&self.timeline).await
+    pub fn copy_log(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.log_of(&self.timeline).await })
     }
 
     /// Copies the base backups that are newer than those of the copy, and the restore points. With [`Scope::Latest`], copies only the
@@ -238,12 +252,14 @@ impl Copier {
     ///
     /// # Errors
     /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
-    pub async fn copy_bases(&self) -> Result<()> {
-        let bases = self.bases_of(&self.timeline).await;
-        if matches!(bases, Ok(()) | Err(Error::Uncopied { .. })) {
-            self.copy_reports().await?;
-        }
-        bases
+    pub fn copy_bases(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let bases = self.bases_of(&self.timeline).await;
+            if matches!(bases, Ok(()) | Err(Error::Uncopied { .. })) {
+                self.copy_reports().await?;
+            }
+            bases
+        })
     }
 
     /// Copies the newest base backup again, as far as the copy has lost it, and continues the log from there.
@@ -261,17 +277,19 @@ impl Copier {
     ///
     /// # Errors
     /// `Uncopied` if it cannot, even after [`Copier::start_over`]; or those of that call.
-    pub async fn check(&self) -> Result<()> {
-        let mut auditor = Auditor::new(self.to.clone(), writer(&self.timeline, Epoch(u64::MAX)), None);
-        let end = self.progress.end(self.timeline()).unwrap_or_default().lsn;
-        let mut damage = auditor.run(end, &[]).await?.damage;
-        if damage.as_ref().is_some_and(|damage| damage.needs_base) {
-            self.start_over().await?;
-            self.copy_log().await?;
-            damage = auditor.run(end, &[]).await?.damage;
-        }
-        damage.map_or(Ok(()), |damage| {
-            Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
+    pub fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut auditor = Auditor::new(self.to.clone(), writer(&self.timeline, Epoch(u64::MAX)), None);
+            let end = self.progress.end(self.timeline()).unwrap_or_default().lsn;
+            let mut damage = auditor.run(end, &[]).await?.damage;
+            if damage.as_ref().is_some_and(|damage| damage.needs_base) {
+                self.start_over().await?;
+                self.copy_log().await?;
+                damage = auditor.run(end, &[]).await?.damage;
+            }
+            damage.map_or(Ok(()), |damage| {
+                Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
+            })
         })
     }
 

@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use mainstay_engine::{ClusterId, Lsn, TimelineId};
 use tokio::time::Instant;
@@ -41,19 +42,21 @@ const LISTING_AGE_MAX: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// As [`plan`].
-pub async fn plan_seed(repository: &Repository, mut whole: RestorePlan) -> Result<RestorePlan> {
-    if whole.base.is_empty() {
-        return Err(Error::NoBase { timeline: whole.timeline });
-    }
-    let first = whole.pieces.iter().find(|piece| piece.name.timeline == whole.landing_timeline);
-    if let Some(first) = first.filter(|_| whole.base.timeline != whole.landing_timeline) {
-        return plan(repository, Target::Lsn(first.from), Some(whole.timeline)).await;
-    }
-    whole.pieces = Vec::new();
-    whole.records = 0;
-    whole.landing_lsn = whole.base.at.lsn;
-    whole.landing_ts = whole.base.at.ts;
-    Ok(whole)
+pub fn plan_seed(repository: &Repository, mut whole: RestorePlan) -> BoxFuture<'_, Result<RestorePlan>> {
+    Box::pin(async move {
+        if whole.base.is_empty() {
+            return Err(Error::NoBase { timeline: whole.timeline });
+        }
+        let first = whole.pieces.iter().find(|piece| piece.name.timeline == whole.landing_timeline);
+        if let Some(first) = first.filter(|_| whole.base.timeline != whole.landing_timeline) {
+            return plan(repository, Target::Lsn(first.from), Some(whole.timeline)).await;
+        }
+        whole.pieces = Vec::new();
+        whole.records = 0;
+        whole.landing_lsn = whole.base.at.lsn;
+        whole.landing_ts = whole.base.at.ts;
+        Ok(whole)
+    })
 }
 
 /// The archive of one timeline.

@@ -6,6 +6,8 @@
 //! This crate owns the repository in object storage: the archiver uploads the committed log, base backups upload checkpoints, and
 //! a restore combines the two. Never archives a record above the commit LSN \[I9\], never overwrites a named object
 //! \[I10\], and never reports a restore as done before it is verified \[I11\].
+//!
+//! The large operations return boxed futures. An `async fn` would be compiled again in each crate that awaits it.
 
 /// Compiles the examples of the documentation.
 #[cfg(doctest)]

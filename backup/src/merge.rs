@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{Chain, CommitTs, Epoch, Lsn, Position};
 
@@ -163,16 +164,18 @@ impl Work {
 }
 
 /// Merges the small log objects of a writer once an hour, until the future is dropped.
-pub async fn merge_regularly(repository: Repository, writer: WriterId) {
-    let mut merger = Merger::new(repository, writer);
-    loop {
-        tokio::time::sleep(scaled(Duration::from_secs(3600))).await;
-        match merger.run().await {
-            Ok(Merged { created: 0, deleted: 0 }) => {}
-            Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
-            Err(e) => tracing::warn!(error = %e, "cannot merge small log objects; trying again in an hour"),
+pub fn merge_regularly(repository: Repository, writer: WriterId) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut merger = Merger::new(repository, writer);
+        loop {
+            tokio::time::sleep(scaled(Duration::from_secs(3600))).await;
+            match merger.run().await {
+                Ok(Merged { created: 0, deleted: 0 }) => {}
+                Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
+                Err(e) => tracing::warn!(error = %e, "cannot merge small log objects; trying again in an hour"),
+            }
         }
-    }
+    })
 }
 
 impl Merger {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mainstay_engine::Env;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -111,17 +112,19 @@ impl Repository {
     /// # Errors
     /// `NoRepository` or an error of the store, for example `Denied` if the credentials only allow reading. A restore may
     /// then continue without a pin: deleted objects cause an error, but never wrong data.
-    pub async fn pin(&self, purpose: &str) -> Result<Pin> {
-        let pin = self.create_pin(purpose, false).await?;
-        let mut has_told = false;
-        while let Some(other) = pin.other(|doc| doc.deletes).await? {
-            if !std::mem::replace(&mut has_told, true) {
-                tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
+    pub fn pin<'a>(&'a self, purpose: &'a str) -> BoxFuture<'a, Result<Pin>> {
+        Box::pin(async move {
+            let pin = self.create_pin(purpose, false).await?;
+            let mut has_told = false;
+            while let Some(other) = pin.other(|doc| doc.deletes).await? {
+                if !std::mem::replace(&mut has_told, true) {
+                    tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                pin.check()?;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            pin.check()?;
-        }
-        Ok(pin)
+            Ok(pin)
+        })
     }
 
     /// Like [`Repository::pin`], for a restore. It has chosen its objects already, so waiting for a prune would save none of them.

@@ -23,6 +23,7 @@ mod target;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 
@@ -189,16 +190,22 @@ impl fmt::Display for RestorePlan {
 /// - It is not in the repository: `NoBase`, `BeforeWindow`, `AfterArchive`, `NotArchived`, `InJump`.
 /// - The objects do not suffice: `Gap`, `Lost`, or `Diverged` if the archive has other records before a fork.
 /// - `NoRepository`, `NewerData`, or an error of the store.
-pub async fn plan(repository: &Repository, target: Target<'_>, timeline: Option<TimelineId>) -> Result<RestorePlan> {
-    let mut planner = Planner::new(repository).await?;
-    let planned = loop {
-        match Box::pin(planner.plan(target, timeline)).await {
-            Err(e) if planner.avoid(&e) => {}
-            planned => break planned,
-        }
-    };
-    repository.check_format(&planner.access).await?;
-    planned
+pub fn plan<'a>(
+    repository: &'a Repository,
+    target: Target<'a>,
+    timeline: Option<TimelineId>,
+) -> BoxFuture<'a, Result<RestorePlan>> {
+    Box::pin(async move {
+        let mut planner = Planner::new(repository).await?;
+        let planned = loop {
+            match Box::pin(planner.plan(target, timeline)).await {
+                Err(e) if planner.avoid(&e) => {}
+                planned => break planned,
+            }
+        };
+        repository.check_format(&planner.access).await?;
+        planned
+    })
 }
 
 impl RestorePlan {

@@ -11,6 +11,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use parking_lot::Mutex;
@@ -91,42 +92,49 @@ pub struct Pruned {
 /// - `ForeignCluster` if the repository does not belong to the cluster in `own`.
 /// - `Undeleted` if the store refuses to delete a part of the old backups. The rest is deleted then.
 /// - `CannotDelete`, or an error of the store.
-pub async fn prune(repository: &Repository, own: Option<Identity>, policy: &Policy, dry_run: bool) -> Result<Pruned> {
-    repository.verify_owner(own.map(|o| o.cluster)).await?;
-    let own = own.map(|o| o.timeline);
-    let wall = repository.env().clock.wall();
-    // A wrong clock of this machine or of the store must not make backups look old.
-    let sweep = |mode, store_time| async move {
-        Sweep::new(repository, mode, store_time).await?.run(policy, wall.min(store_time), own).await
-    };
-    if dry_run {
-        return sweep(Mode::DryRun, wall).await;
-    }
-    let take_pin = || repository.pin_to_delete("old backups are being deleted");
-    let (pin, earlier) = match take_pin().await {
-        Err(e) if is_full(&e) => {
-            let (store_time, now_us) = match repository.store_time_us().await {
-                Ok(us) => (CommitTs(us), us),
-                Err(_) => (last_backup_time(repository).await?, wall.0),
-            };
-            let earlier = match sweep(Mode::Full { now_us }, store_time).await {
-                // There may be room all the same, and the second sweep reports the refusal.
-                Err(Error::Undeleted(_)) => None,
-                earlier => Some(earlier?),
-            };
-            (take_pin().await?, earlier)
+pub fn prune<'a>(
+    repository: &'a Repository,
+    own: Option<Identity>,
+    policy: &'a Policy,
+    dry_run: bool,
+) -> BoxFuture<'a, Result<Pruned>> {
+    Box::pin(async move {
+        repository.verify_owner(own.map(|o| o.cluster)).await?;
+        let own = own.map(|o| o.timeline);
+        let wall = repository.env().clock.wall();
+        // A wrong clock of this machine or of the store must not make backups look old.
+        let sweep = |mode, store_time| async move {
+            Sweep::new(repository, mode, store_time).await?.run(policy, wall.min(store_time), own).await
+        };
+        if dry_run {
+            return sweep(Mode::DryRun, wall).await;
         }
-        pin => (pin?, None),
-    };
-    let result = async { sweep(Mode::Pinned(&pin), CommitTs(pin.store_time().await?)).await }.await;
-    pin.release().await;
-    let mut pruned = result?;
-    if let Some(earlier) = earlier {
-        pruned.bases.extend(earlier.bases.into_iter().filter(|j| j.kept_for.is_empty()));
-        pruned.bases.sort_by_key(Judged::order);
-        pruned.log.add(earlier.log);
-    }
-    Ok(pruned)
+        let take_pin = || repository.pin_to_delete("old backups are being deleted");
+        let (pin, earlier) = match take_pin().await {
+            Err(e) if is_full(&e) => {
+                let (store_time, now_us) = match repository.store_time_us().await {
+                    Ok(us) => (CommitTs(us), us),
+                    Err(_) => (last_backup_time(repository).await?, wall.0),
+                };
+                let earlier = match sweep(Mode::Full { now_us }, store_time).await {
+                    // There may be room all the same, and the second sweep reports the refusal.
+                    Err(Error::Undeleted(_)) => None,
+                    earlier => Some(earlier?),
+                };
+                (take_pin().await?, earlier)
+            }
+            pin => (pin?, None),
+        };
+        let result = async { sweep(Mode::Pinned(&pin), CommitTs(pin.store_time().await?)).await }.await;
+        pin.release().await;
+        let mut pruned = result?;
+        if let Some(earlier) = earlier {
+            pruned.bases.extend(earlier.bases.into_iter().filter(|j| j.kept_for.is_empty()));
+            pruned.bases.sort_by_key(Judged::order);
+            pruned.log.add(earlier.log);
+        }
+        Ok(pruned)
+    })
 }
 
 /// Returns when the store received the last base backup. That is a lower bound for its time, if it accepts no object at all.

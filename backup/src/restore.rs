@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::fs::write_atomic;
@@ -138,21 +139,23 @@ pub struct Restored {
 ///
 /// # Errors
 /// As [`execute`]; `Lost` if no other object has the data.
-pub async fn restore(
-    repository: &Repository,
-    plan: &RestorePlan,
-    dir: &Path,
-    options: &RestoreOptions,
-) -> Result<(RestorePlan, Restored)> {
-    let (mut plan, mut unusable) = (plan.clone(), Vec::new());
-    loop {
-        let error = match execute(repository, &plan, dir, options).await {
-            Ok(restored) => return Ok((plan, restored)),
-            Err(e) if options.stop.is_cancelled() => return Err(e),
-            Err(e) => remote::naming_table(e, &plan.base.tables),
-        };
-        plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
-    }
+pub fn restore<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    dir: &'a Path,
+    options: &'a RestoreOptions,
+) -> BoxFuture<'a, Result<(RestorePlan, Restored)>> {
+    Box::pin(async move {
+        let (mut plan, mut unusable) = (plan.clone(), Vec::new());
+        loop {
+            let error = match execute(repository, &plan, dir, options).await {
+                Ok(restored) => return Ok((plan, restored)),
+                Err(e) if options.stop.is_cancelled() => return Err(e),
+                Err(e) => remote::naming_table(e, &plan.base.tables),
+            };
+            plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+        }
+    })
 }
 
 /// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
@@ -163,34 +166,39 @@ pub async fn restore(
 /// # Errors
 /// `Directory` if a directory is in the way, if the disk is too small, or after a request to stop; `Damaged` or
 /// `Unverified` if the repository does not match the plan; or an error of the store or the engine.
-pub async fn execute(
-    repository: &Repository,
-    plan: &RestorePlan,
-    dir: &Path,
-    options: &RestoreOptions,
-) -> Result<Restored> {
-    let connect = async {
-        repository.verify_owner(Some(plan.cluster)).await?;
-        let access = repository.access().await?;
-        Ok((access, if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) }))
-    };
-    let (access, pin) = unless_stopped(options, dir, connect).await?;
-    // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
-    if let Some(Err(e)) = &pin {
-        tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
-    }
-    let restored = Box::pin(build(repository, &access, plan, dir, options)).await;
-    if let Some(Ok(pin)) = pin {
-        let patience = async {
-            options.stop.cancelled().await;
-            tokio::time::sleep(RELEASE_AFTER_STOP).await;
+pub fn execute<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    dir: &'a Path,
+    options: &'a RestoreOptions,
+) -> BoxFuture<'a, Result<Restored>> {
+    Box::pin(async move {
+        let connect = async {
+            repository.verify_owner(Some(plan.cluster)).await?;
+            let access = repository.access().await?;
+            Ok((
+                access,
+                if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) },
+            ))
         };
-        tokio::select! {
-            () = pin.release() => {}
-            () = patience => {}
+        let (access, pin) = unless_stopped(options, dir, connect).await?;
+        // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
+        if let Some(Err(e)) = &pin {
+            tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
         }
-    }
-    restored
+        let restored = Box::pin(build(repository, &access, plan, dir, options)).await;
+        if let Some(Ok(pin)) = pin {
+            let patience = async {
+                options.stop.cancelled().await;
+                tokio::time::sleep(RELEASE_AFTER_STOP).await;
+            };
+            tokio::select! {
+                () = pin.release() => {}
+                () = patience => {}
+            }
+        }
+        restored
+    })
 }
 
 async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Future<Output = Result<T>>) -> Result<T> {

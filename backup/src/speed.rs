@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::restore::Builder;
 use mainstay_engine::{Env, Options, Position, TimelineId};
@@ -121,25 +122,32 @@ fn sample<T: Copy>(all: impl Iterator<Item = T>, bytes: impl Fn(&T) -> u64) -> V
 ///
 /// # Errors
 /// Those of [`plan`], and of the engine.
-pub async fn measure(repository: &Repository, timeline: TimelineId, dir: &Path, engine: &Options) -> Result<Speed> {
-    let plan = plan(repository, Target::Latest, Some(timeline)).await?;
-    let access = repository.access().await?;
-    let env = repository.env().clone();
-    let latency = latency(&access, &env).await?;
-    let chosen = sample(plan.base.tables.iter().copied(), |t| t.bytes);
-    let table_bytes = chosen.iter().map(|t| t.bytes).sum();
-    // The first downloads use few connections. A long restore spends little time so.
-    if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
-        download(&access, &env, &chosen, dir).await?;
-    }
-    let tables = download(&access, &env, &chosen, dir).await?;
+pub fn measure<'a>(
+    repository: &'a Repository,
+    timeline: TimelineId,
+    dir: &'a Path,
+    engine: &'a Options,
+) -> BoxFuture<'a, Result<Speed>> {
+    Box::pin(async move {
+        let plan = plan(repository, Target::Latest, Some(timeline)).await?;
+        let access = repository.access().await?;
+        let env = repository.env().clone();
+        let latency = latency(&access, &env).await?;
+        let chosen = sample(plan.base.tables.iter().copied(), |t| t.bytes);
+        let table_bytes = chosen.iter().map(|t| t.bytes).sum();
+        // The first downloads use few connections. A long restore spends little time so.
+        if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
+            download(&access, &env, &chosen, dir).await?;
+        }
+        let tables = download(&access, &env, &chosen, dir).await?;
 
-    let pieces = sample(plan.pieces.iter().copied().take(SAMPLE_OBJECTS), |p| p.bytes);
-    let objects = pieces.len() as u64;
-    let started = env.clock.monotonic();
-    let records = replay(&access, &env, pieces, &dir.join("log"), engine).await?;
-    let log = env.clock.monotonic().saturating_sub(started);
-    Ok(Speed { table_bytes, tables, records, log, objects, latency })
+        let pieces = sample(plan.pieces.iter().copied().take(SAMPLE_OBJECTS), |p| p.bytes);
+        let objects = pieces.len() as u64;
+        let started = env.clock.monotonic();
+        let records = replay(&access, &env, pieces, &dir.join("log"), engine).await?;
+        let log = env.clock.monotonic().saturating_sub(started);
+        Ok(Speed { table_bytes, tables, records, log, objects, latency })
+    })
 }
 
 /// Downloads tables into `dir` and removes them again. Returns the time of the download.

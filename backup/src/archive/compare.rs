@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use mainstay_engine::{Chain, ClusterId, Epoch, Lsn, Position, TimelineId};
 
 use super::RecordSource;
@@ -34,16 +35,18 @@ impl From<Position> for Known {
 ///
 /// # Errors
 /// `LogBehind` if it does not; `Damaged`, or an error of the store or the log.
-pub async fn compare_log(
+pub fn compare_log(
     repository: &Repository,
     cluster: ClusterId,
     timeline: TimelineId,
     source: Arc<dyn RecordSource>,
-) -> Result<()> {
-    let access = repository.access().await?;
-    let mut archive = TimelineArchive::load(&access, cluster, timeline).await?;
-    let end = archive_end(&access, &mut archive, timeline, Lsn::ZERO).await?;
-    compare(&access, &archive, timeline, end, source).await
+) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let access = repository.access().await?;
+        let mut archive = TimelineArchive::load(&access, cluster, timeline).await?;
+        let end = archive_end(&access, &mut archive, timeline, Lsn::ZERO).await?;
+        compare(&access, &archive, timeline, end, source).await
+    })
 }
 
 /// As [`compare_log`], for an archive that ends at `end`.

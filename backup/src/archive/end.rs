@@ -1,5 +1,6 @@
 //! Finds the end of an archive, where a new archiver continues.
 
+use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, Lsn, Position, TimelineId};
 
 use crate::catalog::TimelineArchive;
@@ -33,16 +34,18 @@ pub async fn archived_lsn(
 ///
 /// # Errors
 /// The same.
-pub async fn archived_lsn_with(
-    repository: &Repository,
+pub fn archived_lsn_with<'a>(
+    repository: &'a Repository,
     cluster: ClusterId,
     timeline: TimelineId,
     known: Lsn,
-    documents: &Remembered,
-) -> Result<Option<Lsn>> {
-    let access = repository.access().await?;
-    let mut archive = TimelineArchive::load_with(&access, cluster, timeline, documents).await?;
-    Ok(archive_end(&access, &mut archive, timeline, known).await?.map(|end| end.lsn))
+    documents: &'a Remembered,
+) -> BoxFuture<'a, Result<Option<Lsn>>> {
+    Box::pin(async move {
+        let access = repository.access().await?;
+        let mut archive = TimelineArchive::load_with(&access, cluster, timeline, documents).await?;
+        Ok(archive_end(&access, &mut archive, timeline, known).await?.map(|end| end.lsn))
+    })
 }
 
 /// Returns by how many microseconds the last commit timestamp in the archive of a timeline is after the moment at which the store

@@ -1,5 +1,6 @@
 //! Describes what can be restored from a repository: the base backups, the window, and the gaps in it.
 
+use futures::future::BoxFuture;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
@@ -61,15 +62,21 @@ pub async fn coverage(repository: &Repository, since: CommitTs) -> Result<Covera
 ///
 /// # Errors
 /// `NoRepository`, `UnknownTimeline`, and errors of the store.
-pub async fn coverage_of(repository: &Repository, timeline: Option<TimelineId>, since: CommitTs) -> Result<Coverage> {
-    let mut planner = Planner::new(repository).await?;
-    let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
-    loop {
-        match cover(&mut planner, timeline, since).await {
-            Err(e) if planner.avoid(&e) => {}
-            coverage => return coverage,
+pub fn coverage_of(
+    repository: &Repository,
+    timeline: Option<TimelineId>,
+    since: CommitTs,
+) -> BoxFuture<'_, Result<Coverage>> {
+    Box::pin(async move {
+        let mut planner = Planner::new(repository).await?;
+        let timeline = choose_timeline(&planner.access, &planner.catalog, timeline).await?;
+        loop {
+            match cover(&mut planner, timeline, since).await {
+                Err(e) if planner.avoid(&e) => {}
+                coverage => return coverage,
+            }
         }
-    }
+    })
 }
 
 async fn cover(planner: &mut Planner, timeline: TimelineId, since: CommitTs) -> Result<Coverage> {

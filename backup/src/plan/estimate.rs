@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 
 use super::RestorePlan;
 use crate::error::Result;
@@ -46,37 +47,39 @@ impl RestorePlan {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn estimate(&self, repository: &Repository) -> Result<Estimate> {
-        let access = repository.access().await?;
-        let clock = &repository.env().clock;
-        let latency = latency(&access, repository.env()).await?;
-        let limits = InFlight::new(&access);
-        let mut download_rate = 1.0;
-        // The first sample lets the limits grow, as they do at the start of a restore.
-        for share in [4, 1] {
-            let reads = self.sample(BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
-            let access = access.clone();
-            let reads = reads.map(move |(name, range)| {
+    pub fn estimate<'a>(&'a self, repository: &'a Repository) -> BoxFuture<'a, Result<Estimate>> {
+        Box::pin(async move {
+            let access = repository.access().await?;
+            let clock = &repository.env().clock;
+            let latency = latency(&access, repository.env()).await?;
+            let limits = InFlight::new(&access);
+            let mut download_rate = 1.0;
+            // The first sample lets the limits grow, as they do at the start of a restore.
+            for share in [4, 1] {
+                let reads = self.sample(BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
                 let access = access.clone();
-                (range.end - range.start, async move { Ok(access.get_range(&name, range).await?.len()) })
-            });
-            let started = clock.monotonic();
-            let bytes = limits.in_order(reads).try_fold(0, |sum, n| std::future::ready(Ok(sum + n))).await?;
-            let elapsed = clock.monotonic().saturating_sub(started);
-            download_rate = (bytes as f64 / elapsed.as_secs_f64().max(1e-6)).max(1.0);
-            if elapsed > SLOW {
-                break;
+                let reads = reads.map(move |(name, range)| {
+                    let access = access.clone();
+                    (range.end - range.start, async move { Ok(access.get_range(&name, range).await?.len()) })
+                });
+                let started = clock.monotonic();
+                let bytes = limits.in_order(reads).try_fold(0, |sum, n| std::future::ready(Ok(sum + n))).await?;
+                let elapsed = clock.monotonic().saturating_sub(started);
+                download_rate = (bytes as f64 / elapsed.as_secs_f64().max(1e-6)).max(1.0);
+                if elapsed > SLOW {
+                    break;
+                }
             }
-        }
-        // Large objects take as long as their bytes, and small ones as long as their requests.
-        let time = |bytes: u64, requests: usize| {
-            (bytes as f64 / download_rate).max(latency.as_secs_f64() * requests.div_ceil(limits.width()) as f64)
-        };
-        let table_bytes = self.bytes_of(|_| true);
-        // A table needs two requests, and half as many tables are in progress as log objects.
-        let tables = time(table_bytes, 4 * self.base.tables.len());
-        let log = time(self.fetch_bytes().saturating_sub(table_bytes), self.pieces.len());
-        Ok(Estimate { seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log, download_rate, latency })
+            // Large objects take as long as their bytes, and small ones as long as their requests.
+            let time = |bytes: u64, requests: usize| {
+                (bytes as f64 / download_rate).max(latency.as_secs_f64() * requests.div_ceil(limits.width()) as f64)
+            };
+            let table_bytes = self.bytes_of(|_| true);
+            // A table needs two requests, and half as many tables are in progress as log objects.
+            let tables = time(table_bytes, 4 * self.base.tables.len());
+            let log = time(self.fetch_bytes().saturating_sub(table_bytes), self.pieces.len());
+            Ok(Estimate { seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log, download_rate, latency })
+        })
     }
 
     /// Returns ranges of the largest objects.

@@ -28,6 +28,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, Env};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
@@ -228,21 +229,23 @@ impl Repository {
     /// # Errors
     /// `NoRepository` if the repository is a directory that does not exist; `NoKey`, `WrongKey` or `NotEncrypted`; or an
     /// error of the store.
-    pub async fn access(&self) -> Result<Access> {
-        if let Some(access) = self.inner.access.get() {
-            return Ok(access.clone());
-        }
-        let stored = self.stored(false).await?;
-        let access = match (self.verify_owner(None).await, &self.inner.key) {
-            (Ok(repo), Some(key)) => self.unlock(&stored, key, repo.cluster).await?,
-            (Ok(_), None) => stored,
-            // The caller finds out what is wrong. No writer gets here, because `prepare_for` fails.
-            (Err(Error::NoRepository(_) | Error::Damaged { .. } | Error::NewerFormat { .. }), None) => {
-                return Ok(stored);
+    pub fn access(&self) -> BoxFuture<'_, Result<Access>> {
+        Box::pin(async move {
+            if let Some(access) = self.inner.access.get() {
+                return Ok(access.clone());
             }
-            (Err(e), _) => return Err(e),
-        };
-        Ok(self.inner.access.get_or_init(|| async { access }).await.clone())
+            let stored = self.stored(false).await?;
+            let access = match (self.verify_owner(None).await, &self.inner.key) {
+                (Ok(repo), Some(key)) => self.unlock(&stored, key, repo.cluster).await?,
+                (Ok(_), None) => stored,
+                // The caller finds out what is wrong. No writer gets here, because `prepare_for` fails.
+                (Err(Error::NoRepository(_) | Error::Damaged { .. } | Error::NewerFormat { .. }), None) => {
+                    return Ok(stored);
+                }
+                (Err(e), _) => return Err(e),
+            };
+            Ok(self.inner.access.get_or_init(|| async { access }).await.clone())
+        })
     }
 
     /// Returns access to the objects as they are stored.
