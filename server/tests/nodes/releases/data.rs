@@ -84,3 +84,13 @@ fn a_repository_of_472d335_is_restored_to_its_last_record() {
 async fn data_directories_of_472d335_open_with_all_records() {
     check_directories("472d335", &[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directories_of_c9acc92e_open_with_all_records() {
+    check_directories("c9acc92e", &["ada"]).await;
+}
+
+#[test]
+fn a_repository_of_c9acc92e_is_restored_to_its_last_record() {
+    check_repository("c9acc92e");
+}

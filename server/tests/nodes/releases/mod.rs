@@ -1,5 +1,5 @@
-//! What programs may rely on, as of every release: the command line, the messages, the settings, the metrics and the
-//! fields of JSON documents. And what a release has written: see `data`, `linked_data`, `backup_data` and `upgrade`.
+//! What programs may rely on, as of every release: the command line, the messages, the settings, their values, the metrics and the
+//! fields of JSON documents. And what a release has written: see `upgrade` and the modules that end in `data`.
 //!
 //! `server/tests/releases` contains a list of each. A list may only grow: what was released once must work with every
 //! later version. `MAINSTAY_RECORD_RELEASE=1 cargo test --workspace releases::` adds what is new. Run it
@@ -13,6 +13,7 @@ mod features;
 mod linked_data;
 mod messages;
 mod metadata;
+mod recovered_data;
 mod settings;
 mod upgrade;
 mod values;

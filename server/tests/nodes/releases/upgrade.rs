@@ -151,11 +151,20 @@ async fn a_rolling_upgrade_from_582d390_keeps_leases_and_links_and_can_be_undone
     assert_eq!(leases(&cluster.nodes[1]).await, [0; 0]);
 }
 
-/// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the binary of release bd2be677"]
 async fn a_rolling_upgrade_from_bd2be677_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
-    let released = super::binary("bd2be677");
+    upgrade_with_backups(super::binary("bd2be677")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release c9acc92e"]
+async fn a_rolling_upgrade_from_c9acc92e_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
+    upgrade_with_backups(super::binary("c9acc92e")).await;
+}
+
+/// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
+async fn upgrade_with_backups(released: PathBuf) {
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
     let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
     let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];

@@ -1,0 +1,113 @@
+//! The records of recoveries, the history of the report, and a `Db`, as c9acc92e has written them.
+//!
+//! The cluster of the sample began with a restore that lost three writes. The first minute of its history is in the repository.
+//! The second one, which has a drill, is only on its nodes. `unstarted` is a later restore that no node has opened.
+//!
+//! `db` has the same keys as the cluster, and `db-bucket` is its repository. Its program has crashed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mainstay_backup::Backups;
+use mainstay_engine::Db;
+use serde_json::Value;
+
+use super::data::{check_records, unpack};
+use super::documents::{describe, run};
+use super::{at, restored};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
+
+const RELEASE: &str = "c9acc92e";
+/// The time in which the cluster ran.
+const PERIOD: &str = "--since 2026-12-30T11:36Z --until 2026-12-30T11:40Z";
+
+fn report(sample: &Scratch, endpoints: &str) -> Value {
+    let command = format!("report {} {PERIOD} --repository {}", sample.join("report").display(), sample.bucket());
+    json(&at(endpoints, &command), &[0])
+}
+
+fn measured_seconds(report: &Value) -> u64 {
+    let steps = report["steps"].as_array().unwrap();
+    steps.iter().map(|step| step["rpo"]["measured_us"].as_u64().unwrap()).sum::<u64>() / 1_000_000
+}
+
+/// Compares with what the release itself has reported.
+fn check_recovery(recovery: &Value) {
+    let figures =
+        [&recovery["kept_lsn"], &recovery["lost_writes_at_least"], &recovery["rpo"]["ms"], &recovery["rto"]["ms"]];
+    assert_eq!(figures, [20, 3, 3761, 458], "{recovery:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_recovery_and_the_history_of_c9acc92e_are_reported_with_all_fields() {
+    let sample = Scratch::new();
+    unpack(&sample, RELEASE);
+    let mut cluster = Cluster::new(&sample, 3, "quorum", &["--moved", "--repository", &sample.bucket()]);
+    let endpoints = cluster.endpoint_list();
+    let of_repository = report(&sample, &endpoints);
+    check_recovery(&of_repository["recoveries"][0]);
+    assert_eq!(measured_seconds(&of_repository), 57);
+
+    cluster.start();
+    cluster.settled().await;
+    let whole = until("the second minute", async || report(&sample, &endpoints), |r| measured_seconds(r) > 110).await;
+    assert_eq!([&whole["tests"][0]["rto_ms"], &whole["rpo"]["objective_ms"]], [1178, 77_000]);
+    let lost = async || json(&at(&endpoints, "cluster lost-writes"), &[0, 3]);
+    let lost = until("the recovery", lost, |lost| lost["recoveries"][0].is_object()).await;
+    check_recovery(&lost["recoveries"][0]);
+
+    let mut fields = BTreeSet::new();
+    describe(&whole, "report", &mut fields);
+    describe(&lost["recoveries"], "cluster lost-writes.recoveries", &mut fields);
+    run("incident report", &at(&endpoints, PERIOD), &mut fields);
+    super::check("report.txt", &fields);
+}
+
+#[tokio::test]
+async fn a_restore_of_c9acc92e_gets_its_record_when_this_version_serves_it() {
+    let sample = Scratch::new();
+    let expected = unpack(&sample, RELEASE);
+    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    node.data = sample.join("unstarted");
+    node.start();
+    check_records(&node.client, &expected);
+    node.archived("new").await;
+    let recoveries = async || json(&at(&node.client, "cluster lost-writes"), &[0, 3])["recoveries"].take();
+    let both = until("a second recovery", recoveries, |all| all[1]["first_write_us"].is_u64()).await;
+    check_recovery(&both[0]);
+    assert!(both[1]["parent"] == both[0]["timeline"] && both[1]["failed_us"].is_u64(), "{both:#}");
+}
+
+#[test]
+fn a_db_of_c9acc92e_opens_and_continues_its_repository() {
+    let sample = Scratch::new();
+    let mut expected = unpack(&sample, RELEASE);
+    let url = format!("file://{}", sample.join("db-bucket").display());
+    let check_restore = |expected: &BTreeMap<_, _>| {
+        let out = restored(&url, &["--to-latest"]);
+        assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+        assert_same(expected, &read_jsonl(std::str::from_utf8(&out.stdout).unwrap()));
+    };
+    check_restore(&expected);
+    let db = Db::open(sample.join("db")).unwrap();
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    assert_same(
+        &expected,
+        &db.iter().map(Result::unwrap).map(|entry| (text(entry.key()), text(entry.value()))).collect(),
+    );
+    let backups = Backups::start(&db, &url).unwrap();
+    db.put("new", "1").unwrap();
+    backups.flush(PATIENCE).unwrap();
+    db.close().unwrap();
+    expected.insert("new".to_owned(), "1".to_owned());
+    check_restore(&expected);
+}
+
+#[test]
+fn a_node_serves_a_db_of_c9acc92e() {
+    let sample = Scratch::new();
+    let expected = unpack(&sample, RELEASE);
+    let mut node = TestNode::new(&sample, 1, &[]);
+    node.data = sample.join("db");
+    node.start();
+    check_records(&node.client, &expected);
+}
