@@ -37,7 +37,7 @@ mod tails;
 mod transact;
 mod world;
 
-/// Whether tests repeat as often as they can, as in CI.
+/// Whether tests repeat as often as they can, as before a release.
 fn is_full() -> bool {
     std::env::var_os("MAINSTAY_TEST_FULL").is_some()
 }

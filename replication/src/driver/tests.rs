@@ -162,12 +162,16 @@ async fn only_primary() -> (Running, Arc<Store>) {
 
 /// Commits `count` records of 1 KB, and releases the log that nobody needs.
 async fn write(store: &Store, count: u32) {
-    for _ in 0..count {
+    for left in (0..count).rev() {
         let mut batch = Batch::new();
         batch.put(b"k", &[7; 1000]).unwrap();
         store.append(store.log().last().epoch, &batch, &[]).unwrap();
         let last = store.log().last().lsn;
         store.log().sync_to(last).unwrap();
+        // Each wait for a commit can take 100 ms here.
+        if left % 8 != 0 {
+            continue;
+        }
         soon("a commit", store.committed().reached(last)).await.unwrap();
         store.apply_committed().unwrap();
         while store.maintain_step().unwrap() == Progress::Worked {}

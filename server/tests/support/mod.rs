@@ -44,7 +44,7 @@ pub fn wrong_clock(offset: &str) -> Vec<(String, String)> {
     variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
 }
 
-/// Whether tests repeat and load as much as they can, as in CI.
+/// Whether tests repeat as often as they can, as before a release.
 pub fn is_full() -> bool {
     std::env::var_os("MAINSTAY_TEST_FULL").is_some()
 }

@@ -30,17 +30,9 @@ fn arguments(scratch: &Scratch, retained: &str) -> Vec<String> {
 
 /// A value that does not compress by much, the same for the same key.
 fn value(key: &str) -> String {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let seed = key.bytes().fold(0x9e37_79b9_7f4a_7c15_u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3));
-    let mut x = seed | 1;
-    let mut out = String::with_capacity(VALUE_BYTES);
-    while out.len() < VALUE_BYTES {
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        (0..10).for_each(|i| out.push(char::from(LETTERS[(x >> (6 * i)) as usize % 64])));
-    }
-    out
+    let mut random = vec![0; VALUE_BYTES.div_ceil(4) * 3];
+    blake3::Hasher::new().update(key.as_bytes()).finalize_xof().fill(&mut random);
+    base64::Engine::encode(&base64::prelude::BASE64_URL_SAFE, random)
 }
 
 /// The acknowledged writes.

@@ -267,10 +267,12 @@ async fn a_lost_cluster_is_restored_after_a_failover_in_any_store() {
 fn commands_fail(scratch: &Scratch, endpoints: &str, url: &str, env: &[(&str, &str)], says: &[&str]) {
     let data = scratch.join("never");
     let restore = ["restore", "--to-latest", "--data", data.to_str().unwrap(), "--repository", url];
-    for args in
-        [&["backup", "create", "--endpoints", endpoints][..], &["backup", "list", "--repository", url], &restore]
-    {
-        let out = gives_up(args, env);
+    let commands =
+        [&["backup", "create", "--endpoints", endpoints][..], &["backup", "list", "--repository", url], &restore];
+    // Each may wait for its timeout.
+    let outputs =
+        std::thread::scope(|s| commands.map(|args| s.spawn(move || gives_up(args, env))).map(|t| t.join().unwrap()));
+    for (args, out) in commands.iter().zip(outputs) {
         check_refusal(&out, &format!("{args:?}"), 1, &[&[shown(url), "next: "], says].concat());
         assert!(out.stdout.is_empty(), "{args:?} printed {}", String::from_utf8_lossy(&out.stdout));
     }

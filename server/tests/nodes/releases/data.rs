@@ -4,7 +4,6 @@
 //! base backup, was written to afterward, and lost its power while node 3 was stopped.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed};
@@ -12,10 +11,9 @@ use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succee
 /// Unpacks a sample. Returns the exported records.
 pub(super) fn unpack(scratch: &Scratch, release: &str) -> BTreeMap<String, String> {
     let packed = std::fs::File::open(super::stored(&format!("{release}.tar.zst"))).unwrap();
-    let mut tar = Command::new("tar").arg("-xC").arg(scratch.path()).stdin(Stdio::piped()).spawn().unwrap();
-    let mut input = tar.stdin.take().unwrap();
-    input.write_all(&zstd::decode_all(packed).unwrap()).unwrap();
-    drop(input);
+    let mut tar =
+        Command::new("tar").args(["-xf", "-", "-C"]).arg(scratch.path()).stdin(Stdio::piped()).spawn().unwrap();
+    zstd::stream::copy_decode(packed, tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success());
     let mut records = without_lease(&std::fs::read_to_string(scratch.join("expected.jsonl")).unwrap());
     // Written with a time to live of one second, which may not have passed at the export.
