@@ -82,7 +82,9 @@ async fn check_link(eu: &str, us: &str, value: &str) {
 
 fn released(name: &str) -> BTreeSet<String> {
     let text = std::fs::read_to_string(stored(name)).unwrap();
-    text.lines().filter(|l| !l.starts_with('#')).map(str::to_owned).collect()
+    let exists_here =
+        |line: &str| cfg!(target_os = "linux") || is_recording() || !line.contains("process_resident_memory");
+    text.lines().filter(|l| !l.starts_with('#') && exists_here(l)).map(str::to_owned).collect()
 }
 
 fn is_recording() -> bool {
