@@ -8,7 +8,12 @@ const CORPUS_BYTES_MAX: u64 = 300 << 10;
 
 fn names(dir: &Path) -> BTreeSet<String> {
     let name = |e: std::io::Result<std::fs::DirEntry>| e.unwrap().file_name().into_string().unwrap();
-    std::fs::read_dir(dir).unwrap().map(name).map(|n| n.trim_end_matches(".rs").to_owned()).collect()
+    std::fs::read_dir(dir)
+        .unwrap()
+        .map(name)
+        .filter(|n| !n.starts_with('.'))
+        .map(|n| n.trim_end_matches(".rs").to_owned())
+        .collect()
 }
 
 /// Returns the names of all decoders. They are listed in files called `decoders.rs`.

@@ -61,6 +61,7 @@ fn commands_and_configuration_keys_exist() {
 fn runbooks() -> Vec<(String, String)> {
     let files = std::fs::read_dir(deploy("../docs/runbooks")).unwrap().map(|f| f.unwrap().path());
     let mut pages: Vec<_> = files
+        .filter(|path| !path.ends_with(".DS_Store"))
         .map(|path| (path.file_name().unwrap().to_str().unwrap().to_owned(), std::fs::read_to_string(path).unwrap()))
         .collect();
     pages.sort();
@@ -77,7 +78,11 @@ fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
         known.contains(name) || of_histogram.is_some_and(|name| known.contains(name))
     };
     let mut texts = runbooks();
-    let boards: Vec<_> = std::fs::read_dir(deploy("dashboards")).unwrap().map(|f| f.unwrap().file_name()).collect();
+    let boards: Vec<_> = std::fs::read_dir(deploy("dashboards"))
+        .unwrap()
+        .map(|f| f.unwrap().file_name())
+        .filter(|name| name != ".DS_Store")
+        .collect();
     texts.extend(boards.iter().map(|name| {
         let name = format!("dashboards/{}", name.to_str().unwrap());
         let text = read(&name);
