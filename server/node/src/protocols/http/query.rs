@@ -78,7 +78,7 @@ impl Query {
 
     /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
-        self.get(name, time::parse_since)
+        self.get(name, |text| time::parse_since(text).inspect(|_| warn_once(time::warning(text))))
     }
 }
 
@@ -92,14 +92,17 @@ impl fmt::Display for Query {
     }
 }
 
-/// Parses a duration in a request. Only the first doubtful one is logged, so that clients cannot flood the log.
+/// Parses a duration in a request.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    time::parse_duration(text).inspect(|_| warn_once(mainstay_backup::duration::warning(text)))
+}
+
+/// Logs only the first doubtful value, so that clients cannot flood the log.
+fn warn_once(warning: Option<String>) {
     static WARNED: std::sync::Once = std::sync::Once::new();
-    let duration = time::parse_duration(text)?;
-    if let Some(warning) = mainstay_backup::duration::warning(text) {
+    if let Some(warning) = warning {
         WARNED.call_once(|| tracing::warn!("in an HTTP request, {warning}"));
     }
-    Ok(duration)
 }
 
 /// Decodes a percent-encoded text. Returns `None` if a `%` has no two hexadecimal digits.
