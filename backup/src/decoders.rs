@@ -5,11 +5,11 @@ use mainstay_engine::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Tim
 use mainstay_engine::record::{Header, Kind, Record, encode};
 use ulid::Ulid;
 
+use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::documents::{
     BaseDoc, BlobRef, Cause, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineDoc,
 };
-use crate::repository::names::{ContentHash, ObjectName, WalName};
-use crate::wal_object::{HEADER_BYTES, WalHeader, WalObject, WalObjectBuilder, WriterId};
+use crate::repository::wal_object::{HEADER_BYTES, WalHeader, WalObject, WalObjectBuilder, WriterId};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const TIMELINE: TimelineId = TimelineId(9);

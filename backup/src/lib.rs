@@ -14,50 +14,22 @@
 #[doc = include_str!("../../docs/guides/embed.md")]
 struct Examples;
 
-pub mod activity;
-pub mod archive;
-pub mod audit;
-pub mod base;
 mod blocking;
 pub mod catalog;
-pub mod copy;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;
-pub mod destination;
-pub mod due;
 pub mod duration;
 pub mod embedded;
 pub mod error;
-pub mod follow;
-pub mod history;
-mod in_flight;
-pub mod known_repository;
-pub mod log_source;
-mod log_transfer;
-pub mod merge;
-pub mod objectives;
-pub mod of_store;
-mod pace;
-pub mod pin;
-pub mod plan;
-pub mod prune;
-pub mod recovery;
-mod remembered;
-pub mod remote;
+pub mod evidence;
+pub mod names;
+pub mod owner;
 pub mod repository;
 pub mod restore;
-pub mod restore_point;
-pub mod retention;
-pub mod schedule;
-pub mod settings;
-pub mod speed;
-pub mod succession;
-pub mod table_copy;
-mod table_upload;
-pub mod timeline;
+pub mod supervisor;
 pub mod timers;
-pub mod verify;
-pub mod wal_object;
+pub mod upkeep;
+pub mod upload;
 pub mod window;
 
 #[cfg(test)]
@@ -65,20 +37,22 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions, RecordSource, archived_lsn};
-pub use base::{BaseInfo, BaseSource, create_base};
 pub use catalog::Catalog;
+pub use catalog::base::BaseInfo;
+pub use catalog::end::archived_lsn;
 #[doc(inline)]
 pub use embedded::Backups;
 pub use error::{Error, Result, StoreKind};
-pub use log_source::LogSource;
-pub use merge::{Merged, Merger};
-pub use pace::Pace;
-pub use plan::{Coverage, RestorePlan, Target, coverage, coverage_of, oldest_moment, plan};
-pub use remembered::Remembered;
-pub use remote::RemoteTables;
+pub use owner::log_source::{LogSource, RecordSource};
+pub use repository::pace::Pace;
+pub use repository::remembered::Remembered;
+pub use repository::table_copy::copy_table;
+pub use repository::wal_object::WriterId;
 pub use repository::{Key, Repository};
+pub use restore::plan::{Coverage, RestorePlan, Target, coverage, coverage_of, oldest_moment, plan};
+pub use restore::remote::RemoteTables;
 pub use restore::{RestoreOptions, Restored, execute, restore};
-pub use table_copy::copy_table;
-pub use verify::{Finding, Verified, verify};
-pub use wal_object::WriterId;
+pub use upkeep::merge::{Merged, Merger};
+pub use upkeep::verify::{Finding, Verified, verify};
+pub use upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
+pub use upload::base::{BaseSource, create_base};

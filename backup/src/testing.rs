@@ -29,14 +29,14 @@ use object_store::{
     PutMultipartOptions, PutOptions, PutPayload, PutResult,
 };
 
-use crate::archive::RecordSource;
-use crate::base::BaseSource;
 use crate::catalog::Catalog;
+use crate::names::ObjectName;
+use crate::owner::log_source::RecordSource;
 use crate::repository::access::RetryPolicy;
 use crate::repository::documents::{EpochDoc, FORMAT};
-use crate::repository::names::ObjectName;
+use crate::repository::wal_object::WriterId;
 use crate::repository::{Key, Repository};
-use crate::wal_object::WriterId;
+use crate::upload::base::BaseSource;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const T1: TimelineId = TimelineId(0x71);

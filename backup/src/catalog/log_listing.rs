@@ -8,10 +8,10 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{TimelineArchive, wal_object};
 use crate::error::{Error, Result};
+use crate::names::{Listing, UnknownNames, WalName};
 use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::{LIST_MAX, LIST_PAGE, Listed, UnknownNames};
-use crate::repository::names::{Listing, WalName};
+use crate::repository::listing::{LIST_MAX, LIST_PAGE, Listed};
 
 /// Number of pages after which a listing is split.
 const PAGES_IN_A_ROW: usize = 2;
@@ -118,7 +118,7 @@ impl LogListing<'_> {
     /// Whether a listing may end after these whole pages.
     fn is_enough(&self, found: &Found, listed: &[Listed]) -> bool {
         // List a whole page after `last`. If the last objects were merged, the page contains the merged one, and a restore
-        // must use that: the others may be deleted soon. See [`crate::merge`].
+        // must use that: the others may be deleted soon. See [`crate::upkeep::merge`].
         let is_past = tail(listed, 1).all(|name| name.last >= self.last);
         // Pages without a wanted record cannot close a gap, so they are not worth another search.
         is_past && tail(listed, 2).any(|name| name.first <= self.last) && self.first_gap(found, listed).is_none()

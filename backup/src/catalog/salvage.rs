@@ -8,14 +8,14 @@ use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 
 use super::{Catalog, PARALLEL_READS, apart, wal_object};
+use crate::catalog::log_transfer::{fetch_header, fetch_object};
+use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
-use crate::log_transfer::{fetch_header, fetch_object};
-use crate::remembered::Remembered;
+use crate::names::{Listing, ObjectName};
 use crate::repository::access::Access;
 use crate::repository::documents::{Cause, EpochDoc, FORMAT, TimelineDoc};
-use crate::repository::names::{Listing, ObjectName};
+use crate::repository::remembered::Remembered;
 use crate::repository::{Repository, read_document};
-use crate::timeline::read_timeline;
 
 impl Catalog {
     /// As [`Catalog::load`], but does without the documents that are lost or damaged, and names them in `problems`.

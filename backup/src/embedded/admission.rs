@@ -7,12 +7,12 @@ use mainstay_engine::{Lsn, Position};
 
 use super::status::Part;
 use super::writer::Writer;
-use crate::archive::archive_end;
 use crate::catalog::TimelineArchive;
-use crate::known_repository::{Known, recall};
-use crate::of_store::timeline_start;
+use crate::catalog::end::archive_end;
+use crate::owner::succession::{Observer, Relation};
 use crate::repository::documents::EpochDoc;
-use crate::succession::{Observer, Relation};
+use crate::supervisor::known_repository::{Known, recall};
+use crate::supervisor::of_store::timeline_start;
 use crate::timers::scaled;
 use crate::{Error, Remembered, Repository, Result};
 

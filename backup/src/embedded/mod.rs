@@ -18,11 +18,11 @@ use mainstay_engine::Db;
 use mainstay_engine::store::Store;
 use tokio_util::sync::CancellationToken;
 
+use crate::catalog::settings::{KEEP, REPOSITORY, SCHEDULE, Settings};
+use crate::owner::succession::Decision;
 use crate::repository::NEWEST_DATA_FORMAT;
-use crate::retention::Policy;
-use crate::schedule::Schedule;
-use crate::settings::{KEEP, REPOSITORY, SCHEDULE, Settings};
-use crate::succession::Decision;
+use crate::upkeep::retention::Policy;
+use crate::upkeep::schedule::Schedule;
 use crate::{Error, Key, Repository, Result};
 use status::Shared;
 pub use status::Status;

@@ -11,8 +11,8 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
 
-use crate::archive::ArchiverState;
-use crate::due::Bases;
+use crate::upkeep::due::Bases;
+use crate::upload::archive::ArchiverState;
 use crate::{ArchiverHandle, Error, LogSource, RecordSource, Result};
 
 /// Bytes of the log in which the oldest write is looked for.

@@ -7,11 +7,12 @@ use tokio::time::{Instant, sleep};
 
 use super::status::Part;
 use super::writer::Writer;
-use crate::audit::{AUDIT_INTERVAL, Auditor, SHORT_AUDIT_INTERVAL};
-use crate::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
-use crate::prune::prune;
+use crate::supervisor::of_store;
 use crate::timers::scaled;
-use crate::{Error, Result, of_store};
+use crate::upkeep::audit::{AUDIT_INTERVAL, Auditor, SHORT_AUDIT_INTERVAL};
+use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
+use crate::upkeep::prune::prune;
+use crate::{Error, Result};
 
 impl Writer {
     /// Does what is due until the database closes, and then once more, so that a program that runs briefly gets its backups.

@@ -16,11 +16,12 @@ use super::Checked;
 use super::admission::{Admission, incarnation};
 use super::status::{Part, Shared};
 use crate::blocking::blocking;
-use crate::known_repository::{Known, remember, show_life_when_idle};
-use crate::merge::merge_regularly;
-use crate::recovery::Recovery;
-use crate::settings::{KEY, Settings};
-use crate::{Archiver, ArchiverOptions, Error, LogSource, RecordSource, Result, WriterId, of_store};
+use crate::catalog::settings::{KEY, Settings};
+use crate::evidence::recovery::Recovery;
+use crate::supervisor::known_repository::{Known, remember, show_life_when_idle};
+use crate::supervisor::of_store;
+use crate::upkeep::merge::merge_regularly;
+use crate::{Archiver, ArchiverOptions, Error, LogSource, RecordSource, Result, WriterId};
 
 /// Time between two syncs of writes that were not synced. Only durable records are archived: after a power loss, the archive
 /// would otherwise have more than the log.
@@ -107,7 +108,7 @@ impl Writer {
         repository.prepare_for(self.id.cluster).await?;
         // The repository may have come back as an older copy.
         archived.reset_after_truncation(Lsn::ZERO);
-        self.shared.state.lock().bases = crate::due::Bases::Unknown;
+        self.shared.state.lock().bases = crate::upkeep::due::Bases::Unknown;
         self.shared.report(Part::Admission, None);
         let drain = CancellationToken::new();
         let last_records = async {

@@ -18,18 +18,19 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, P
 
 use super::encryption::{Key, Keys, plain_size, stored_range};
 use super::failure::{full_text, kind_of};
-use super::names::ObjectName;
 use super::patience::Patience;
 use crate::blocking::blocking;
-use crate::error::{Error, Result, StoreKind, one_line, redact};
-use crate::in_flight::Transfers;
-use crate::pace::Pace;
+use crate::error::{Error, Result, StoreKind, one_line};
+use crate::names::ObjectName;
+use crate::repository::in_flight::Transfers;
+use crate::repository::pace::Pace;
+use crate::repository::redact::redact;
 
 /// Time for the answer to one attempt, without the time to transfer an object.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum speed of a transfer in bytes per second. Slower ones are canceled, because the connection is probably broken.
 const SPEED_MIN: u64 = 64 << 10;
-/// Maximum time to delete a number of objects. A [pin](crate::pin) outlives such a request.
+/// Maximum time to delete a number of objects. A [pin](crate::repository::pin) outlives such a request.
 pub(crate) const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stores' own messages do not say what to do.

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::access::Access;
 use super::documents::{DataFormatDoc, FORMAT};
-use super::names::ObjectName;
 use super::{Repository, create_document, read_document};
 use crate::error::{Error, Result};
+use crate::names::ObjectName;
 
 /// The newest format of a cluster whose data this program can continue.
 pub const NEWEST_DATA_FORMAT: u32 = 2;

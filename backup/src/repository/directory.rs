@@ -4,11 +4,10 @@
 //! only their owner may read them. And they are synced little by little, because one large sync delays those of all other
 //! processes that use the disk, such as the log of a node.
 
-use std::fmt;
-use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use futures::FutureExt;
@@ -23,8 +22,8 @@ use object_store::{
     ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
-use super::names::ObjectName;
 use super::parts::is_conditional;
+use crate::names::ObjectName;
 
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = 1 << 20;

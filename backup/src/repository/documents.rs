@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::encryption::Key;
-use super::names::{ContentHash, ObjectName, PointName, hex_bytes};
 use super::spelling::{TextForm, number, text, text_option};
 use crate::error::{Error, Result};
+use crate::names::{ContentHash, ObjectName, PointName, hex_bytes};
 
 /// Format version of the documents. Since version 2, they end with a checksum.
 pub const FORMAT: u32 = 2;
@@ -311,7 +311,7 @@ pub struct PointDoc {
     pub created_us: u64,
 }
 
-/// `pin/<ulid>.json`: a sign that something uses the repository. See [`crate::pin`].
+/// `pin/<ulid>.json`: a sign that something uses the repository. See [`crate::repository::pin`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinDoc {

@@ -20,9 +20,9 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::names::{ObjectName, hex_bytes};
 use super::spelling::TextForm;
 use crate::error::{Error, Result};
+use crate::names::{ObjectName, hex_bytes};
 
 /// Starts each block.
 const MAGIC: [u8; 8] = *b"MSCRYPT\x01";
@@ -256,7 +256,7 @@ pub(super) fn key_id(stored: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repository::names::ContentHash;
+    use crate::names::ContentHash;
 
     const NAME: ObjectName = ObjectName::Manifest(ContentHash([7; 32]));
     const BLOCK: usize = BLOCK_BYTES as usize;

@@ -22,8 +22,8 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
 
 /// Whether the store has no room for an object. The kind of the error does not show that, because the statuses differ.
-pub(crate) fn is_full(e: &crate::Error) -> bool {
-    matches!(e, crate::Error::Store { text, .. } if FULL.iter().any(|part| text.to_lowercase().contains(part)))
+pub(crate) fn is_full(e: &crate::error::Error) -> bool {
+    matches!(e, crate::error::Error::Store { text, .. } if FULL.iter().any(|part| text.to_lowercase().contains(part)))
 }
 
 /// Returns the causes of an error, from the error itself on.

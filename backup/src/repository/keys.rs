@@ -8,9 +8,9 @@ use mainstay_engine::ClusterId;
 use super::access::Access;
 use super::documents::{DOCUMENT_BYTES_MAX, DataKey, Document, FORMAT, KeysDoc, RepoDoc};
 use super::encryption::{Key, Keys, id_text, key_id};
-use super::names::{Listing, ObjectName};
 use super::{Repository, create_document};
 use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
 
 /// How objects are encrypted; see [`super::encryption`].
 pub(super) const CIPHER: &str = "aes-256-gcm";

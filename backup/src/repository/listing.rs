@@ -1,7 +1,6 @@
 //! Lists the objects of a repository.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use object_store::path::Path;
 
 use super::access::{Access, with_timeout};
 use super::documents::EpochDoc;
-use super::names::{Listing, ObjectName, WalName, hex_bytes};
 use super::spelling::TextForm;
 use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName, UnknownNames, WalName, hex_bytes};
 
 /// Maximum number of names in one listing. An archiver that uploads one object per second creates 604,800 a week.
 pub(crate) const LIST_MAX: usize = 8_000_000;
@@ -22,10 +21,6 @@ pub(crate) const LIST_MAX: usize = 8_000_000;
 pub(crate) const LIST_PAGE: usize = 1_000;
 /// Time for each name of a listing. Most names come together with others.
 const NAME_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of unknown names to remember.
-const UNKNOWN_MAX: usize = 1_000;
-/// Number of unknown names that a message contains.
-const UNKNOWN_SHOWN: usize = 3;
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,42 +31,6 @@ pub struct Listed {
     pub bytes: u64,
     /// When it was written, by the clock of the store, in microseconds since the Unix epoch.
     pub written_us: u64,
-}
-
-/// Names of objects that this program does not understand. A newer program may have written them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnknownNames(BTreeSet<String>);
-
-impl UnknownNames {
-    /// Whether there are none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(String::as_str)
-    }
-
-    fn insert(&mut self, name: &str) {
-        if self.0.len() < UNKNOWN_MAX {
-            self.0.insert(name.to_owned());
-        }
-    }
-
-    pub(crate) fn extend(&mut self, more: &Self) {
-        more.iter().for_each(|name| self.insert(name));
-    }
-}
-
-/// Says how many there are, with some examples.
-impl fmt::Display for UnknownNames {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let more = if self.0.len() < UNKNOWN_MAX { "" } else { " or more" };
-        let shown = self.iter().take(UNKNOWN_SHOWN).map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
-        let dots = if self.0.len() > UNKNOWN_SHOWN { ", …" } else { "" };
-        write!(f, "{}{more} objects have names that this program does not understand: {shown}{dots}", self.0.len())
-    }
 }
 
 impl Access {

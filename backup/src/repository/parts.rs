@@ -20,10 +20,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::access::{Access, Created, in_time};
 use super::encryption::Sealer;
-use super::names::ObjectName;
 use super::new_ulid;
 use crate::blocking::blocking;
-use crate::error::{Error, Result, StoreKind, redact};
+use crate::error::{Error, Result, StoreKind};
+use crate::names::ObjectName;
+use crate::repository::redact::redact;
 
 /// Size of each part but the last one. S3 accepts no smaller ones, and some stores need parts of equal size.
 pub(crate) const PART_BYTES: usize = 5 << 20;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result, StoreKind};
-use crate::in_flight::REQUESTS_MAX;
+use crate::repository::in_flight::REQUESTS_MAX;
 
 /// Time after which a read fails, if it or all reads have failed for this long.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);

@@ -5,6 +5,7 @@
 //! afterwards if it may.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -17,11 +18,11 @@ use super::Repository;
 use super::access::{Access, in_time};
 use super::directory::missing;
 use super::failure::kind_of;
-use super::names::{Listing, ObjectName};
 use super::parts::PartsCondition;
 use super::url::Location;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
+use crate::names::{Listing, ObjectName};
 
 /// Number of creates to send at the same time.
 const RACERS: u8 = 4;
@@ -223,4 +224,17 @@ async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
 
 const fn is_permanent(kind: StoreKind) -> bool {
     matches!(kind, StoreKind::NotFound | StoreKind::Denied | StoreKind::Unsupported)
+}
+
+/// Returns the time of a request that transfers nothing. It is the median of three, because one may open a connection.
+pub(crate) async fn latency(access: &Access, env: &Env) -> Result<Duration> {
+    let mut times = [Duration::ZERO; 3];
+    for time in &mut times {
+        let started = env.clock.monotonic();
+        access.size(&ObjectName::Repo).await?;
+        *time = env.clock.monotonic().saturating_sub(started);
+    }
+    times.sort_unstable();
+    let [_, median, _] = times;
+    Ok(median)
 }

@@ -9,12 +9,12 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use super::access::{Access, DELETE_TIMEOUT, with_timeout};
-use super::names::ObjectName;
 use super::url::Location;
 use super::{Repository, new_ulid};
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
-use crate::speed::latency;
+use crate::names::ObjectName;
+use crate::repository::probe::latency;
 
 /// An upload of a process that was killed can arrive after the first listing.
 const REMOVALS_MAX: usize = 3;

@@ -3,7 +3,7 @@
 use mainstay_engine::{Chain, ClusterId, TimelineId};
 use ulid::Ulid;
 
-use super::names::{ContentHash, PointName, hex_bytes};
+use crate::names::{ContentHash, PointName, hex_bytes};
 
 /// An id that documents contain as text.
 pub(crate) trait TextForm: Sized {

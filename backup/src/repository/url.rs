@@ -19,7 +19,8 @@ use url::Url;
 use super::credentials;
 use super::parts::Connector;
 use super::upload_checksum::Checksummed;
-use crate::error::{Error, Result, redact};
+use crate::error::{Error, Result};
+use crate::repository::redact::redact;
 
 /// Where a repository is stored.
 #[derive(Debug)]

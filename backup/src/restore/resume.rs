@@ -10,13 +10,13 @@ use mainstay_engine::tree::Tree;
 use mainstay_engine::{Env, Position};
 
 use super::Restore;
-use crate::base::table_path;
 use crate::blocking::blocking;
 use crate::catalog::Piece;
-use crate::destination::{has_hash, remove_manifest, remove_replayed};
+use crate::catalog::base::table_path;
+use crate::catalog::log_transfer::fetch_positions;
 use crate::error::Result;
-use crate::log_transfer::fetch_positions;
-use crate::plan::RestorePlan;
+use crate::restore::destination::{has_hash, remove_manifest, remove_replayed};
+use crate::restore::plan::RestorePlan;
 
 /// Where a replay starts.
 pub(super) struct Start {

@@ -8,15 +8,17 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{archive_all, archiver, drain, options, primary};
 use crate::WriterId;
-use crate::archive::{ArchiverOptions, ArchiverState, Step, archived_lsn, compare_log};
+use crate::catalog::end::archived_lsn;
 use crate::error::Error;
-use crate::follow::ArchiveTail;
+use crate::owner::compare::compare_log;
 use crate::repository::NEWEST_DATA_FORMAT;
 use crate::repository::documents::Cause;
+use crate::restore::follow::ArchiveTail;
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, range_of, remove, replace, repository,
     ts_of, whole_catalog,
 };
+use crate::upload::archive::{ArchiverOptions, ArchiverState, Step};
 use crate::window::Missing;
 
 /// Asserts that the archive contains the records `1..=last`, and returns the ranges of its objects.

@@ -6,11 +6,11 @@ use mainstay_bucket::{Behavior, Bucket};
 use mainstay_engine::Lsn;
 
 use super::{archive_into, base, in_bucket, primary, restore_latest};
-use crate::audit::{Audit, Auditor};
 use crate::error::Error;
 use crate::repository::{Key, Repository};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, damage, names, range_of, remove, repository};
-use crate::verify::missing_end;
+use crate::upkeep::audit::{Audit, Auditor};
+use crate::upkeep::verify::missing_end;
 use crate::{create_base, verify};
 
 const END: Lsn = Lsn(30);

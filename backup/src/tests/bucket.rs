@@ -11,13 +11,13 @@ use object_store::azure::MicrosoftAzureBuilder;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{archive_into, base, in_bucket, in_bucket_as, options, restore_latest};
-use crate::archive::{Archiver, ArchiverHandle, ArchiverState};
 use crate::error::{Error, StoreKind};
-use crate::prune::prune;
+use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::{Access, RetryPolicy};
-use crate::repository::names::ObjectName;
 use crate::testing::{CLUSTER, History, MemoryLog, WRITER};
+use crate::upkeep::prune::prune;
+use crate::upload::archive::{Archiver, ArchiverHandle, ArchiverState};
 
 /// An archiver that runs until this is dropped.
 struct Running {

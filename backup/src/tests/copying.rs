@@ -5,10 +5,10 @@ use std::sync::Arc;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 
 use super::{archive_into, base, primary, restore_latest};
-use crate::copy::{Copied, Copier, CopyProgress, Scope};
 use crate::error::{Error, Result};
 use crate::repository::Key;
 use crate::testing::{FaultStore, History, T1, contents, damage, names, range_of, remove, repository};
+use crate::upkeep::copy::{Copied, Copier, CopyProgress, Scope};
 use crate::{Target, WriterId, plan, verify};
 
 const T2: TimelineId = TimelineId(0x72);

@@ -15,13 +15,13 @@ use tokio::time::Instant;
 
 use super::far_store::{DELAY, FarStore};
 use super::{base, drain, options};
-use crate::archive::{Archiver, ArchiverOptions, Step};
+use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::{Piece, TimelineArchive};
-use crate::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
-use crate::log_transfer::fetch_ahead;
-use crate::repository::names::{ContentHash, ObjectName, WalName};
-use crate::table_copy::read_content;
+use crate::names::{ContentHash, ObjectName, WalName};
+use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
+use crate::repository::table_copy::read_content;
 use crate::testing::{History, MemoryLog, T1, WRITER, epoch_doc, opaque_checkpoint};
+use crate::upload::archive::{Archiver, ArchiverOptions, Step};
 use crate::{Repository, Target, create_base, plan};
 
 /// Returns bytes that cannot be compressed.

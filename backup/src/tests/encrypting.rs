@@ -6,14 +6,14 @@ use mainstay_engine::Lsn;
 
 use super::proof::{content, restore_in_memory};
 use super::{archive_all, archiver, base, opaque_base, options, primary};
-use crate::base::create_base;
 use crate::error::Error;
-use crate::plan::{Target, plan};
 use crate::repository::{Key, Repository};
+use crate::restore::plan::{Target, plan};
 use crate::testing::{
     CLUSTER, FaultStore, History, MemoryLog, WRITER, contents, names, opaque_checkpoint, replace, repository,
 };
-use crate::verify::verify;
+use crate::upkeep::verify::verify;
+use crate::upload::base::create_base;
 
 const SECRET_KEY: &str = "credit-card";
 /// Nothing in it repeats, so that compression leaves it as it is.

@@ -11,8 +11,8 @@ use mainstay_engine::value::Value;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Env, Epoch, Lsn, Options};
 
-use crate::plan::{Target, plan};
 use crate::repository::Repository;
+use crate::restore::plan::{Target, plan};
 use crate::testing::{CLUSTER, FaultStore, T1, WRITER, repository};
 use crate::{Archiver, BaseSource, LogSource, RestoreOptions, WriterId, create_base, execute};
 

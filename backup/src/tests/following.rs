@@ -9,11 +9,12 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Lsn, Position, TimelineId};
 
 use super::{base, drain, in_bucket, options, primary};
-use crate::activity::current_timeline;
-use crate::archive::{Archiver, ArchiverOptions, archived_lsn_with};
-use crate::follow::{ArchiveTail, plan_seed};
+use crate::catalog::activity::current_timeline;
+use crate::catalog::end::archived_lsn_with;
 use crate::repository::NEWEST_DATA_FORMAT;
+use crate::restore::follow::{ArchiveTail, plan_seed};
 use crate::testing::{CLUSTER, History, MemoryLog, T1, WRITER};
+use crate::upload::archive::{Archiver, ArchiverOptions};
 use crate::{Error, Remembered, RestoreOptions, Result, Target, WriterId, execute, plan};
 
 const JUMP: u64 = 1 << 32;

@@ -13,9 +13,9 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Env, Epoch, Options, TimelineId};
 
 use super::engine::archive;
-use crate::plan::{Target, plan};
 use crate::repository::spelling::TextForm;
 use crate::repository::{Key, Repository};
+use crate::restore::plan::{Target, plan};
 use crate::testing::{CLUSTER, T1, WRITER};
 use crate::{BaseSource, RestoreOptions, create_base, execute};
 

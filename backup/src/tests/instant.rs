@@ -14,9 +14,9 @@ use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::{Env, Error, Lsn, Options};
 
 use super::engine::{Model, archive, content, write};
-use crate::plan::{Target, plan};
-use crate::remote::RemoteTables;
 use crate::repository::Key;
+use crate::restore::plan::{Target, plan};
+use crate::restore::remote::RemoteTables;
 use crate::testing::{CLUSTER, FaultStore, Faults, T1, WRITER, damage, names, remove, repository};
 use crate::{BaseSource, RestoreOptions, create_base, execute};
 

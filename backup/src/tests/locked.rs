@@ -6,11 +6,11 @@ use ulid::Ulid;
 
 use super::{archive_into, base, in_bucket, restore_latest};
 use crate::error::Error;
-use crate::prune::prune;
+use crate::names::ObjectName;
 use crate::repository::documents::{Document, FORMAT, PinDoc};
-use crate::repository::names::ObjectName;
 use crate::repository::{Repository, Rights};
 use crate::testing::{CLUSTER, FaultStore, History, WRITER, names, repository};
+use crate::upkeep::prune::prune;
 use crate::{Merger, verify};
 
 fn locked() -> Bucket {

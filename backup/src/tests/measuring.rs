@@ -4,7 +4,7 @@ use mainstay_engine::Options;
 
 use super::archive_all;
 use crate::create_base;
-use crate::speed::measure;
+use crate::restore::speed::measure;
 use crate::testing::{FaultStore, History, T1, WRITER, repository};
 
 #[tokio::test]

@@ -10,16 +10,16 @@ use mainstay_engine::{CommitTs, Env, Lsn, Position};
 
 use super::refusing::{Call, DENIED, LOCKED, Refusing};
 use super::{archive_all, archiver, drain, opaque_base, options, primary};
-use crate::archive::ArchiverOptions;
 use crate::error::Result;
-use crate::follow::ArchiveTail;
-use crate::merge::{Merged, Merger};
+use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::names::ObjectName;
+use crate::restore::follow::ArchiveTail;
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, contents, copy, damage, names, range_of, remove,
     replace, repository, repository_with,
 };
+use crate::upkeep::merge::{Merged, Merger};
+use crate::upload::archive::ArchiverOptions;
 use crate::{Target, plan};
 
 const HOUR: Duration = Duration::from_secs(3600);

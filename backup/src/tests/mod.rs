@@ -40,15 +40,16 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Lsn, Position};
 use object_store::aws::AmazonS3Builder;
 
-use crate::archive::{Archiver, ArchiverOptions, Step};
-use crate::base::{BaseInfo, BaseSource, create_base};
-use crate::copy::{Copier, CopyProgress, Scope};
+use crate::catalog::base::BaseInfo;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::access::RetryPolicy;
 use crate::repository::url::s3_with;
+use crate::repository::wal_object::WriterId;
 use crate::testing::{FaultStore, History, MemoryLog, WRITER, opaque_checkpoint, repository};
-use crate::wal_object::WriterId;
+use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upload::archive::{Archiver, ArchiverOptions, Step};
+use crate::upload::base::{BaseSource, create_base};
 
 /// Returns options without pauses, which check for new epochs at every step.
 fn options(object_bytes: usize) -> ArchiverOptions {
@@ -95,7 +96,7 @@ fn archiver(
 ) -> TestArchiver {
     let committed = Watermark::new(committed);
     let archived = Watermark::default();
-    let source = Arc::clone(log) as Arc<dyn crate::archive::RecordSource>;
+    let source = Arc::clone(log) as Arc<dyn crate::owner::log_source::RecordSource>;
     let archiver = Archiver::new(repository(store), writer, source, committed.clone(), archived.clone(), options);
     TestArchiver { archiver, committed, archived }
 }
@@ -160,6 +161,6 @@ fn the_futures_can_be_spawned() {
     is_send(&async {
         let copier = Copier::start(&repository, &repository, None, Scope::All, CopyProgress::default()).await?;
         copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await)?;
-        crate::prune::prune(&repository, None, &"1d".parse().unwrap(), false).await
+        crate::upkeep::prune::prune(&repository, None, &"1d".parse().unwrap(), false).await
     });
 }

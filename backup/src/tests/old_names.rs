@@ -8,16 +8,16 @@ use mainstay_engine::Lsn;
 use super::{archive_all, base, opaque_base, primary};
 use crate::catalog::TimelineArchive;
 use crate::error::Error;
-use crate::follow::ArchiveTail;
-use crate::merge::Merger;
-use crate::plan::{Target, plan};
-use crate::prune::prune;
+use crate::names::ObjectName;
 use crate::repository::documents::{Document, EpochDoc};
-use crate::repository::names::ObjectName;
+use crate::restore::follow::ArchiveTail;
+use crate::restore::plan::{Target, plan};
 use crate::testing::{
     CLUSTER, FaultStore, History, T1, WRITER, contents, copy, names, range_of, remove, replace, repository, ts_of,
 };
-use crate::verify::verify;
+use crate::upkeep::merge::Merger;
+use crate::upkeep::prune::prune;
+use crate::upkeep::verify::verify;
 
 /// Gives all objects the names and the format that the first release wrote.
 async fn make_old(store: &Arc<FaultStore>) {

@@ -10,11 +10,11 @@ use mainstay_engine::{Epoch, Lsn, Position};
 use super::distance::noise;
 use super::in_bucket;
 use crate::error::{Error, Result};
+use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::access::Created;
-use crate::repository::names::{ContentHash, ObjectName, WalName};
 use crate::repository::parts::{PART_BYTES, PartsCondition};
+use crate::repository::table_upload::upload_table;
 use crate::repository::{Key, Repository};
-use crate::table_upload::upload_table;
 use crate::testing::{CLUSTER, FaultStore, T1, opaque_checkpoint, repository};
 
 const LARGE: usize = 9 << 20;

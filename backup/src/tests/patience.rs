@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::refusing::{Call, DENIED, Refusing, SLOW_DOWN};
 use super::{archive_all, opaque_base};
+use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
-use crate::log_transfer::fetch_ahead;
 use crate::repository::Repository;
-use crate::table_copy::copy_table;
+use crate::repository::table_copy::copy_table;
 use crate::testing::{CLUSTER, FaultStore, History, WRITER, repository, repository_with};
 use crate::{Target, plan};
 

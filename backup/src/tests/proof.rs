@@ -16,7 +16,7 @@ use mainstay_engine::{CommitTs, Env, Lsn, Options, TimelineId};
 use super::{archive_all, base, primary};
 use crate::WriterId;
 use crate::error::{Error, Result};
-use crate::plan::{RestorePlan, Target, plan};
+use crate::restore::plan::{RestorePlan, Target, plan};
 use crate::restore::{RestoreOptions, Restored, execute};
 use crate::testing::{FaultStore, Faults, History, T1, repository, repository_with};
 

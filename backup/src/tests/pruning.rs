@@ -11,14 +11,14 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Lsn, Position, TimelineId};
 
 use super::refusing::{Call, DENIED, LOCKED, Refusing, SLOW_DOWN};
-use crate::archive::Archiver;
 use crate::error::{Error, Result};
-use crate::prune::{Pruned, prune};
+use crate::names::ObjectName;
 use crate::repository::Repository;
-use crate::repository::names::ObjectName;
 use crate::testing::{
     CLUSTER, FaultStore, History, MemoryLog, T1, WRITER, names, opaque_checkpoint, range_of, repository_with,
 };
+use crate::upkeep::prune::{Pruned, prune};
+use crate::upload::archive::Archiver;
 use crate::{BaseInfo, Merger, Target, WriterId, create_base, plan, verify};
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -7,11 +7,11 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{archive_all, opaque_base, primary};
 use crate::WriterId;
-use crate::copy::{Copier, CopyProgress, Scope};
-use crate::objectives::{self, Span};
-use crate::prune::prune;
-use crate::recovery::Recovery;
+use crate::evidence::objectives::{self, Span};
+use crate::evidence::recovery::Recovery;
 use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, damage, names, repository};
+use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::prune::prune;
 
 const T2: TimelineId = TimelineId(0x72);
 const T3: TimelineId = TimelineId(0x73);

@@ -14,17 +14,17 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Env, Lsn, Options, Position};
 
 use super::{archive_all, base, opaque_base, primary};
-use crate::base::create_base;
 use crate::error::Error;
-use crate::plan::{RestorePlan, Target, plan};
+use crate::names::ContentHash;
 use crate::repository::Repository;
-use crate::repository::names::ContentHash;
+use crate::repository::table_copy::copy_table;
+use crate::restore::plan::{RestorePlan, Target, plan};
 use crate::restore::{RestoreOptions, Restored, execute};
-use crate::table_copy::copy_table;
 use crate::testing::{
     CLUSTER, FaultStore, Faults, History, MemoryLog, T1, WRITER, damage, names, opaque_checkpoint, remove, repository,
     repository_with, ts_of,
 };
+use crate::upload::base::create_base;
 
 /// A repository with 30 archived records and a base backup of the first ten.
 async fn archived() -> (Arc<FaultStore>, History) {

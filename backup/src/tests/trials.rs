@@ -8,8 +8,8 @@ use mainstay_engine::{CommitTs, Env, Lsn, TimelineId};
 
 use super::{archive_all, archive_into, opaque_base, primary};
 use crate::error::Error;
-use crate::follow::ArchiveTail;
-use crate::plan::{Target, coverage, coverage_of, plan};
+use crate::restore::follow::ArchiveTail;
+use crate::restore::plan::{Target, coverage, coverage_of, plan};
 use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, repository, repository_with};
 use crate::{Result, WriterId};
 

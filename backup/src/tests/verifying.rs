@@ -7,10 +7,10 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::proof::{content, restore_in_memory};
 use super::{archive_all, archiver, base, drain, options, primary};
-use crate::archive::ArchiverOptions;
-use crate::plan::{Target, plan};
+use crate::restore::plan::{Target, plan};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, copy, damage, names, range_of, remove, repository};
-use crate::verify::{AcceptedGap, Verified, verify};
+use crate::upkeep::verify::{AcceptedGap, Verified, verify};
+use crate::upload::archive::ArchiverOptions;
 use crate::{Error, WriterId};
 
 const T2: TimelineId = TimelineId(0x72);

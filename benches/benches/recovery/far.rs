@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use mainstay_backup::WriterId;
-use mainstay_backup::repository::names::ObjectName;
-use mainstay_backup::wal_object::{WalHeader, WalObjectBuilder};
+use mainstay_backup::names::ObjectName;
+use mainstay_backup::repository::wal_object::{WalHeader, WalObjectBuilder};
 use mainstay_benches::{Nodes, figure};
 use mainstay_bucket::{Answer, Behavior, Bucket, Object};
 use mainstay_client::Client;

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use mainstay_backup::destination::is_unfinished;
+use mainstay_backup::restore::destination::is_unfinished;
 use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, PROMISE};
 use mainstay_engine::fs::LockGuard;
 use mainstay_engine::store::Identity;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mainstay_backup::copy::{Copied, Copier, CopyProgress, Scope};
+use mainstay_backup::upkeep::copy::{Copied, Copier, CopyProgress, Scope};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::TimelineId;
 use mainstay_node::codes::Exit;

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use mainstay_backup::Repository;
-use mainstay_backup::known_repository::Place;
-use mainstay_backup::prune::{Pruned, prune as run_prune};
-use mainstay_backup::retention::Policy;
+use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::upkeep::prune::{Pruned, prune as run_prune};
+use mainstay_backup::upkeep::retention::Policy;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::{COPY_KEEP, KEEP};
 use mainstay_status::format::{size, time};

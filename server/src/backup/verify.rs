@@ -1,7 +1,7 @@
 //! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
 
 use clap::Args;
-use mainstay_backup::verify::{AcceptedGap, missing_end};
+use mainstay_backup::upkeep::verify::{AcceptedGap, missing_end};
 use mainstay_backup::{Finding, Repository, Verified, verify};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;

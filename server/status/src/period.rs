@@ -2,8 +2,8 @@
 //!
 //! Time without a measurement is unknown, and so is a recovery whose bounds leave it open \[I16\].
 
-use mainstay_backup::objectives::{Entry, History, Span, Track};
-use mainstay_backup::recovery::Achieved;
+use mainstay_backup::evidence::objectives::{Entry, History, Span, Track};
+use mainstay_backup::evidence::recovery::Achieved;
 use serde::Serialize;
 
 use super::recovery::Described;
@@ -195,7 +195,7 @@ fn steps(from_us: u64, to_us: u64, spans: &[Span]) -> Vec<Span> {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_backup::recovery::Recovery;
+    use mainstay_backup::evidence::recovery::Recovery;
 
     use super::*;
 

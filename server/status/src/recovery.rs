@@ -1,6 +1,6 @@
 //! Describes what a recovery has cost. Events, commands, the console and the report all use these words.
 
-use mainstay_backup::recovery::{Achieved, Method, Recovery};
+use mainstay_backup::evidence::recovery::{Achieved, Method, Recovery};
 use mainstay_proto::v1::DiagnoseResponse;
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use mainstay_engine::{CommitTs, Position};
 
 use super::remains::{Remains, State};
 use super::world::{HOUR, Line, Moment, SECOND, World};
-use crate::repository::names::ObjectName;
+use crate::names::ObjectName;
 use crate::{RestorePlan, Target};
 
 /// What is expected of one restore.

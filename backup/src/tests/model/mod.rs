@@ -18,7 +18,7 @@ use mainstay_engine::rng::Rng;
 use mainstay_engine::{CommitTs, Env, Options, Position};
 
 use super::proof::{DIR, content};
-use crate::plan::Answer;
+use crate::restore::plan::Answer;
 use crate::testing::repository_with;
 use crate::{RestoreOptions, RestorePlan, Result, Target, plan, restore};
 use judge::Judge;

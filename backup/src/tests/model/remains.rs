@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use mainstay_engine::Epoch;
 
 use super::world::{Line, Moment, World};
+use crate::names::ObjectName;
 use crate::repository::documents::{BaseDoc, Document};
-use crate::repository::names::ObjectName;
 use crate::testing::{FaultStore, contents, damage, remove, replace, touch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

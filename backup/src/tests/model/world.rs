@@ -16,10 +16,10 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
 
 use super::remains::Remains;
-use crate::copy::{Copier, CopyProgress, Scope};
-use crate::prune::prune;
 use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, WRITER, repository_with};
 use crate::tests::{drain, options};
+use crate::upkeep::copy::{Copier, CopyProgress, Scope};
+use crate::upkeep::prune::prune;
 use crate::{Archiver, ArchiverOptions, BaseSource, Merger, Repository, Target, WriterId, create_base, plan};
 
 pub(super) const SECOND: i64 = 1_000_000;

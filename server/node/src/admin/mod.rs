@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{Method, Recovery};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;

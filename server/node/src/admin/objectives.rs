@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::objectives::{Entry, History, Span, Track, hour_of};
-use mainstay_backup::recovery::Recovery;
+use mainstay_backup::evidence::objectives::{Entry, History, Span, Track, hour_of};
+use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{Method, Recovery};
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn};

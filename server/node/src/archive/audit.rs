@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::archive::ArchiverState;
-use mainstay_backup::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
-use mainstay_backup::due::CHECK_INTERVAL;
 use mainstay_backup::timers::scaled;
+use mainstay_backup::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
+use mainstay_backup::upkeep::due::CHECK_INTERVAL;
+use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{Error, RecordSource, Repository, WriterId};
 use mainstay_engine::{CommitTs, Env, Lsn};
 use parking_lot::Mutex;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use mainstay_backup::archive::ArchiverState;
-use mainstay_backup::due::{CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
-use mainstay_backup::prune::{Pruned, prune};
-use mainstay_backup::speed::measure;
+use mainstay_backup::restore::speed::measure;
 use mainstay_backup::timers::scaled;
+use mainstay_backup::upkeep::due::{CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
+use mainstay_backup::upkeep::prune::{Pruned, prune};
+use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{BaseInfo, Error, Repository, oldest_moment};
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::copy::{Copier, CopyProgress, Scope};
-use mainstay_backup::due::{CHECK_INTERVAL, PRUNE_INTERVAL};
-use mainstay_backup::known_repository::{Known, recall, remember};
-use mainstay_backup::merge::merge_regularly;
-use mainstay_backup::prune::prune;
+use mainstay_backup::supervisor::known_repository::{Known, recall, remember};
 use mainstay_backup::timers::scaled;
+use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
+use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL};
+use mainstay_backup::upkeep::merge::merge_regularly;
+use mainstay_backup::upkeep::prune::prune;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position, TimelineId};

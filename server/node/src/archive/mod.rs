@@ -21,12 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mainstay_backup::archive::ArchiverState;
-pub use mainstay_backup::due::Bases;
-use mainstay_backup::remote::{Fetching, Remaining};
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
-use mainstay_backup::speed::Speed;
-use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId, of_store};
+use mainstay_backup::restore::remote::{Fetching, Remaining};
+use mainstay_backup::restore::speed::Speed;
+use mainstay_backup::supervisor::of_store;
+use mainstay_backup::upload::archive::ArchiverState;
+use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId};
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
@@ -42,15 +42,17 @@ use crate::config::{Backups, Config};
 use crate::events::{Kind, emit};
 use crate::net::Channels;
 use crate::service::{Class, Code, Failure, Service};
-pub use audit::Checked;
 use copy::COPY_TIMEOUT;
-pub use settings::Stored as StoredSettings;
+pub use mainstay_backup::upkeep::due::Bases;
 use settings::{Active, Own};
+use term::Term;
+use timelines::Standing;
+
+pub use audit::Checked;
+pub use settings::Stored as StoredSettings;
 pub use standby::Standby;
 pub(crate) use succession::{leave_record, unstored_record};
-use term::Term;
 pub(crate) use timelines::ANSWER_TIMEOUT;
-use timelines::Standing;
 
 // A repository states the format of the cluster that writes it.
 const _: () = assert!(NEWEST_DATA_FORMAT == NEWEST_FORMAT);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use mainstay_backup::LogSource;
-use mainstay_backup::archive::RecordSource;
+use mainstay_backup::owner::log_source::RecordSource;
 use mainstay_engine::log::Chunk;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position, Result};

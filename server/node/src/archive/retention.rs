@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::archive::archived_lsn_with;
+use mainstay_backup::catalog::end::archived_lsn_with;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Remembered, Repository};
 use mainstay_engine::Lsn;

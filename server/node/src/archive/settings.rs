@@ -12,9 +12,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::known_repository::Place;
-use mainstay_backup::recovery::Recovery;
-use mainstay_backup::settings::{KEY, Settings};
+use mainstay_backup::catalog::settings::{KEY, Settings};
+use mainstay_backup::evidence::recovery::Recovery;
+use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::Epoch;
 use mainstay_engine::batch::Keyspace;

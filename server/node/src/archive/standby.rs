@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use mainstay_backup::destination::is_unfinished;
-use mainstay_backup::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
-use mainstay_backup::known_repository::IDLE_MAX;
-use mainstay_backup::recovery::{Method, Recovery};
+use mainstay_backup::evidence::recovery::{Method, Recovery};
 use mainstay_backup::restore::Phase;
+use mainstay_backup::restore::destination::is_unfinished;
+use mainstay_backup::restore::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
+use mainstay_backup::supervisor::known_repository::IDLE_MAX;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Repository, RestoreOptions, Target, plan, restore};
 use mainstay_engine::batch::Keyspace;

@@ -1,4 +1,4 @@
-//! Applies [`mainstay_backup::succession`] to this node: to its hook, its writes and its base backups.
+//! Applies [`mainstay_backup::owner::succession`] to this node: to its hook, its writes and its base backups.
 //!
 //! A node counts as restored while its data has the backup settings of another cluster. Only the successor stores its own ones. So a
 //! restart decides nothing, and every node that joins the restored one knows as much.
@@ -6,10 +6,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mainstay_backup::known_repository::remembers_any;
-use mainstay_backup::of_store::timeline_start;
-use mainstay_backup::recovery::Recovery;
-use mainstay_backup::succession::{Decision, Facts, LastWrite, Observer, QUIET_TIME, Seen, Succession, Wait, judge};
+use mainstay_backup::evidence::recovery::Recovery;
+use mainstay_backup::owner::succession::{
+    Decision, Facts, LastWrite, Observer, QUIET_TIME, Seen, Succession, Wait, judge,
+};
+use mainstay_backup::supervisor::known_repository::remembers_any;
+use mainstay_backup::supervisor::of_store::timeline_start;
 use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};

@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::archive::ArchiverState;
-use mainstay_backup::known_repository::{Known, recall, remember, show_life_when_idle};
-use mainstay_backup::merge::merge_regularly;
-use mainstay_backup::{Archiver, ArchiverHandle, ArchiverOptions, LogSource, Repository, of_store};
+use mainstay_backup::supervisor::known_repository::{Known, recall, remember, show_life_when_idle};
+use mainstay_backup::supervisor::of_store;
+use mainstay_backup::upkeep::merge::merge_regularly;
+use mainstay_backup::upload::archive::ArchiverState;
+use mainstay_backup::{Archiver, ArchiverHandle, ArchiverOptions, LogSource, Repository};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 use mainstay_proto::v1;

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay_backup::due::CHECK_INTERVAL;
-use mainstay_backup::known_repository::Place;
+use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::copy_variables;
-use mainstay_backup::repository::names::ObjectName;
+use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{Target, plan};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};

@@ -11,10 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::archive::compare_log;
-use mainstay_backup::known_repository::{Known, recall, show_life};
-use mainstay_backup::of_store::timeline_start;
-use mainstay_backup::succession::{self, Decision, Facts, Observer, Relation, Seen, Succession, Wait};
+use mainstay_backup::owner::compare::compare_log;
+use mainstay_backup::owner::succession::{self, Decision, Facts, Observer, Relation, Seen, Succession, Wait};
+use mainstay_backup::supervisor::known_repository::{Known, recall, show_life};
+use mainstay_backup::supervisor::of_store::timeline_start;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Error, LogSource, Remembered, Repository};
 use mainstay_engine::store::Store;

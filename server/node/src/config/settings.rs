@@ -13,8 +13,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_backup::retention::Policy;
-use mainstay_backup::schedule::Schedule;
+use mainstay_backup::upkeep::retention::Policy;
+use mainstay_backup::upkeep::schedule::Schedule;
 use mainstay_engine::TimelineId;
 use mainstay_engine::limits::{BATCH_BYTES_MAX, Options, SEGMENT_BYTES_MAX};
 use mainstay_replication::policy::MaxLag;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_backup::settings::SCHEDULE;
-pub use mainstay_backup::settings::{KEEP, REPOSITORY};
+use mainstay_backup::catalog::settings::SCHEDULE;
+pub use mainstay_backup::catalog::settings::{KEEP, REPOSITORY};
 
 use super::{Backups, Config, ConfigError, KEYS, Layers, Origin};
 

@@ -20,7 +20,7 @@ pub enum SystemKey {
     /// A repository that was created.
     Repository = mainstay_engine::db::REPOSITORY_KEY,
     /// The settings for backups that nodes without their own use.
-    BackupSettings = mainstay_backup::settings::KEY[0],
+    BackupSettings = mainstay_backup::catalog::settings::KEY[0],
     /// A value that lost against a write in a linked cluster.
     Conflict = b'c',
     /// A key that expires.

@@ -70,7 +70,7 @@ pub(super) async fn print_and_remove(
         let env = Env::real();
         let printed = print_keys(&env, &data, &prefix, &stop);
         if existed {
-            mainstay_backup::destination::clear(&*env.fs, &data)?;
+            mainstay_backup::restore::destination::clear(&*env.fs, &data)?;
         } else {
             env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
         }

@@ -7,7 +7,7 @@ mod page;
 use std::path::PathBuf;
 
 use clap::Args;
-use mainstay_backup::objectives::History;
+use mainstay_backup::evidence::objectives::History;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;

@@ -1,7 +1,7 @@
 //! The report as a page, and its verdict as text.
 
-use mainstay_backup::objectives::Entry;
-use mainstay_backup::recovery::Achieved;
+use mainstay_backup::evidence::objectives::Entry;
+use mainstay_backup::evidence::recovery::Achieved;
 use mainstay_drill::page::chart::{BLUE, GRAY, PINK, RED, legend};
 use mainstay_drill::page::{Table, card, met, page};
 use mainstay_status::events::Kind;

@@ -7,7 +7,7 @@ mod cause;
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
-use mainstay_backup::recovery::Method;
+use mainstay_backup::evidence::recovery::Method;
 use mainstay_proto::v1::LostWrites;
 use serde::Serialize;
 

@@ -81,7 +81,7 @@ fn removing_restored_data_keeps_the_files_of_the_user() {
     let dir = scratch.join("restored");
     assert!(restore(&scratch, &dir, &[]).status.success());
     fs::write(dir.join("keys.jsonl"), "").unwrap();
-    mainstay_backup::destination::clear(&*mainstay_engine::Env::real().fs, &dir).unwrap();
+    mainstay_backup::restore::destination::clear(&*mainstay_engine::Env::real().fs, &dir).unwrap();
     let left: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left, ["keys.jsonl"]);
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_backup::recovery::{Lost, Recovery};
+use mainstay_backup::evidence::recovery::{Lost, Recovery};
 use mainstay_engine::fs::Fs;
 use mainstay_engine::inspect::{SegmentReader, cut_tails, log_files};
 use mainstay_engine::record::Record;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::ArchiveStatus;
-use mainstay_backup::archive::ArchiverState;
-use mainstay_backup::remote::Remaining;
+use mainstay_backup::restore::remote::Remaining;
+use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};

@@ -94,7 +94,7 @@ impl Stored {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_backup::settings::Settings;
+    use mainstay_backup::catalog::settings::Settings;
 
     use super::super::tests::stored;
     use super::*;

@@ -360,7 +360,7 @@ fn table_failure(e: &Error) -> Failure {
     let text = e.to_string();
     match e {
         Error::Corruption { .. } => Failure::new(Code::Corruption, Class::NeverRetry, without_advice(&text)),
-        // The table is not on this machine yet; see `mainstay_backup::remote`.
+        // The table is not on this machine yet; see `mainstay_backup::restore::remote`.
         Error::Io { source, .. } if source.kind() == std::io::ErrorKind::NotConnected => {
             Failure::new(Code::NotFetched, Class::NotExecuted, text)
         }

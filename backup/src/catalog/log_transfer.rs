@@ -1,0 +1,138 @@
+//! Transfers log objects: uploads them, and downloads and verifies them.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use mainstay_engine::{ClusterId, Position};
+
+use crate::blocking::blocking;
+use crate::catalog::Piece;
+use crate::error::{Error, Result, StoreKind};
+use crate::names::{ObjectName, WalName};
+use crate::repository::access::{Access, Created};
+use crate::repository::in_flight::{InFlight, RANGE_BYTES, ranges};
+use crate::repository::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, WalObject};
+
+/// Number of objects that are decompressed ahead of their reader. Each has at most 32 MiB, usually 4 MiB.
+const DECODED_AHEAD: usize = 2;
+
+/// Uploads a log object. It replaces a damaged one with the same name.
+///
+/// # Errors
+/// An error of the store; `Conflict` if an object of this name exists with other records; `CannotReplace`.
+pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Result<()> {
+    let name = ObjectName::Wal(*name);
+    let theirs = match access.create_large(&name, bytes.clone()).await {
+        Ok(Created::Done) => return Ok(()),
+        Ok(Created::Exists(found)) => WalObject::decode(&found).ok(),
+        Err(Error::Damaged { .. }) => None,
+        Err(e) => return Err(e),
+    };
+    // Another node may have archived the same records before. Its object differs only in node and compression.
+    let ours = WalObject::decode(&bytes).map_err(|e| Error::damaged(name, e))?;
+    if let Some(theirs) = theirs.filter(|theirs| theirs.header.name == ours.header.name) {
+        return if ours.same_content(&theirs) { Ok(()) } else { Err(access.conflict(&name)) };
+    }
+    access.put_content(&name, bytes).await.map_err(|e| match e {
+        Error::Store { url, kind: StoreKind::Denied | StoreKind::AlreadyExists, .. } => {
+            Error::CannotReplace { object: name.to_string(), url, what: "is damaged", next: "delete it" }
+        }
+        e => e,
+    })
+}
+
+/// Downloads and verifies the header of a log object.
+pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
+    let object = ObjectName::Wal(*name);
+    let head = access.get_range(&object, 0..HEADER_BYTES as u64).await?;
+    let header = WalHeader::decode(&head).map_err(|e| Error::damaged(object, e))?;
+    if !header.name.has_records_of(name) || header.cluster != cluster {
+        return Err(Error::damaged(object, "its header does not match its name or cluster"));
+    }
+    Ok(header)
+}
+
+/// Downloads and verifies a whole log object.
+pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
+    decode(*name, download(access, *name, None).await?).await
+}
+
+/// Returns the positions of the records in a piece.
+pub(crate) async fn fetch_positions(access: &Access, piece: &Piece) -> Result<Vec<Position>> {
+    let mut positions = Vec::new();
+    fetch_object(access, &piece.name).await?.each::<Error>(|record| {
+        positions.extend((piece.from..=piece.to).contains(&record.header.lsn).then(|| record.position()));
+        Ok(())
+    })?;
+    Ok(positions)
+}
+
+/// Returns the position of the last record in a piece.
+pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, piece: &Piece) -> Result<Position> {
+    if piece.to == piece.name.last {
+        return Ok(fetch_header(access, cluster, &piece.name).await?.end());
+    }
+    let end = fetch_positions(access, piece).await?.pop().filter(|end| end.lsn == piece.to);
+    end.ok_or_else(|| Error::damaged(piece.name, format!("record {} is missing", piece.to)))
+}
+
+/// Downloads many log objects at once and verifies them. Returns one result for each piece, in order: an error does
+/// not end the stream. Dropping the stream cancels the downloads.
+///
+/// Objects stay compressed until shortly before their turn, because their size says nothing about their records' size.
+pub(crate) fn fetch_ahead(access: Access, pieces: Vec<Piece>) -> BoxStream<'static, Result<(Piece, WalObject)>> {
+    let limits = InFlight::new(&access);
+    let is_local = access.is_local();
+    let requests = pieces.into_iter().flat_map(move |piece| requests_for(&piece, is_local).map(move |r| (piece, r)));
+    let downloads = requests.map(move |(piece, range)| {
+        let access = access.clone();
+        let Range { start, end } = range.clone().unwrap_or(0..piece.bytes);
+        (end - start, async move { Ok((piece, end == piece.bytes, download(&access, piece.name, range).await)) })
+    });
+    let mut received = Vec::new();
+    let join = move |part: Result<(Piece, bool, Result<Bytes>)>| {
+        std::future::ready(match part {
+            Ok((piece, is_last, bytes)) => {
+                received.push(bytes);
+                is_last.then(|| received.drain(..).collect::<Result<Vec<_>>>().map(|parts| (piece, parts)))
+            }
+            Err(e) => Some(Err(e)),
+        })
+    };
+    let verify = |downloaded: Result<(Piece, Vec<Bytes>)>| async move {
+        let (piece, parts) = downloaded?;
+        let bytes = match <[Bytes; 1]>::try_from(parts) {
+            Ok([whole]) => whole,
+            Err(parts) => blocking(move || Ok(parts.concat().into())).await?,
+        };
+        Ok((piece, decode(piece.name, bytes).await?))
+    };
+    limits.in_order(downloads).filter_map(join).map(verify).buffered(DECODED_AHEAD).boxed()
+}
+
+/// Returns the ranges in which to download an object, or `None` for all of it. A large one comes over several connections.
+fn requests_for(piece: &Piece, is_local: bool) -> impl Iterator<Item = Option<Range<u64>>> + use<> {
+    let is_split = !is_local && (2 * RANGE_BYTES..=OBJECT_BYTES_MAX as u64).contains(&piece.bytes);
+    ranges(if is_split { piece.bytes } else { 0 }).map(Some).chain((!is_split).then_some(None))
+}
+
+async fn download(access: &Access, name: WalName, range: Option<Range<u64>>) -> Result<Bytes> {
+    match range {
+        Some(range) => access.get_range(&ObjectName::Wal(name), range).await,
+        None => access.get(&ObjectName::Wal(name), OBJECT_BYTES_MAX as u64).await,
+    }
+}
+
+async fn decode(name: WalName, bytes: Bytes) -> Result<WalObject> {
+    let object = ObjectName::Wal(name);
+    blocking(move || {
+        let decoded = WalObject::decode(&bytes).map_err(|e| Error::damaged(object, e))?;
+        if !decoded.header.name.has_records_of(&name) {
+            return Err(Error::damaged(object, "its header does not match its name"));
+        }
+        Ok(decoded)
+    })
+    .await
+}

@@ -1,0 +1,461 @@
+//! The contents of a repository: timelines, epochs, base backups and log objects.
+//!
+//! This decides which LSNs of each log object are part of the history: an epoch ends where the next
+//! one starts \[I9\]. It needs only names and small documents, and never reads a log object.
+//!
+//! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need.
+
+pub mod activity;
+pub mod base;
+pub mod end;
+pub mod history;
+pub(crate) mod log_listing;
+pub(crate) mod log_transfer;
+pub mod restore_point;
+mod salvage;
+pub mod settings;
+pub mod timeline;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream, try_join};
+use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
+use serde::{Deserialize, Serialize};
+use ulid::Ulid;
+
+use crate::catalog::base::BaseInfo;
+use crate::catalog::timeline::read_listed_timeline;
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName, UnknownNames, WalName};
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, EpochDoc, RepoDoc, TimelineDoc};
+use crate::repository::listing::Listed;
+use crate::repository::remembered::Remembered;
+use crate::repository::spelling::number;
+use crate::repository::wal_object::is_possible_size;
+use crate::repository::{Repository, read_document};
+use crate::window::Missing;
+use log_listing::LogListing;
+
+pub(crate) const PARALLEL_READS: usize = 16;
+/// Number of epochs whose log objects are listed at the same time.
+const PARALLEL_EPOCHS: usize = 4;
+
+/// A log object and the range of it to use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Piece {
+    /// The object.
+    #[serde(with = "wal_name")]
+    pub name: WalName,
+    /// Stored size of the object in bytes.
+    pub bytes: u64,
+    /// First LSN to use.
+    #[serde(with = "number")]
+    pub from: Lsn,
+    /// Last LSN to use.
+    #[serde(with = "number")]
+    pub to: Lsn,
+}
+
+/// Serializes a [`WalName`] as the name of its object.
+mod wal_name {
+    use super::{ObjectName, WalName};
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(name: &WalName, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_str(name)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<WalName, D::Error> {
+        match ObjectName::parse(&String::deserialize(d)?) {
+            Some(ObjectName::Wal(name)) => Ok(name),
+            _ => Err(D::Error::custom("not the name of a log object")),
+        }
+    }
+}
+
+/// Epochs and log objects of one timeline.
+#[derive(Clone, Debug, Default)]
+pub struct TimelineArchive {
+    /// How each epoch began.
+    pub epochs: BTreeMap<Epoch, EpochDoc>,
+    /// The log objects that were listed, with their stored sizes.
+    pub objects: Vec<(WalName, u64)>,
+    /// Names of log objects that are unknown, so that their records are not known either.
+    pub unknown: UnknownNames,
+    /// Log objects that a reader has found to be unusable.
+    pub unusable: BTreeSet<WalName>,
+}
+
+impl TimelineArchive {
+    /// Reads the epochs of one timeline. [`TimelineArchive::list`] adds log objects.
+    ///
+    /// # Errors
+    /// An error of the store; `Damaged` if the document of an epoch is invalid.
+    pub async fn load(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Self> {
+        Self::load_with(access, cluster, timeline, &Remembered::default()).await
+    }
+
+    /// As [`TimelineArchive::load`], but downloads only new documents.
+    pub(crate) async fn load_with(
+        access: &Access,
+        cluster: ClusterId,
+        timeline: TimelineId,
+        documents: &Remembered,
+    ) -> Result<Self> {
+        let (listed, _) = access.list(Listing::EpochsOf(timeline)).await?;
+        let epochs = read_epochs(access, cluster, listed, documents).await?;
+        let epochs = epochs.into_iter().map(|read| read.map(|doc| (doc.epoch, doc))).collect::<Result<_>>()?;
+        Ok(Self { epochs, ..Self::default() })
+    }
+
+    /// Adds the log objects with records in `from..=to`.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn list(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+        let wanted = self.epochs.values().filter_map(|epoch| {
+            let first = from.max(epoch.start_lsn);
+            let last = to.min(self.epoch_end(epoch.epoch).prev());
+            (first <= last).then(|| LogListing { access, archive: self, timeline, epoch, first, last }.run())
+        });
+        let listings: Vec<_> = wanted.collect();
+        for found in stream::iter(listings).buffered(PARALLEL_EPOCHS).try_collect::<Vec<_>>().await? {
+            self.unknown.extend(&found.unknown);
+            self.objects.extend(found.objects);
+        }
+        self.objects.sort_unstable();
+        self.objects.dedup();
+        Ok(())
+    }
+
+    /// Returns the first LSN that no longer belongs to `epoch`, because a later epoch starts there.
+    #[must_use]
+    pub fn epoch_end(&self, epoch: Epoch) -> Lsn {
+        self.epochs.range(epoch.next()..).map(|(_, f)| f.start_lsn).min().unwrap_or(Lsn::MAX)
+    }
+
+    /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
+    /// its epoch has a document, which the archiver always writes first.
+    pub(crate) fn named(&self) -> impl Iterator<Item = Piece> {
+        self.objects.iter().filter_map(|&(name, bytes)| {
+            let from = name.first.max(self.epochs.get(&name.epoch)?.start_lsn);
+            let to = name.last.min(self.epoch_end(name.epoch).prev());
+            (from <= to).then_some(Piece { name, bytes, from, to })
+        })
+    }
+
+    /// Whether nothing is known against an object.
+    pub(crate) fn is_usable(&self, piece: &Piece) -> bool {
+        is_possible_size(piece.bytes) && !self.unusable.contains(&piece.name)
+    }
+
+    /// Returns pieces that cover `from..=to` without overlap, and the ranges in between that no usable object contains. If
+    /// `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
+    #[must_use]
+    pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<Piece>, Vec<Missing>) {
+        let to = if to == Lsn::MAX { self.named().map(|p| p.to).max().unwrap_or_default() } else { to };
+        let mut usable: Vec<Piece> = self.named().filter(|p| self.is_usable(p)).collect();
+        usable.sort_unstable_by_key(|p| (p.from, p.to));
+        let mut chosen = Vec::new();
+        let mut missing = Vec::new();
+        let mut next = from;
+        let mut rest = usable.into_iter().peekable();
+        while next <= to {
+            // Of all objects that contain `next`, take the one with the highest end.
+            let mut best: Option<Piece> = None;
+            while let Some(p) = rest.next_if(|p| p.from <= next) {
+                if p.to >= next && best.is_none_or(|b| p.to > b.to) {
+                    best = Some(p);
+                }
+            }
+            if let Some(p) = best {
+                let piece = Piece { from: next, to: p.to.min(to), ..p };
+                chosen.push(piece);
+                next = piece.to.next();
+                continue;
+            }
+            let last = rest.peek().map_or(to, |p| p.from.prev().min(to));
+            missing.push(Missing { timeline, first: next, last });
+            next = last.next();
+        }
+        (chosen, missing)
+    }
+
+    /// Returns the last usable piece, where the archive of this timeline ends.
+    #[must_use]
+    pub fn last(&self) -> Option<Piece> {
+        self.named().filter(|p| self.is_usable(p)).max_by_key(|p| (p.to, p.name.epoch))
+    }
+}
+
+/// Sets the error of a single object apart from those of the store.
+pub(crate) fn apart<T>(read: Result<T>) -> Result<Result<T>> {
+    match read {
+        Err(e) if !e.is_unusable() => Err(e),
+        read => Ok(read),
+    }
+}
+
+async fn read_epochs(
+    access: &Access,
+    cluster: ClusterId,
+    listed: Vec<Listed>,
+    documents: &Remembered,
+) -> Result<Vec<Result<EpochDoc>>> {
+    let read = |l: Listed| async move {
+        let doc: EpochDoc = documents.read(access, l).await?;
+        if doc.cluster != cluster || ObjectName::Epoch(doc.timeline, doc.epoch) != l.name {
+            return Err(Error::damaged(l.name, "it belongs to another cluster, timeline or epoch"));
+        }
+        Ok(doc)
+    };
+    stream::iter(listed).map(read).buffered(PARALLEL_READS).map(apart).try_collect().await
+}
+
+/// Returns the name and size of a log object, or `None` for other objects.
+pub(crate) fn wal_object(l: &Listed) -> Option<(WalName, u64)> {
+    if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
+}
+
+/// The documents of a repository, and the log objects that were listed.
+#[derive(Clone, Debug)]
+pub struct Catalog {
+    /// URL of the repository.
+    pub url: String,
+    /// The document that names the repository's cluster.
+    pub repo: RepoDoc,
+    /// Documents of the timelines.
+    pub timelines: BTreeMap<TimelineId, TimelineDoc>,
+    /// Epochs and listed log objects by timeline.
+    pub archives: BTreeMap<TimelineId, TimelineArchive>,
+    /// Base backups, in order of their names.
+    pub bases: Vec<BaseDoc>,
+    /// When the store received each document, by its clock, in microseconds since the Unix epoch. Also has the damaged ones.
+    pub written: BTreeMap<ObjectName, u64>,
+    /// What was ignored and why, such as damaged base backups. Written for users.
+    pub problems: Vec<String>,
+}
+
+impl Catalog {
+    /// Reads the documents of a repository. Damaged base backups are ignored and reported in `problems`.
+    /// [`Catalog::list_log`] adds log objects.
+    ///
+    /// # Errors
+    /// `NoRepository`, an error of the store, or `Damaged` if the document of an epoch or a timeline is invalid.
+    pub fn load(repository: &Repository) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move { Self::load_with(repository, &Remembered::default()).await })
+    }
+
+    /// As [`Catalog::load`], but downloads only new documents of epochs and timelines.
+    pub(crate) async fn load_with(repository: &Repository, documents: &Remembered) -> Result<Self> {
+        let (catalog, unusable) = Self::read(repository, documents).await?;
+        unusable.into_iter().next().map_or(Ok(catalog), Err)
+    }
+
+    /// Reads the documents. Also returns why those of some timelines and epochs are left out.
+    async fn read(repository: &Repository, documents: &Remembered) -> Result<(Self, Vec<Error>)> {
+        let repo = repository.verify_owner(None).await?;
+        let access = repository.access().await?;
+        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
+            try_join!(access.list(Listing::Timelines), access.list(Listing::Epochs), access.list(Listing::Bases))?;
+        unknown.extend(&of_epochs);
+        unknown.extend(&of_bases);
+        let mut problems = Vec::new();
+        if !unknown.is_empty() {
+            problems.push(unknown.to_string());
+        }
+        let written = timelines.iter().chain(&epochs).chain(&bases).map(|l| (l.name, l.written_us)).collect();
+        let reads: Vec<_> =
+            timelines.into_iter().map(|l| read_listed_timeline(&access, repo.cluster, l, documents)).collect();
+        let (docs, epochs, bases) = try_join!(
+            stream::iter(reads).buffered(PARALLEL_READS).map(apart).try_collect::<Vec<_>>(),
+            read_epochs(&access, repo.cluster, epochs, documents),
+            read_bases(&access, repo.cluster, bases, &mut problems),
+        )?;
+        let mut unusable = Vec::new();
+        let docs = docs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()?);
+        let timelines = docs.map(|doc| (doc.timeline, doc)).collect();
+        let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
+        for epoch in epochs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()) {
+            archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
+        }
+        let url = repository.url().to_owned();
+        Ok((Self { url, repo, timelines, archives, bases, written, problems }, unusable))
+    }
+
+    /// Adds the log objects of a timeline with records in `from..=to`.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn list_log(&mut self, access: &Access, timeline: TimelineId, from: Lsn, to: Lsn) -> Result<()> {
+        match self.archives.get_mut(&timeline) {
+            Some(archive) => archive.list(access, timeline, from, to).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns every timeline that has a document, an epoch or a base backup.
+    #[must_use]
+    pub fn known_timelines(&self) -> BTreeSet<TimelineId> {
+        let based = self.bases.iter().map(|b| b.timeline);
+        let named = self.written.keys().filter_map(|name| match *name {
+            ObjectName::Timeline(timeline) | ObjectName::Epoch(timeline, _) => Some(timeline),
+            _ => None,
+        });
+        self.timelines.keys().chain(self.archives.keys()).copied().chain(based).chain(named).collect()
+    }
+
+    /// Returns the archive of a timeline, or an empty one if it has none.
+    #[must_use]
+    pub fn archive(&self, timeline: TimelineId) -> &TimelineArchive {
+        static EMPTY: LazyLock<TimelineArchive> = LazyLock::new(TimelineArchive::default);
+        self.archives.get(&timeline).unwrap_or(&EMPTY)
+    }
+
+    /// Returns the base backups that were taken on a timeline.
+    pub(crate) fn bases_on(&self, timeline: TimelineId) -> impl Iterator<Item = &BaseDoc> {
+        self.bases.iter().filter(move |base| base.timeline == timeline)
+    }
+
+    /// Returns when the store received the documents of a timeline that can be read. Damage changes that time.
+    pub(crate) fn written_on(&self, timeline: TimelineId) -> impl Iterator<Item = u64> {
+        let own = self.timelines.get(&timeline).map(|_| ObjectName::Timeline(timeline));
+        let epochs = self.archive(timeline).epochs.keys().map(move |epoch| ObjectName::Epoch(timeline, *epoch));
+        let bases = self.bases_on(timeline).map(|base| ObjectName::Base(base.id));
+        own.into_iter().chain(epochs).chain(bases).filter_map(|name| self.written.get(&name).copied())
+    }
+
+    /// Returns the highest epoch. Every log object belongs to an epoch with a document.
+    #[must_use]
+    pub fn highest_epoch(&self) -> Epoch {
+        let named = self.written.keys().filter_map(|name| match *name {
+            ObjectName::Epoch(_, epoch) => Some(epoch),
+            _ => None,
+        });
+        named.chain(self.bases.iter().map(|b| b.at.epoch)).max().unwrap_or_default()
+    }
+
+    /// Returns the highest LSN at which a timeline or an epoch began, or a base backup was taken.
+    pub(crate) fn highest_lsn(&self) -> Lsn {
+        let starts = self.archives.values().flat_map(|a| a.epochs.values()).map(|e| e.start_lsn);
+        let starts = starts.chain(self.timelines.values().map(|doc| doc.start_lsn));
+        starts.chain(self.bases.iter().map(|b| b.at.lsn)).max().unwrap_or_default()
+    }
+}
+
+async fn read_bases(
+    access: &Access,
+    cluster: ClusterId,
+    listed: Vec<Listed>,
+    problems: &mut Vec<String>,
+) -> Result<Vec<BaseDoc>> {
+    let read = |l: Listed| async move { (l.name, read_document::<BaseDoc>(access, &l.name).await) };
+    let read: Vec<_> = stream::iter(listed).map(read).buffered(PARALLEL_READS).collect().await;
+    let mut bases = Vec::new();
+    for (name, result) in read {
+        match result {
+            Ok(doc) if doc.cluster == cluster && ObjectName::Base(doc.id) == name => bases.push(doc),
+            Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
+            // A damaged base backup must not prevent a restore from another one.
+            Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
+                problems.push(format!("{e}; it is ignored"))
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(bases)
+}
+
+impl Repository {
+    /// Returns an LSN that no timeline in the repository has passed by much. A new timeline begins far above it.
+    ///
+    /// # Errors
+    /// As [`Catalog::load`].
+    pub async fn used_lsn(&self) -> Result<Lsn> {
+        Ok(Catalog::load(self).await?.highest_lsn())
+    }
+
+    /// Returns a base backup.
+    ///
+    /// # Errors
+    /// An error of the store, also if there is no such base backup; or `Damaged`.
+    pub async fn base(&self, id: Ulid) -> Result<BaseInfo> {
+        let doc: BaseDoc = read_document(&self.access().await?, &ObjectName::Base(id)).await?;
+        Ok(BaseInfo::from(&doc))
+    }
+
+    /// Returns the base backups, oldest first. Damaged ones are skipped, with a warning in the log.
+    ///
+    /// # Errors
+    /// `NoRepository` or an error of the store.
+    pub async fn bases(&self) -> Result<Vec<BaseInfo>> {
+        let repo = self.verify_owner(None).await?;
+        let access = self.access().await?;
+        let (listed, _) = access.list(Listing::Bases).await?;
+        let mut problems = Vec::new();
+        let mut bases = read_bases(&access, repo.cluster, listed, &mut problems).await?;
+        for problem in problems {
+            tracing::warn!(%problem, "skipped a base backup");
+        }
+        bases.sort_by_key(|b| (b.created_us, b.id));
+        Ok(bases.iter().map(BaseInfo::from).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::epoch_doc;
+
+    const T: TimelineId = TimelineId(7);
+
+    fn archive(epochs: &[(u64, u64)], objects: &[(u64, u64, u64)]) -> TimelineArchive {
+        let name = |&(e, first, last)| (WalName::new(T, Epoch(e), Lsn(first), Lsn(last)), 300);
+        TimelineArchive {
+            epochs: epochs.iter().map(|&(e, s)| (Epoch(e), epoch_doc(T, e, s))).collect(),
+            objects: objects.iter().map(name).collect(),
+            ..TimelineArchive::default()
+        }
+    }
+
+    fn ranges(pieces: &[Piece]) -> Vec<(u64, u64, u64)> {
+        pieces.iter().map(|p| (p.name.epoch.0, p.from.0, p.to.0)).collect()
+    }
+
+    #[test]
+    fn objects_of_a_deposed_primary_end_at_the_next_epoch() {
+        let a = archive(&[(1, 1), (2, 21)], &[(1, 1, 10), (1, 11, 30), (1, 31, 40), (2, 21, 35)]);
+        let (pieces, missing) = a.cover(T, Lsn(1), Lsn::MAX);
+        assert_eq!(ranges(&pieces), [(1, 1, 10), (1, 11, 20), (2, 21, 35)]);
+        assert_eq!(missing, []);
+        assert_eq!(a.last().unwrap().to, Lsn(35));
+    }
+
+    #[test]
+    fn any_later_epoch_ends_an_epoch() {
+        let a = archive(&[(1, 1), (3, 11)], &[(1, 1, 20), (3, 11, 12)]);
+        assert_eq!(ranges(&a.cover(T, Lsn(1), Lsn::MAX).0), [(1, 1, 10), (3, 11, 12)]);
+    }
+
+    #[test]
+    fn an_object_of_an_undocumented_epoch_is_ignored() {
+        let a = archive(&[(1, 1)], &[(1, 1, 10), (2, 11, 20)]);
+        let (pieces, missing) = a.cover(T, Lsn(1), Lsn(20));
+        assert_eq!(ranges(&pieces), [(1, 1, 10)]);
+        assert_eq!(missing, [Missing { timeline: T, first: Lsn(11), last: Lsn(20) }]);
+    }
+
+    #[test]
+    fn overlapping_records_are_used_once_and_every_gap_is_reported() {
+        let a = archive(&[(1, 1)], &[(1, 5, 10), (1, 5, 7), (1, 8, 14), (1, 20, 25), (1, 30, 31)]);
+        let (pieces, missing) = a.cover(T, Lsn(3), Lsn(40));
+        assert_eq!(ranges(&pieces), [(1, 5, 10), (1, 11, 14), (1, 20, 25), (1, 30, 31)]);
+        let gaps: Vec<_> = missing.iter().map(|m| (m.first.0, m.last.0)).collect();
+        assert_eq!(gaps, [(3, 4), (15, 19), (26, 29), (32, 40)]);
+        assert_eq!(a.cover(T, Lsn(21), Lsn(22)).1, []);
+    }
+}

@@ -1,0 +1,4 @@
+//! The records from which a report proves the achieved RPO and RTO.
+
+pub mod objectives;
+pub mod recovery;

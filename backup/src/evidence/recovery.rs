@@ -1,0 +1,378 @@
+//! The record of a recovery, and what it proves about the achieved RPO and RTO \[I13\].
+//!
+//! A restore or a promotion begins the record in a file of the data directory. The node completes it as it learns more. Knowledge
+//! only grows, so any two versions of a record can be [merged](Recovery::merge), and none is ever overwritten \[I10\].
+
+mod old_archive;
+
+use std::path::Path;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::fs::{Fs, read_file, write_atomic};
+use mainstay_engine::record::Record;
+use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{PARALLEL_READS, apart};
+use crate::error::{Error, Result};
+use crate::names::{ContentHash, Listing, ObjectName};
+use crate::repository::documents::{Document, FORMAT};
+use crate::repository::spelling::{number, text};
+use crate::repository::{Repository, create_document, read_document};
+
+/// Name of the file in the data directory.
+pub(crate) const FILE: &str = "RECOVERY";
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
+const SLACK_US: u64 = 2_000_000;
+/// An idle cluster archives a record at least this often. So a shorter silence does not prove that anything is missing.
+const IDLE_US_MAX: u64 = 40_000_000;
+
+/// How a cluster was recovered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Method {
+    /// A restore from a repository.
+    #[default]
+    Restore,
+    /// The promotion of a standby.
+    Standby,
+    /// The promotion of a member that may lack committed writes.
+    Promotion,
+}
+
+/// Writes of clients that are known to be lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Lost {
+    /// Their number.
+    pub writes: u64,
+    /// Commit timestamp of the first one.
+    pub first_us: u64,
+    /// That of the last one.
+    pub last_us: u64,
+}
+
+impl Lost {
+    /// Counts one more write.
+    pub fn add(lost: &mut Option<Self>, CommitTs(us): CommitTs) {
+        let Self { writes, first_us, last_us } = lost.unwrap_or(Self { writes: 0, first_us: us, last_us: us });
+        *lost = Some(Self { writes: writes + 1, first_us: first_us.min(us), last_us: last_us.max(us) });
+    }
+}
+
+/// What is known about one recovery. Times are microseconds since the Unix epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The cluster.
+    #[serde(with = "text")]
+    pub cluster: ClusterId,
+    /// The timeline that began with it, which identifies the record.
+    #[serde(with = "text")]
+    pub timeline: TimelineId,
+    /// The timeline of the last record that was kept.
+    #[serde(with = "text")]
+    pub parent: TimelineId,
+    /// How it was done.
+    pub method: Method,
+    /// Where the data came from: the URL of a repository without credentials, or a node.
+    pub source: String,
+    /// The state that was asked for, written for users.
+    pub target: String,
+    /// The last record that was kept.
+    #[serde(with = "number")]
+    pub kept_lsn: Lsn,
+    /// Its epoch.
+    #[serde(with = "number")]
+    pub kept_epoch: Epoch,
+    /// No write is missing that was acknowledged before this time of the old cluster.
+    pub kept_until_us: u64,
+    /// The last time of the old cluster at which it is known to have worked.
+    pub last_sign_us: u64,
+    /// By how much the times of the old cluster were ahead of the others here.
+    pub ahead_us: u64,
+    /// When the old cluster failed, if the operator has said so.
+    pub failed_us: Option<u64>,
+    /// When the restore or the promotion began.
+    pub began_us: u64,
+    /// When it ended.
+    pub ended_us: u64,
+    /// The first epoch in which the new timeline had a primary.
+    #[serde(with = "number")]
+    pub epoch: Epoch,
+    /// The first record of that epoch.
+    #[serde(with = "number")]
+    pub first_lsn: Lsn,
+    /// Since when that primary accepted writes.
+    pub serving_us: u64,
+    /// When it was decided that the data replaces the old cluster. `None` for a trial, and while that is undecided.
+    pub successor_us: Option<u64>,
+    /// When the first write of a client was acknowledged.
+    pub first_write_us: Option<u64>,
+    /// Whether the archive of the old cluster was searched for lost writes.
+    pub is_archive_read: bool,
+    /// The most lost writes that one archive or one node has shown. There may be more, also if this is `None`.
+    pub lost: Option<Lost>,
+    /// The objective `recovery.rpo` in milliseconds.
+    pub rpo_objective_ms: Option<u64>,
+    /// The objective `recovery.rto` in milliseconds.
+    pub rto_objective_ms: Option<u64>,
+}
+
+/// An achieved RPO or RTO in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Achieved {
+    /// `None` if not even an upper bound is known.
+    pub ms: Option<u64>,
+    /// Whether the true value may be lower: the time of the failure is not known, or the clients may have been idle for long enough
+    /// to decide the verdict.
+    pub is_upper_bound: bool,
+    /// What is proved as a lower bound.
+    pub at_least_ms: u64,
+    /// The objective, if there was one.
+    pub objective_ms: Option<u64>,
+    /// `None` without an objective, and if the objective lies between the two bounds.
+    pub is_met: Option<bool>,
+}
+
+impl Achieved {
+    fn new(at_least_us: u64, us: Option<u64>, is_upper_bound: bool, objective_ms: Option<u64>) -> Self {
+        let ms = us.map(|us| us.div_ceil(1000));
+        let at_least_ms = (at_least_us / 1000).min(ms.unwrap_or(u64::MAX));
+        let is_met = objective_ms.and_then(|objective| match ms {
+            Some(ms) if ms <= objective => Some(true),
+            _ => (at_least_ms > objective).then_some(false),
+        });
+        let is_upper_bound = is_upper_bound || ms.is_some() && objective_ms.is_some() && is_met.is_none();
+        Self { ms, is_upper_bound, at_least_ms, objective_ms, is_met }
+    }
+}
+
+impl Recovery {
+    /// Converts a time of the old cluster. Returns `None` if its clock must have been ahead by more than is known.
+    fn corrected(&self, us: u64) -> Option<u64> {
+        let is_plausible = self.kept_until_us.saturating_sub(self.ahead_us) <= self.ended_us.saturating_add(SLACK_US);
+        is_plausible.then(|| us.saturating_sub(self.ahead_us))
+    }
+
+    /// The last time of the old cluster at which it is known to have taken a write, whether or not it could commit that.
+    fn last_active_us(&self) -> u64 {
+        self.last_sign_us.max(self.lost.map_or(0, |lost| lost.last_us))
+    }
+
+    /// The time from the last write that was kept until the old cluster took no more writes.
+    #[must_use]
+    pub fn rpo(&self) -> Achieved {
+        let active = self.corrected(self.last_active_us());
+        // After an accident, the old cluster goes on, and its later writes are lost, too.
+        let failed = self.failed_us.filter(|failed| active.is_some_and(|at| at <= failed.saturating_add(SLACK_US)));
+        let end = active.and_then(|active| match failed {
+            Some(failed) => Some(failed.max(active)),
+            None if active <= self.began_us => Some(self.began_us),
+            None => self.successor_us.map(|decided| decided.max(active)),
+        });
+        let us = end.zip(self.corrected(self.kept_until_us)).map(|(end, kept)| end.saturating_sub(kept));
+        let lost_us = self.lost.map_or(0, |lost| self.last_active_us().saturating_sub(lost.first_us));
+        // From the first lost write on, the clients were not idle.
+        let idle_us = self.lost.map_or(IDLE_US_MAX, |lost| lost.first_us.saturating_sub(self.kept_until_us));
+        let proved_us = us.filter(|_| failed.is_some()).map_or(lost_us, |us| us.saturating_sub(idle_us));
+        Achieved::new(proved_us, us, failed.is_none(), self.rpo_objective_ms)
+    }
+
+    /// When the outage began, or the earliest time at which it can have begun.
+    #[must_use]
+    pub fn outage_from_us(&self) -> Option<u64> {
+        self.failed_us.or_else(|| self.corrected(self.last_sign_us))
+    }
+
+    /// The time from the failure until the first acknowledged write. A client may have come later than it could have, so only the
+    /// time until the node accepted writes counts against the objective.
+    #[must_use]
+    pub fn rto(&self) -> Achieved {
+        let us = self.first_write_us.zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
+        let had_stopped = self.corrected(self.last_sign_us).is_some_and(|sign| sign <= self.began_us);
+        let latest_start = self.failed_us.or((had_stopped && self.is_archive_read).then_some(self.began_us));
+        let at_least_us = latest_start.map_or(0, |start| self.serving_us.saturating_sub(start));
+        Achieved::new(at_least_us, us, self.failed_us.is_none(), self.rto_objective_ms)
+    }
+
+    /// Whether a record that another node has kept aside belongs to what this recovery has lost.
+    #[must_use]
+    pub fn lacks(&self, record: &Record<'_>) -> bool {
+        let header = record.header;
+        header.epoch >= self.kept_epoch && header.lsn > self.kept_lsn && header.lsn < self.first_lsn
+    }
+
+    /// Adds what another version of the record knows.
+    pub fn merge(&mut self, other: &Self) {
+        let earliest = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+        self.successor_us = earliest(self.successor_us, other.successor_us);
+        self.first_write_us = earliest(self.first_write_us, other.first_write_us);
+        self.last_sign_us = self.last_sign_us.max(other.last_sign_us);
+        self.ahead_us = self.ahead_us.max(other.ahead_us);
+        self.is_archive_read |= other.is_archive_read;
+        // An archive and a node can have the same writes, so their numbers must not be added.
+        self.lost = self.lost.max(other.lost);
+    }
+
+    /// Adds a version of a record to a list, which is ordered by time.
+    pub fn merge_into(self, all: &mut Vec<Self>) {
+        match all.iter_mut().find(|known| known.timeline == self.timeline) {
+            Some(known) => known.merge(&self),
+            None => all.insert(all.partition_point(|known| known.began_us <= self.began_us), self),
+        }
+    }
+
+    /// Leaves the beginning of a record for the node that will open `dir`.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn leave_in(&self, fs: &dyn Fs, dir: &Path) -> Result<()> {
+        let bytes = serde_json::to_vec(self).map_err(|e| Error::io("write", &dir.join(FILE))(e.into()))?;
+        Ok(write_atomic(fs, dir, FILE, &bytes)?)
+    }
+
+    /// Returns what was left in `dir`, if it can be read.
+    #[must_use]
+    pub fn left_in(fs: &dyn Fs, dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&read_file(fs, &dir.join(FILE), FILE_BYTES_MAX).ok()?).ok()
+    }
+
+    /// Removes that.
+    pub fn remove_from(fs: &dyn Fs, dir: &Path) {
+        // A file that stays names a timeline that has a record already, or that this node has left.
+        let _ = fs.remove_file(&dir.join(FILE));
+    }
+}
+
+/// `recovery/<hash>.json`: one version of a record.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RecoveryDoc {
+    format: u32,
+    recovery: Recovery,
+}
+
+impl Document for RecoveryDoc {}
+
+impl Repository {
+    /// Stores a version of a record. Storing the same one again changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`Repository::check_present`], or an error of the store.
+    pub async fn add_recovery(&self, recovery: &Recovery) -> Result<()> {
+        self.check_present(recovery.cluster).await?;
+        let doc = RecoveryDoc { format: FORMAT, recovery: recovery.clone() };
+        let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
+        create_document(&self.access().await?, &name, &doc).await.map(drop)
+    }
+
+    /// Returns the records of all recoveries, oldest first, and why some objects cannot be read.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn recoveries(&self) -> Result<(Vec<Recovery>, Vec<Error>)> {
+        let access = &self.access().await?;
+        let read = |name: ObjectName| async move { apart(read_document::<RecoveryDoc>(access, &name).await) };
+        let names: Vec<_> = access.list(Listing::Recoveries).await?.0.iter().map(|listed| listed.name).collect();
+        let (mut all, mut unusable) = (Vec::new(), Vec::new());
+        for doc in stream::iter(names).map(read).buffered(PARALLEL_READS).try_collect::<Vec<_>>().await? {
+            match doc {
+                Ok(doc) => doc.recovery.merge_into(&mut all),
+                Err(e) => unusable.push(e),
+            }
+        }
+        Ok((all, unusable))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const S: u64 = 1_000_000;
+
+    /// The last write that was kept is from second 100. The restore began at 145, and a client wrote at 160.
+    fn restore() -> Recovery {
+        Recovery {
+            kept_until_us: 100 * S,
+            last_sign_us: 100 * S,
+            began_us: 145 * S,
+            ended_us: 150 * S,
+            serving_us: 155 * S,
+            successor_us: Some(156 * S),
+            first_write_us: Some(160 * S),
+            is_archive_read: true,
+            rpo_objective_ms: Some(10_000),
+            rto_objective_ms: Some(59_000),
+            ..Recovery::default()
+        }
+    }
+
+    fn shown(a: Achieved) -> String {
+        let figure = a.ms.map_or_else(|| "?".to_owned(), |ms| (ms / 1000).to_string());
+        let verdict = a.is_met.map_or("unknown", |is_met| if is_met { "met" } else { "missed" });
+        format!("{}{figure} {verdict}", if a.is_upper_bound { "<" } else { "" })
+    }
+
+    #[test]
+    fn a_bound_meets_an_objective_but_only_proof_misses_one() {
+        let lost = |first, last| Some(Lost { writes: 3, first_us: first * S, last_us: last * S });
+        let r = restore;
+        for (what, recovery, rpo, rto) in [
+            ("the failure has no time", r(), "<45 unknown", "<60 unknown"),
+            (
+                "a quick restore",
+                Recovery { began_us: 105 * S, first_write_us: Some(155 * S), ..r() },
+                "<5 met",
+                "<55 met",
+            ),
+            (
+                "a slow restore",
+                Recovery { serving_us: 205 * S, first_write_us: None, ..r() },
+                "<45 unknown",
+                "<? missed",
+            ),
+            ("with the time", Recovery { failed_us: Some(104 * S), ..r() }, "4 met", "56 met"),
+            ("it may have been idle", Recovery { failed_us: Some(120 * S), ..r() }, "<20 unknown", "40 met"),
+            ("it was not", Recovery { failed_us: Some(120 * S), lost: lost(101, 102), ..r() }, "20 missed", "40 met"),
+            ("a lagging archive", Recovery { failed_us: Some(155 * S), ..r() }, "55 missed", "5 met"),
+            (
+                "a late client",
+                Recovery { failed_us: Some(104 * S), first_write_us: Some(900 * S), ..r() },
+                "4 met",
+                "<796 unknown",
+            ),
+            ("a rollback", Recovery { last_sign_us: 140 * S, lost: lost(101, 130), ..r() }, "<45 missed", "<20 met"),
+            ("a returned node", Recovery { lost: lost(101, 120), ..r() }, "<45 missed", "<60 unknown"),
+            ("it outlived the failure", Recovery { failed_us: Some(90 * S), ..r() }, "<45 unknown", "70 missed"),
+            ("it outlived the restore", Recovery { last_sign_us: 152 * S, ..r() }, "<56 unknown", "<8 met"),
+            ("and still runs", Recovery { last_sign_us: 152 * S, successor_us: None, ..r() }, "<? unknown", "<8 met"),
+            (
+                "a wrong clock",
+                Recovery { kept_until_us: 700 * S, last_sign_us: 700 * S, ..r() },
+                "<? unknown",
+                "<? unknown",
+            ),
+            (
+                "a known wrong clock",
+                Recovery { kept_until_us: 700 * S, last_sign_us: 700 * S, ahead_us: 600 * S, ..r() },
+                "<45 unknown",
+                "<60 unknown",
+            ),
+        ] {
+            assert_eq!([shown(recovery.rpo()), shown(recovery.rto())], [rpo, rto], "{what}");
+        }
+    }
+
+    #[test]
+    fn the_order_of_versions_does_not_matter() {
+        let lost = |writes| Some(Lost { writes, first_us: 1, last_us: 2 });
+        let early = Recovery { first_write_us: None, lost: lost(7), ..restore() };
+        let late = Recovery { last_sign_us: 120 * S, lost: lost(5), ..restore() };
+        for versions in [[&early, &late], [&late, &early]] {
+            let mut all = Vec::new();
+            versions.into_iter().for_each(|version| version.clone().merge_into(&mut all));
+            assert_eq!(all, [Recovery { lost: lost(7), ..late.clone() }]);
+        }
+    }
+}

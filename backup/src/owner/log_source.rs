@@ -1,0 +1,108 @@
+//! Reads the engine's log for the archiver.
+//!
+//! This does not keep records in the log. The caller holds a slot on the log and advances it with the `archived`
+//! watermark.
+
+use std::sync::Arc;
+
+use mainstay_engine::log::{Chunk, Log, Reader};
+use mainstay_engine::{Lsn, Position, Result};
+use parking_lot::Mutex;
+
+/// The log that an archiver reads. Calls may block, so the archiver makes them outside of the async threads.
+pub trait RecordSource: Send + Sync + 'static {
+    /// Returns the position before the oldest record in the log.
+    ///
+    /// # Errors
+    /// Those of the log.
+    fn start(&self) -> Result<Position>;
+
+    /// Returns records from the first one at or after `from` up to `upto`: about `max_bytes`, but at least one. Returns
+    /// `None` if the log has no such record yet.
+    ///
+    /// # Errors
+    /// `LogGone` if the log no longer contains `from`, and those of the log.
+    fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>>;
+
+    /// Whether the log is known to be damaged, and no other node can archive the records instead. Records that cannot
+    /// be read are a gap then.
+    fn is_beyond_repair(&self) -> bool {
+        false
+    }
+}
+
+/// A [`RecordSource`] that reads a [`Log`]. It keeps its reader between calls that continue each other.
+#[derive(Debug)]
+pub struct LogSource {
+    log: Arc<Log>,
+    reader: Mutex<Option<Reader>>,
+}
+
+impl LogSource {
+    /// Creates a source that reads `log`.
+    #[must_use]
+    pub fn new(log: Arc<Log>) -> Self {
+        Self { log, reader: Mutex::new(None) }
+    }
+}
+
+impl RecordSource for LogSource {
+    fn start(&self) -> Result<Position> {
+        Ok(self.log.start())
+    }
+
+    fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>> {
+        let mut kept = self.reader.lock();
+        let mut reader = match kept.take() {
+            Some(reader) if reader.next_lsn() == from => reader,
+            _ => self.log.reader(from)?,
+        };
+        // An error drops the reader, so that the next call opens a new one.
+        let chunk = reader.next(upto, max_bytes)?;
+        *kept = Some(reader);
+        Ok(chunk)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mainstay_engine::record::{Kind, TimelineStart};
+    use mainstay_engine::watermark::Watermark;
+    use mainstay_engine::{CommitTs, Env, Epoch, Options, TimelineId};
+
+    use crate::repository::documents::Cause;
+    use crate::testing::{CLUSTER, FaultStore, T1, WRITER, repository, whole_catalog};
+    use crate::upload::archive::{Archiver, ArchiverOptions, Step};
+
+    fn log(dir: &std::path::Path, records: u64) -> Arc<Log> {
+        let (log, _) = Log::open(&Env::real(), dir, &Options::tiny(), Lsn::ZERO, Position::default()).unwrap();
+        let start = TimelineStart { cluster: CLUSTER, timeline: T1, parent: TimelineId(0), fork: Lsn::ZERO };
+        log.append_timeline(Epoch(1), CommitTs(1), &start, Lsn(1)).unwrap();
+        for n in 2..=records {
+            log.append(Kind::Batch, Epoch(1), CommitTs(n * 10), 0, 0, &[7; 300]).unwrap();
+        }
+        log.step().unwrap();
+        Arc::new(log)
+    }
+
+    #[tokio::test]
+    async fn the_engines_log_is_archived_across_its_segments() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = log(dir.path(), 200);
+        let store = FaultStore::new(1);
+        let options = ArchiverOptions { object_bytes: 3000, ..ArchiverOptions::default() };
+        let committed = Watermark::new(Lsn(150));
+        let archived = Watermark::default();
+        let source = Arc::new(LogSource::new(log));
+        let mut archiver =
+            Archiver::new(repository(&store), WRITER, source, committed.clone(), archived.clone(), options);
+        while let Step::Archived(_) = archiver.step().await.unwrap() {}
+        assert_eq!(archived.get(), Lsn(150));
+        committed.raise(Lsn(200));
+        while let Step::Archived(_) = archiver.step().await.unwrap() {}
+        let catalog = whole_catalog(&store).await;
+        assert_eq!(catalog.archive(T1).cover(T1, Lsn(1), Lsn(200)).1, []);
+        assert_eq!(catalog.timelines[&T1].cause, Cause::Created);
+    }
+}

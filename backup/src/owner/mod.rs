@@ -1,0 +1,5 @@
+//! Decides who may write to a repository.
+
+pub mod compare;
+pub mod log_source;
+pub mod succession;

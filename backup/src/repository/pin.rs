@@ -1,0 +1,358 @@
+//! Pins keep the objects of a repository from being deleted while something uses them \[I10\].
+//!
+//! A backup and a restore create a pin before they look at any object, and so does a prune before it deletes any. Each
+//! then looks for the pins of the other kind. So at least one of the two notices the other: a prune gives up, and
+//! a backup waits for the prune to end. A pin whose owner has died expires by the clock of the object store.
+//!
+//! The right to create is enough for a pin. Each renewal is a new object, whose name has the same random part. A pin that cannot be
+//! deleted ends with one more object. Such objects pile up until the next prune, so the names keep them out of everyone else's way:
+//! those of prunes count milliseconds, and all others seconds. A listing from the own name on then shows all prunes, and little else.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use mainstay_engine::Env;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use ulid::Ulid;
+
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::access::{Access, DELETE_TIMEOUT};
+use crate::repository::documents::{FORMAT, PinDoc};
+use crate::repository::listing::Listed;
+use crate::repository::{Repository, create_document, new_ulid, read_document};
+
+/// Time after which others ignore a pin that is not renewed.
+const EXPIRES_AFTER: Duration = Duration::from_secs(180);
+/// Time after which its owner no longer relies on it. The difference allows for slow requests.
+const VALID_FOR: Duration = Duration::from_secs(90);
+const RENEW_INTERVAL: Duration = Duration::from_secs(20);
+/// Number of renewals that stay. Older ones have expired, so nobody who has just listed the pins is about to read them.
+const RENEWALS_KEPT: usize = 12;
+/// Number of objects to delete before looking whether a backup or restore waits. A slow store must delete them within
+/// [`DELETE_TIMEOUT`].
+const BATCH: usize = 1_000;
+/// Time between two checks whether a running prune has ended.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The lowest time in the name of a prune's pin. No number of seconds reaches it.
+const PRUNES_FROM: u64 = 1 << 40;
+
+const _: () = assert!(EXPIRES_AFTER.as_secs() > VALID_FOR.as_secs() + DELETE_TIMEOUT.as_secs());
+const _: () = assert!(RENEW_INTERVAL.as_secs() * RENEWALS_KEPT as u64 > EXPIRES_AFTER.as_secs());
+
+/// Keeps the objects of a repository from being deleted. It renews itself until it is released or dropped.
+#[derive(Debug)]
+pub struct Pin {
+    held: Arc<Held>,
+    renewing: JoinHandle<()>,
+}
+
+#[derive(Debug)]
+struct Held {
+    access: Access,
+    env: Env,
+    /// The document of the first object.
+    doc: PinDoc,
+    /// The objects that may exist, oldest first.
+    attempts: Mutex<VecDeque<Ulid>>,
+    /// The last successful renewal, and the monotonic time at which it started.
+    renewed: Mutex<(Ulid, Duration)>,
+}
+
+/// Returns the name of a pin that is created now.
+fn pin_id(env: &Env, deletes: bool, random: u128) -> Ulid {
+    let ms = env.clock.wall().0 / 1000;
+    Ulid::from_parts(if deletes { ms.max(PRUNES_FROM) } else { ms / 1000 }, random)
+}
+
+impl Held {
+    async fn create(&self, id: Ulid) -> Result<()> {
+        create_document(&self.access, &ObjectName::Pin(id), &PinDoc { id, ..self.doc.clone() }).await.map(drop)
+    }
+
+    async fn renew(&self) -> Result<()> {
+        let started = self.env.clock.monotonic();
+        let id = {
+            let mut attempts = self.attempts.lock();
+            let next = Ulid::from_parts(attempts.back().map_or(0, |id| id.timestamp_ms() + 1), self.doc.id.random());
+            let id = pin_id(&self.env, self.doc.deletes, self.doc.id.random()).max(next);
+            attempts.push_back(id);
+            id
+        };
+        self.create(id).await?;
+        // A prune may have run while the pin was not valid, so it never becomes valid again.
+        if self.check().is_ok() {
+            *self.renewed.lock() = (id, started);
+        }
+        let excess = self.attempts.lock().len().saturating_sub(RENEWALS_KEPT);
+        let expired: Vec<_> = self.attempts.lock().drain(..excess).map(ObjectName::Pin).collect();
+        // If this fails, a prune deletes them.
+        let _ = self.access.delete(&expired).await;
+        Ok(())
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.env.clock.monotonic().saturating_sub(self.renewed.lock().1) > VALID_FOR {
+            return Err(Error::PinLost(self.access.url().to_owned()));
+        }
+        Ok(())
+    }
+}
+
+impl Repository {
+    /// Keeps all objects from being deleted until the pin is released. Waits for a prune that is running, usually a few
+    /// seconds, and a little over three minutes if the prune has died.
+    ///
+    /// `purpose` says who does what, for users whose prune has to wait: "node 2 creates a base backup".
+    ///
+    /// # Errors
+    /// `NoRepository` or an error of the store, for example `Denied` if the credentials only allow reading. A restore may
+    /// then continue without a pin: deleted objects cause an error, but never wrong data.
+    pub fn pin<'a>(&'a self, purpose: &'a str) -> BoxFuture<'a, Result<Pin>> {
+        Box::pin(async move {
+            let pin = self.create_pin(purpose, false).await?;
+            let mut has_told = false;
+            while let Some(other) = pin.other(|doc| doc.deletes).await? {
+                if !std::mem::replace(&mut has_told, true) {
+                    tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+                pin.check()?;
+            }
+            Ok(pin)
+        })
+    }
+
+    /// Like [`Repository::pin`], for a restore. It has chosen its objects already, so waiting for a prune would save none of them.
+    /// And after the loss of all nodes, it must not wait for a prune that has died with them.
+    pub(crate) async fn pin_at_once(&self, purpose: &str) -> Result<Pin> {
+        self.create_pin(purpose, false).await
+    }
+
+    /// Creates the pin of a prune.
+    ///
+    /// # Errors
+    /// `CannotDelete`, `InUse` if anything else uses the repository, or an error of the store.
+    pub(crate) async fn pin_to_delete(&self, purpose: &str) -> Result<Pin> {
+        // Nobody should wait for a prune that cannot do anything. This object does not exist.
+        match self.access().await?.delete(&[ObjectName::Probe(new_ulid(self.env()))]).await {
+            Err(e) if e.is_denied() => return Err(Error::CannotDelete(self.url().to_owned())),
+            Ok(()) | Err(_) => {}
+        }
+        let pin = self.create_pin(purpose, true).await?;
+        let error = match pin.other(|_| true).await {
+            Ok(None) => return Ok(pin),
+            Ok(Some(other)) => Error::InUse { url: self.url().to_owned(), purpose: other.purpose },
+            Err(e) => e,
+        };
+        pin.release().await;
+        Err(error)
+    }
+
+    async fn create_pin(&self, purpose: &str, deletes: bool) -> Result<Pin> {
+        let access = self.access().await?;
+        let env = self.env().clone();
+        let id = pin_id(&env, deletes, new_ulid(&env).random());
+        let doc = PinDoc { format: FORMAT, id, deletes, purpose: purpose.to_owned(), created_us: env.clock.wall().0 };
+        let renewed = Mutex::new((id, env.clock.monotonic()));
+        let held = Arc::new(Held { access, env, doc, attempts: Mutex::new([id].into()), renewed });
+        held.create(id).await?;
+        let renewed = Arc::clone(&held);
+        let renewing = tokio::spawn(async move {
+            // A restore continues after an outage, so its pin must keep later prunes away even if it has lapsed.
+            while !deletes || renewed.check().is_ok() {
+                tokio::time::sleep(RENEW_INTERVAL).await;
+                if let Err(e) = renewed.renew().await {
+                    tracing::warn!(error = %e, "cannot protect objects of the repository from deletion");
+                }
+            }
+        });
+        Ok(Pin { held, renewing })
+    }
+}
+
+impl Pin {
+    /// Checks that the pin has kept others from deleting objects all the time.
+    ///
+    /// # Errors
+    /// `PinLost` if it could not be renewed for too long. Objects may have been deleted then.
+    pub fn check(&self) -> Result<()> {
+        self.held.check()
+    }
+
+    /// Deletes all objects that the store allows. Returns its first refusal.
+    ///
+    /// # Errors
+    /// `InUse` if a backup or restore waits, `PinLost`, or an error of the store. Some objects may be deleted then.
+    pub(crate) async fn delete(&self, names: &[ObjectName]) -> Result<Option<Error>> {
+        let waiting = || async {
+            let other = self.other(|doc| !doc.deletes).await?;
+            self.check().map(|()| other)
+        };
+        delete_unless(&self.held.access, names, waiting).await
+    }
+
+    /// Ends the protection. A pin that is only dropped expires after three minutes, and until then nothing is deleted.
+    pub async fn release(mut self) {
+        self.renewing.abort();
+        // Wait for the end of a renewal, which would create the pin again.
+        let _ = (&mut self.renewing).await;
+        let ids = self.held.attempts.lock().clone();
+        let access = &self.held.access;
+        let deleted = access.delete(&ids.iter().copied().map(ObjectName::Pin).collect::<Vec<_>>()).await;
+        // This name sorts after all others of the pin, so a listing that has any of those has this one, too.
+        let end = ids.back().map(|id| ObjectName::PinEnd(Ulid::from_parts(id.timestamp_ms() + 1, id.random())));
+        if let Some(end) = end.filter(|_| deleted.is_err_and(|e| !e.is_transient()))
+            && let Err(e) = access.create(&end, Bytes::from_static(b"end")).await
+        {
+            tracing::debug!(error = %e, "cannot end a pin; it expires");
+        }
+    }
+
+    /// Returns another pin that `matters` and has not expired. Only a prune sees all pins.
+    async fn other(&self, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
+        let (_, others) = self.now_and_others().await?;
+        find(&self.held.access, others, matters).await
+    }
+
+    /// Returns a recent time of the store, in microseconds since the Unix epoch.
+    pub(crate) async fn store_time(&self) -> Result<u64> {
+        Ok(self.now_and_others().await?.0)
+    }
+
+    /// Returns when the store received the last renewal, and the other pins that had not expired or ended by then.
+    async fn now_and_others(&self) -> Result<(u64, Vec<ObjectName>)> {
+        let Held { access, doc, .. } = &*self.held;
+        let own = self.held.renewed.lock().0;
+        let listed = if doc.deletes {
+            access.list(Listing::Pins).await?.0
+        } else {
+            access.list_after(Listing::Pins, ObjectName::Pin(Ulid(own.0.saturating_sub(1)))).await?
+        };
+        // If the listing lacks the pin, it may lack others, too.
+        let renewal = listed.iter().find(|l| l.name == ObjectName::Pin(own));
+        let now = renewal.ok_or_else(|| Error::PinLost(access.url().to_owned()))?.written_us;
+        let mut others = live(&listed, now);
+        others.remove(&own.random());
+        Ok((now, others.into_values().collect()))
+    }
+}
+
+/// As [`Pin::delete`], in a store that has no room for a pin. Backups do not wait for this, so the objects must be ones that no
+/// backup reuses. Pins count unless they had expired at `now_us`.
+pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], now_us: u64) -> Result<Option<Error>> {
+    let any = || async {
+        let (listed, _) = access.list(Listing::Pins).await?;
+        find(access, live(&listed, now_us).into_values().collect(), |_| true).await
+    };
+    delete_unless(access, names, any).await
+}
+
+/// Deletes objects in batches, until `other` returns a pin.
+async fn delete_unless<F: Future<Output = Result<Option<PinDoc>>>>(
+    access: &Access,
+    names: &[ObjectName],
+    other: impl Fn() -> F,
+) -> Result<Option<Error>> {
+    let mut refusal = None;
+    for batch in names.chunks(BATCH) {
+        if let Some(other) = other().await? {
+            return Err(Error::InUse { url: access.url().to_owned(), purpose: other.purpose });
+        }
+        match access.delete(batch).await {
+            Err(e) if e.is_transient() => return Err(e),
+            deleted => refusal = refusal.or(deleted.err()),
+        }
+    }
+    Ok(refusal)
+}
+
+/// Returns the first of `pins` that still exists and `matters`.
+async fn find(access: &Access, pins: Vec<ObjectName>, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
+    for name in pins {
+        match read_document::<PinDoc>(access, &name).await {
+            Ok(doc) if matters(&doc) => return Ok(Some(doc)),
+            Ok(_) => {}
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(None)
+}
+
+/// As [`not_ended`], without the pins that had expired at `now_us`.
+fn live(listed: &[Listed], now_us: u64) -> BTreeMap<u128, ObjectName> {
+    not_ended(listed.iter().filter(|l| now_us.saturating_sub(l.written_us) < EXPIRES_AFTER.as_micros() as u64))
+}
+
+/// Returns the newest object of each pin that has not ended, by the random part of its name.
+fn not_ended<'a>(listed: impl Iterator<Item = &'a Listed>) -> BTreeMap<u128, ObjectName> {
+    let mut pins = BTreeMap::new();
+    // The ends sort after all pins.
+    for l in listed {
+        match l.name {
+            ObjectName::Pin(id) => _ = pins.insert(id.random(), l.name),
+            ObjectName::PinEnd(id) => _ = pins.remove(&id.random()),
+            _ => {}
+        }
+    }
+    pins
+}
+
+/// Whether a prune is running, or has died in the last days.
+pub(crate) async fn has_unfinished_prune(access: &Access) -> Result<bool> {
+    let listed = access.list_after(Listing::Pins, ObjectName::Pin(Ulid::from_parts(PRUNES_FROM - 1, 0))).await?;
+    // Older releases name all their pins like those of prunes.
+    for name in not_ended(listed.iter()).into_values() {
+        if read_document::<PinDoc>(access, &name).await.is_ok_and(|doc| doc.deletes) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.renewing.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{CLUSTER, FaultStore, names, repository};
+
+    #[tokio::test]
+    async fn a_prune_waits_for_a_pin_until_it_is_released_or_expires() {
+        let store = FaultStore::new(1);
+        let repository = repository(&store);
+        repository.prepare_for(CLUSTER).await.unwrap();
+        let pin = repository.pin("a test restores").await.unwrap();
+        let in_use = repository.pin_to_delete("a test prunes").await.unwrap_err();
+        assert!(in_use.to_string().contains("a test restores"), "{in_use}");
+        pin.release().await;
+        assert!(names(&store, "pin").await.is_empty());
+        drop(repository.pin("a test dies").await.unwrap());
+        store.advance(EXPIRES_AFTER - Duration::from_secs(1));
+        assert!(matches!(repository.pin_to_delete("a test prunes").await, Err(Error::InUse { .. })));
+        store.advance(Duration::from_secs(1));
+        repository.pin_to_delete("a test prunes").await.unwrap().check().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_waits_for_the_end_of_a_prune() {
+        let store = FaultStore::new(1);
+        let repository = repository(&store);
+        repository.prepare_for(CLUSTER).await.unwrap();
+        let prune = repository.pin_to_delete("a test prunes").await.unwrap();
+        let backup = repository.pin("a test takes a backup");
+        tokio::pin!(backup);
+        assert!(tokio::time::timeout(POLL_INTERVAL * 5, &mut backup).await.is_err());
+        prune.release().await;
+        backup.await.unwrap().check().unwrap();
+    }
+}

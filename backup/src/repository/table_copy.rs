@@ -1,0 +1,118 @@
+//! Downloads single tables from a repository, to restore a base backup or to replace a damaged table.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use mainstay_engine::ClusterId;
+use mainstay_engine::fs::{File, Fs, OpenMode};
+use mainstay_engine::store::final_if_sync;
+use mainstay_engine::table::TableFile;
+
+use crate::blocking::blocking;
+use crate::error::{Error, Result};
+use crate::names::{ContentHash, ObjectName};
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::in_flight::ranges;
+
+/// Downloads `table` into the new file `to`, verifies its hash and syncs it. Returns false if the repository does not
+/// have the table, which is so when no base backup was taken since the table was written.
+///
+/// # Errors
+/// `NoRepository`, `ForeignCluster`, `Damaged` if the object does not match its name, or an error of the store or the
+/// file. The caller then removes `to`. A failed sync ends the process and returns the engine's `Stopped` \[I3\],
+/// because the process has a store open on this disk.
+pub async fn copy_table(
+    repository: &Repository,
+    cluster: ClusterId,
+    table: &TableFile,
+    to: &Path,
+    progress: impl Fn(u64) + Sync,
+) -> Result<bool> {
+    repository.verify_owner(Some(cluster)).await?;
+    let access = repository.access().await?;
+    let hash = ContentHash(table.blake3);
+    if access.size(&ObjectName::Table(hash)).await?.is_none() {
+        return Ok(false);
+    }
+    let env = repository.env();
+    match download_table(&access, Arc::clone(&env.fs), to, hash, table.bytes, &progress).await {
+        Ok(()) => Ok(true),
+        Err(Error::NotSynced { source, .. }) => {
+            Err(final_if_sync(env, mainstay_engine::Error::failed_sync(to, source)).into())
+        }
+        Err(e) => Err(e),
+    }
+}
+
+/// Downloads the table with this hash and size into the new file `path`, verifies it and syncs it.
+pub(crate) async fn download_table(
+    access: &Access,
+    fs: Arc<dyn Fs>,
+    path: &Path,
+    blake3: ContentHash,
+    bytes: u64,
+    advance: &(impl Fn(u64) + Sync),
+) -> Result<()> {
+    let name = ObjectName::Table(blake3);
+    let path = path.to_owned();
+    check_size(access, &name, bytes).await?;
+    let file = blocking({
+        let path = path.clone();
+        move || fs.open(&path, OpenMode::CreateNew).map_err(Error::io("create", &path))
+    })
+    .await?;
+    read_content(access, &name, blake3, bytes, Some((&file, &path)), advance).await?;
+    blocking(move || file.sync_data().map_err(Error::not_synced(&path))).await
+}
+
+/// Checks that an object exists and has this size.
+pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -> Result<()> {
+    match access.size(name).await? {
+        Some(found) if found == bytes => Ok(()),
+        Some(found) => Err(Error::damaged(name, format!("it has {found} bytes instead of {bytes}"))),
+        None => Err(Error::damaged(name, "it is missing from the repository")),
+    }
+}
+
+/// Reads `bytes` of an object, many parts at once, and verifies its hash. Writes it to the file `to`, if there is one.
+/// All calls for one repository share a limit on their memory.
+pub(crate) async fn read_content(
+    access: &Access,
+    name: &ObjectName,
+    blake3: ContentHash,
+    bytes: u64,
+    to: Option<(&Arc<dyn File>, &Path)>,
+    advance: &(impl Fn(u64) + Sync),
+) -> Result<()> {
+    let mut hash = blake3::Hasher::new();
+    let read = {
+        let (access, name) = (access.clone(), *name);
+        move |range: Range<u64>| {
+            let access = access.clone();
+            (range.end - range.start, async move { Ok((range.clone(), access.get_range(&name, range).await?)) })
+        }
+    };
+    let mut parts = access.transfers().downloads.in_order(ranges(bytes).map(read));
+    while let Some((Range { start: offset, end }, part)) = parts.try_next().await? {
+        if part.len() as u64 != end - offset {
+            return Err(Error::damaged(name, format!("reading {offset}..{end} returned {} bytes", part.len())));
+        }
+        let to = to.map(|(file, path)| (Arc::clone(file), path.to_owned()));
+        hash = blocking(move || {
+            hash.update(&part);
+            if let Some((file, path)) = to {
+                file.write_all_at(&part, offset).map_err(Error::io("write", &path))?;
+            }
+            Ok(hash)
+        })
+        .await?;
+        advance(end - offset);
+    }
+    if hash.finalize() != blake3.0 {
+        return Err(Error::damaged(name, "its content does not match the hash in its name"));
+    }
+    Ok(())
+}

@@ -1,0 +1,483 @@
+//! Executes a [`RestorePlan`]: downloads the base backup, replays the log and starts a new timeline \[I11\].
+//!
+//! [`crate::restore::destination`] makes sure that no node opens a partial restore.
+//! This module never chooses a base, an object or a target. If an object is unusable, it asks for another plan.
+
+pub mod destination;
+pub mod follow;
+pub mod plan;
+mod record;
+pub mod remote;
+mod resume;
+mod space;
+pub mod speed;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::fault::{Bug, planted};
+use mainstay_engine::fs::write_atomic;
+use mainstay_engine::restore::Builder;
+use mainstay_engine::store::Identity;
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::blocking;
+use crate::catalog::Piece;
+use crate::catalog::base::{fetch_manifest, table_path};
+use crate::catalog::log_transfer::fetch_ahead;
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::{TableId, TableRef};
+use crate::repository::in_flight::TABLES_MAX;
+use crate::repository::table_copy::download_table;
+use crate::repository::wal_object::WalObject;
+use crate::restore::destination::{Destination, remove_manifest, with_suffix};
+use crate::restore::follow::{NEW_STANDBY, STANDBY};
+use crate::restore::plan::RestorePlan;
+use resume::Start;
+
+/// Maximum time to release the pin after a request to stop. Otherwise, it expires.
+const RELEASE_AFTER_STOP: Duration = Duration::from_secs(3);
+/// Start of the name of a restore point that keeps the tables of an instant restore.
+pub(crate) const INSTANT_POINT: &str = "instant-";
+/// Ending of a table that is being downloaded.
+const PART: &str = ".part";
+
+/// A phase of a restore, with the unit of its progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Download of tables and manifest, in bytes.
+    Fetch,
+    /// Download and replay of the log, in records.
+    Replay,
+    /// Start of the new timeline and the final rename: 0 or 1.
+    Finish,
+}
+
+/// Options of a restore.
+#[derive(Clone)]
+pub struct RestoreOptions {
+    /// The cluster id of the restored store. `None` keeps the id of the backed-up cluster.
+    pub new_cluster: Option<ClusterId>,
+    /// Called with the phase, the work done and the total.
+    pub progress: Arc<dyn Fn(Phase, u64, u64) + Send + Sync>,
+    /// The engine's options while it builds the store.
+    pub engine: Options,
+    /// Leave the tables in the repository. The node that opens the directory reads them there and fetches them; see
+    /// [`crate::restore::remote`].
+    pub instant: bool,
+    /// Create a standby, which continues on the same timeline. It then follows the archive; see [`crate::restore::follow`].
+    pub standby: bool,
+    /// Write nothing to the repository, not even a pin. If a prune then deletes an object, the restore fails.
+    pub read_only: bool,
+    /// Called with the restored data, before the new timeline begins.
+    pub inspect: Arc<dyn Fn(&Builder) + Send + Sync>,
+    /// Ends the restore with an error, unless it is about to finish. Unlike dropping the future, this releases the pin and
+    /// waits for the thread that replays.
+    pub stop: CancellationToken,
+}
+
+impl Default for RestoreOptions {
+    fn default() -> Self {
+        let progress = Arc::new(|_, _, _| ());
+        let engine = Options::default();
+        Self {
+            new_cluster: None,
+            progress,
+            engine,
+            instant: false,
+            standby: false,
+            read_only: false,
+            inspect: Arc::new(|_| ()),
+            stop: CancellationToken::new(),
+        }
+    }
+}
+
+impl fmt::Debug for RestoreOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestoreOptions").field("new_cluster", &self.new_cluster).finish_non_exhaustive()
+    }
+}
+
+/// The result of a verified restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// Cluster id of the restored store.
+    pub cluster: ClusterId,
+    /// LSN of the last restored record.
+    pub lsn: Lsn,
+    /// Commit timestamp of the last restored record.
+    pub ts: CommitTs,
+    /// Epoch of the last restored record.
+    pub epoch: Epoch,
+    /// The new timeline.
+    pub timeline: TimelineId,
+    /// First LSN of the new timeline.
+    pub first_lsn: Lsn,
+    /// Number of replayed records, with those of an interrupted restore.
+    pub records: u64,
+    /// Number of downloaded bytes, without what an interrupted restore had downloaded already.
+    pub bytes: u64,
+    /// Size of the tables that are still in the repository, in bytes.
+    pub remote_bytes: u64,
+    /// Time to download tables and manifest.
+    pub fetch: Duration,
+    /// Time to download, verify and replay the log.
+    pub replay: Duration,
+    /// Time to start the new timeline, sync and rename.
+    pub finish: Duration,
+}
+
+/// As [`execute`], but does without the objects that turn out to be unusable, if others have the same data. Returns the plan that
+/// succeeded, which warns about them.
+///
+/// # Errors
+/// As [`execute`]; `Lost` if no other object has the data.
+pub fn restore<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    dir: &'a Path,
+    options: &'a RestoreOptions,
+) -> BoxFuture<'a, Result<(RestorePlan, Restored)>> {
+    Box::pin(async move {
+        let (mut plan, mut unusable) = (plan.clone(), Vec::new());
+        loop {
+            let error = match execute(repository, &plan, dir, options).await {
+                Ok(restored) => return Ok((plan, restored)),
+                Err(e) if options.stop.is_cancelled() => return Err(e),
+                Err(e) => remote::naming_table(e, &plan.base.tables),
+            };
+            plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+        }
+    })
+}
+
+/// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
+///
+/// After an error, no node can open `dir`. The next attempt continues with the tables that were verified, and with the
+/// records that were replayed and flushed.
+///
+/// # Errors
+/// `Directory` if a directory is in the way, if the disk is too small, or after a request to stop; `Damaged` or
+/// `Unverified` if the repository does not match the plan; or an error of the store or the engine.
+pub fn execute<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    dir: &'a Path,
+    options: &'a RestoreOptions,
+) -> BoxFuture<'a, Result<Restored>> {
+    Box::pin(async move {
+        let connect = async {
+            repository.verify_owner(Some(plan.cluster)).await?;
+            let access = repository.access().await?;
+            Ok((
+                access,
+                if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) },
+            ))
+        };
+        let (access, pin) = unless_stopped(options, dir, connect).await?;
+        // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
+        if let Some(Err(e)) = &pin {
+            tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
+        }
+        let restored = Box::pin(build(repository, &access, plan, dir, options)).await;
+        if let Some(Ok(pin)) = pin {
+            let patience = async {
+                options.stop.cancelled().await;
+                tokio::time::sleep(RELEASE_AFTER_STOP).await;
+            };
+            tokio::select! {
+                () = pin.release() => {}
+                () = patience => {}
+            }
+        }
+        restored
+    })
+}
+
+async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Future<Output = Result<T>>) -> Result<T> {
+    options.stop.run_until_cancelled(work).await.unwrap_or_else(|| {
+        let what = "is not complete, because the restore was stopped; the next one continues it".to_owned();
+        Err(Error::Directory { path: dir.display().to_string(), what })
+    })
+}
+
+async fn build(
+    repository: &Repository,
+    access: &Access,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+) -> Result<Restored> {
+    let env = repository.env();
+    let started = env.clock.monotonic();
+    let tables = if options.instant { Vec::new() } else { plan.base.tables.clone() };
+    let origin = format!("{} {}\n", plan.base.id, if options.instant { "instant" } else { "full" });
+    let fs = Arc::clone(&env.fs);
+    let target = dir.to_owned();
+    // Hold the lock until the end: two restores must not write into the same working directory.
+    let destination = blocking(move || Destination::prepare(&*fs, &target, &tables, &origin)).await?;
+    let work = destination.work.clone();
+    let reused = destination.reused.clone();
+    let restore = Restore { repository, access, env, plan, dir, work: &work, reused: &reused, options };
+    let point =
+        (options.instant && !plan.base.is_empty()).then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
+    let prepare = restore.prepare(point.as_deref(), destination.has_replay);
+    let (store_env, start) = unless_stopped(options, dir, prepare).await?;
+    let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();
+    let fetched = env.clock.monotonic();
+    let (store, records) = restore.replay(store_env, start).await?;
+    let replayed = env.clock.monotonic();
+    let cluster = options.new_cluster.unwrap_or(plan.cluster);
+    let timeline = if options.standby { plan.landing_timeline } else { TimelineId(env.rng.next_u64() | 1) };
+    if let Some(point) = &point {
+        // Replayed records can need much more space than their compressed objects.
+        restore.check_space(&[]).await?;
+        keep_tables(repository, point, plan).await;
+    }
+    let ends = restore.finish(store, Identity { cluster, timeline }, destination).await;
+    if let (Err(_), Some(point)) = (&ends, &point)
+        && let Err(e) = repository.remove_restore_point(point).await
+    {
+        tracing::debug!(error = %e, "cannot remove the restore point of a failed restore");
+    }
+    let (last, first) = ends?;
+    (options.progress)(Phase::Finish, 1, 1);
+    let finished = env.clock.monotonic();
+    let missing_bytes = plan.bytes_of(|t| !reused.contains(&t.id));
+    let remote_bytes = if options.instant { missing_bytes } else { 0 };
+    Ok(Restored {
+        cluster,
+        lsn: last.lsn,
+        ts: last.ts,
+        epoch: last.epoch,
+        timeline,
+        first_lsn: first.lsn,
+        records,
+        bytes: missing_bytes - remote_bytes + plan.base.manifest.bytes + log_bytes,
+        remote_bytes,
+        fetch: fetched.saturating_sub(started),
+        replay: replayed.saturating_sub(fetched),
+        finish: finished.saturating_sub(replayed),
+    })
+}
+
+/// Keeps the base backup in the repository until the node has fetched its tables. Several nodes may restore the same one,
+/// so each needs its own restore point.
+async fn keep_tables(repository: &Repository, restore_point: &str, plan: &RestorePlan) {
+    if let Err(e) = repository.create_restore_point(restore_point, plan.base.id).await {
+        tracing::warn!(error = %e, "nothing keeps the tables of this node from being deleted until it has fetched them");
+    }
+}
+
+/// A restore whose working directory exists.
+struct Restore<'a> {
+    repository: &'a Repository,
+    access: &'a Access,
+    env: &'a Env,
+    plan: &'a RestorePlan,
+    /// The directory that the user has named.
+    dir: &'a Path,
+    work: &'a Path,
+    /// Tables that are in the working directory already.
+    reused: &'a BTreeSet<TableId>,
+    options: &'a RestoreOptions,
+}
+
+impl Restore<'_> {
+    /// Does everything before the replay. Returns the environment in which the engine can read the tables, and where the
+    /// replay starts. An instant restore has a restore point.
+    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, Start)> {
+        let env = match restore_point {
+            Some(point) => self.list_tables(point).await?,
+            None => self.env.clone(),
+        };
+        let base = &self.plan.base;
+        let manifest = if base.is_empty() { None } else { Some(fetch_manifest(self.access, base).await?.to_vec()) };
+        let mut start = Start::at_base(self.plan, manifest);
+        if has_replay {
+            start = self.resume(&env).await?.unwrap_or(start);
+        }
+        self.check_space(&start.pieces).await?;
+        if restore_point.is_none() {
+            self.fetch_tables().await?;
+        }
+        Ok((env, start))
+    }
+
+    /// Leaves the tables in the repository. Returns the environment in which the engine can read them.
+    async fn list_tables(&self, restore_point: &str) -> Result<Env> {
+        let tables = &self.plan.base.tables;
+        let remote = remote::create(self.repository, self.env, self.work, tables, restore_point).await?;
+        Ok(Env { fs: Arc::new(remote), ..self.env.clone() })
+    }
+
+    /// Downloads and verifies the tables.
+    async fn fetch_tables(&self) -> Result<()> {
+        let base = &self.plan.base;
+        let total = base.tables.iter().map(|t| t.bytes).sum();
+        let done = AtomicU64::new(0);
+        let advance = |bytes: u64| {
+            (self.options.progress)(Phase::Fetch, done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
+        };
+        advance(self.plan.bytes_of(|t| self.reused.contains(&t.id)));
+        let fetch = |t: &TableRef| {
+            let t = *t;
+            let advance = &advance;
+            async move { self.fetch_table(&t, advance).await }
+        };
+        let fetches: Vec<_> = base.tables.iter().filter(|t| !self.reused.contains(&t.id)).map(fetch).collect();
+        stream::iter(fetches).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
+        let fs = Arc::clone(&self.env.fs);
+        let dir = self.work.join("tables");
+        blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
+    }
+
+    /// Starts the new timeline, unless this is a standby, and completes the directory. Returns the positions of the last
+    /// restored record and of the first one after it.
+    async fn finish(
+        &self,
+        store: Builder,
+        identity: Identity,
+        destination: Destination,
+    ) -> Result<(Position, Position)> {
+        let is_standby = self.options.standby;
+        let parent = self.plan.landing_timeline;
+        let epoch = self.plan.next_epoch;
+        let used = self.plan.used_lsn;
+        let fs = Arc::clone(&self.env.fs);
+        let work = self.work.to_owned();
+        let inspect = Arc::clone(&self.options.inspect);
+        blocking(move || {
+            inspect(&store);
+            let ends = if is_standby {
+                let last = store.position();
+                write_atomic(&*fs, &work, STANDBY, NEW_STANDBY)?;
+                store.finish_seed(identity)?;
+                (last, last)
+            } else {
+                store.finish(identity, parent, epoch, used)?
+            };
+            destination.complete(&*fs)?;
+            Ok(ends)
+        })
+        .await
+    }
+
+    /// Downloads a table. It gets its final name when it is verified and synced.
+    async fn fetch_table(&self, t: &TableRef, advance: &(impl Fn(u64) + Sync)) -> Result<()> {
+        let _admitted = self.access.transfers().downloads.admit_table(t.bytes).await;
+        let path = table_path(self.work, t.id.0);
+        let fs = Arc::clone(&self.env.fs);
+        let part = with_suffix(&path, PART);
+        download_table(self.access, Arc::clone(&fs), &part, t.blake3, t.bytes, advance).await?;
+        blocking(move || fs.rename(&part, &path).map_err(Error::io("rename to", &path))).await
+    }
+
+    /// Replays the log objects in order, while the next ones are downloaded. Returns the store and the number of
+    /// replayed records.
+    async fn replay(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
+        let Start { manifest, position, records, pieces } = start;
+        let (feed, queue) = mpsc::channel::<(Piece, WalObject)>(1);
+        let plan = self.plan.clone();
+        let work = self.work.to_owned();
+        let options = self.options.clone();
+        let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
+        let worker = tokio::task::spawn_blocking(move || {
+            // If the replay continues, the engine installs the same manifest again.
+            if records > 0 {
+                remove_manifest(&*env.fs, &work)?;
+            }
+            let store = Builder::create(env, &work, &options.engine, manifest.as_deref())?;
+            Replayer { plan: &plan, last, store, records, progress: &*options.progress }.run(position, queue)
+        });
+        let mut objects = fetch_ahead(self.access.clone(), pieces);
+        let fed = unless_stopped(self.options, self.dir, async move {
+            while let Some(item) = objects.try_next().await? {
+                // The worker closes the queue only when it fails, and its error is returned below.
+                if feed.send(item).await.is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        })
+        .await;
+        fed.and(worker.await?)
+    }
+}
+
+struct Replayer<'a> {
+    plan: &'a RestorePlan,
+    /// Last LSN to replay.
+    last: Lsn,
+    store: Builder,
+    records: u64,
+    progress: &'a (dyn Fn(Phase, u64, u64) + Send + Sync),
+}
+
+impl Replayer<'_> {
+    fn run(mut self, base: Position, mut queue: mpsc::Receiver<(Piece, WalObject)>) -> Result<(Builder, u64)> {
+        let found = self.store.position();
+        if found != base {
+            return Err(Error::Unverified(format!(
+                "the tables of the base backup end at LSN {}, which is not the position in its document (LSN {})",
+                found.lsn, base.lsn
+            )));
+        }
+        (self.progress)(Phase::Replay, self.records, self.plan.records);
+        while let Some((piece, object)) = queue.blocking_recv() {
+            self.replay(&piece, &object)?;
+            (self.progress)(Phase::Replay, self.records, self.plan.records);
+        }
+        let at = self.store.position();
+        if (at.lsn, at.ts, self.records) != (self.plan.landing_lsn, self.plan.landing_ts, self.plan.records) {
+            return Err(Error::Unverified(format!(
+                "it ends at LSN {} after {} records, but the plan says LSN {} after {}",
+                at.lsn, self.records, self.plan.landing_lsn, self.plan.records
+            )));
+        }
+        Ok((self.store, self.records))
+    }
+
+    fn replay(&mut self, piece: &Piece, object: &WalObject) -> Result<()> {
+        let name = ObjectName::Wal(piece.name);
+        if object.header.cluster != self.plan.cluster {
+            return Err(Error::damaged(name, "it belongs to another cluster"));
+        }
+        object.each::<Error>(|record| {
+            let lsn = record.header.lsn;
+            let at = self.store.position();
+            if lsn < piece.from {
+                // Objects can overlap. The overlap must contain the same records as the previous object.
+                if lsn == at.lsn && record.position() != at {
+                    return Err(Error::damaged(
+                        name,
+                        format!("record {lsn} differs from the same record in another object"),
+                    ));
+                }
+                return Ok(());
+            }
+            if lsn > piece.to.min(self.last) {
+                return Ok(());
+            }
+            if record.header.epoch != piece.name.epoch {
+                return Err(Error::damaged(name, format!("record {lsn} has epoch {}", record.header.epoch)));
+            }
+            record.follows(&at).map_err(|e| Error::damaged(name, e))?;
+            self.store.replay(record)?;
+            self.records += 1;
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,248 @@
+//! Plans a restore: finds the record that a target stands for, and chooses the base backup and the log objects for it.
+//!
+//! A plan ends exactly at its target and has no gap in its log, or planning fails and says why \[I11\]. An object that turns out to
+//! be unusable costs only what no other object has: the `Planner` notes it, and starts again.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `target` | in which history to look, if several contain the target |
+//! | `locate` | which record of one history an LSN or a time stands for |
+//! | `before`, `change` | which write has last changed a key |
+//! | `planner` | which objects lead to that record |
+//! | `clock` | whether the time of the cluster was right there |
+
+mod before;
+mod change;
+mod clock;
+mod coverage;
+mod estimate;
+mod locate;
+mod planner;
+mod target;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use futures::future::BoxFuture;
+use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::Piece;
+use crate::error::{Error, Result};
+use crate::repository::Repository;
+use crate::repository::documents::{BaseDoc, TableRef};
+use crate::repository::spelling::{number, text, text_option};
+use crate::window::utc;
+use planner::{Landing, Planner};
+
+pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
+pub use estimate::Estimate;
+
+/// The state to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target<'a> {
+    /// The end of the archive.
+    Latest,
+    /// The last record committed at or before this time.
+    Time(CommitTs),
+    /// The record with this LSN.
+    Lsn(Lsn),
+    /// The restore point with this name.
+    Point(&'a str),
+    /// The record before the last one that changed this key. If there never was such a key, the record before the last range
+    /// delete that removed a key with this prefix.
+    Before(&'a str),
+}
+
+impl fmt::Display for Target<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Target::Latest => f.write_str("latest"),
+            Target::Time(ts) => f.write_str(&utc(*ts)),
+            Target::Lsn(lsn) => write!(f, "LSN {lsn}"),
+            Target::Point(name) => write!(f, "restore point {name}"),
+            Target::Before(key) => write!(f, "before the last change of {key}"),
+        }
+    }
+}
+
+/// How the last restored record relates to the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Answer {
+    /// It has the requested LSN or commit timestamp.
+    Exact,
+    /// No record has the requested commit timestamp, so this is the last one before it.
+    Idle {
+        /// Commit timestamp of the next record.
+        #[serde(with = "number")]
+        next_ts: CommitTs,
+    },
+    /// It is the end of the archive.
+    EndOfArchive,
+}
+
+/// Everything that a restore needs to know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestorePlan {
+    /// URL of the repository, without credentials.
+    pub url: String,
+    /// The backed-up cluster.
+    #[serde(with = "text")]
+    pub cluster: ClusterId,
+    /// The requested target, written for users.
+    pub target: String,
+    /// The timeline whose history is restored.
+    #[serde(with = "text")]
+    pub timeline: TimelineId,
+    /// The timeline of the last restored record, which is the parent of the new timeline.
+    #[serde(with = "text")]
+    pub landing_timeline: TimelineId,
+    /// LSN of the last restored record.
+    #[serde(with = "number")]
+    pub landing_lsn: Lsn,
+    /// Commit timestamp of the last restored record.
+    #[serde(with = "number")]
+    pub landing_ts: CommitTs,
+    /// How the last restored record relates to the target.
+    pub answer: Answer,
+    /// The base backup to start from. It [is empty](BaseDoc::is_empty) if the log is replayed from the first record.
+    pub base: BaseDoc,
+    /// The log objects to replay, in order, without gap or overlap.
+    pub pieces: Vec<Piece>,
+    /// Number of records to replay.
+    pub records: u64,
+    /// Epoch of the new timeline's first record. It is higher than any epoch in the repository.
+    #[serde(with = "number")]
+    pub next_epoch: Epoch,
+    /// The new timeline begins far above this LSN, so that it shares no LSN with another one in the repository.
+    #[serde(with = "number", default)]
+    pub used_lsn: Lsn,
+    /// The newest timeline, if it is not the restored one. The user may have meant that one.
+    #[serde(with = "text_option")]
+    pub newer_timeline: Option<TimelineId>,
+    /// Why this may not be what the user wants, and what was ignored in the repository. Written for users.
+    pub problems: Vec<String>,
+    /// The objects that the restore does without, and what is wrong with each.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable: BTreeMap<String, String>,
+    /// By how much the time of the cluster was ahead of the store's clock at a target time, if it [was wrong](is_wrong_time).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_offset_us: Option<i64>,
+}
+
+impl RestorePlan {
+    /// Returns the number of bytes to download.
+    #[must_use]
+    pub fn fetch_bytes(&self) -> u64 {
+        let base = self.bytes_of(|_| true).saturating_add(self.base.manifest.bytes);
+        self.pieces.iter().map(|p| p.bytes).fold(base, u64::saturating_add)
+    }
+
+    /// Returns the size of the tables that `is_chosen` chooses.
+    pub(crate) fn bytes_of(&self, is_chosen: impl Fn(&TableRef) -> bool) -> u64 {
+        self.base.tables.iter().filter(|t| is_chosen(t)).map(|t| t.bytes).fold(0, u64::saturating_add)
+    }
+}
+
+impl fmt::Display for RestorePlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "restore of cluster {} from {}", self.cluster, self.url)?;
+        writeln!(f, "  target    {} on timeline {}", self.target, self.timeline)?;
+        if self.base.is_empty() {
+            writeln!(f, "  base      none; the log is replayed from its first record")?;
+        } else {
+            writeln!(f, "  base      {} at LSN {} ({})", self.base.id, self.base.at.lsn, utc(self.base.at.ts))?;
+        }
+        writeln!(
+            f,
+            "  fetch     {} tables, {} log objects, {} bytes",
+            self.base.tables.len(),
+            self.pieces.len(),
+            self.fetch_bytes()
+        )?;
+        writeln!(f, "  replay    {} records", self.records)?;
+        write!(
+            f,
+            "  lands at  LSN {} ({}) on timeline {}",
+            self.landing_lsn,
+            utc(self.landing_ts),
+            self.landing_timeline
+        )?;
+        match self.answer {
+            Answer::Exact => f.write_str(", exactly")?,
+            Answer::Idle { next_ts } => write!(f, "; the next record is from {}", utc(next_ts))?,
+            Answer::EndOfArchive => f.write_str(", the end of the archive")?,
+        }
+        if let Some(newer) = self.newer_timeline {
+            write!(f, "\n  note      timeline {newer} is newer")?;
+        }
+        self.problems.iter().try_for_each(|p| write!(f, "\n  warning   {p}"))
+    }
+}
+
+/// Plans a restore to `target` in the history of `timeline`, by default in that of the newest one.
+///
+/// # Errors
+/// - The target is not clear: `Ambiguous`, `SeveralTargets`, `UnknownTarget`, `UnknownTimeline`.
+/// - It is not in the repository: `NoBase`, `BeforeWindow`, `AfterArchive`, `NotArchived`, `InJump`.
+/// - The objects do not suffice: `Gap`, `Lost`, or `Diverged` if the archive has other records before a fork.
+/// - `NoRepository`, `NewerData`, or an error of the store.
+pub fn plan<'a>(
+    repository: &'a Repository,
+    target: Target<'a>,
+    timeline: Option<TimelineId>,
+) -> BoxFuture<'a, Result<RestorePlan>> {
+    Box::pin(async move {
+        let mut planner = Planner::new(repository).await?;
+        let planned = loop {
+            match Box::pin(planner.plan(target, timeline)).await {
+                Err(e) if planner.avoid(&e) => {}
+                planned => break planned,
+            }
+        };
+        repository.check_format(&planner.access).await?;
+        planned
+    })
+}
+
+impl RestorePlan {
+    /// Returns a plan for the same record that does without the object which has caused `error`, and without those in `earlier`.
+    /// Each call leaves one object less to choose from.
+    ///
+    /// # Errors
+    /// `error` if it names no further object; `Lost` if no other object has the data; or those of [`plan`].
+    pub(crate) async fn avoiding(
+        &self,
+        repository: &Repository,
+        error: Error,
+        earlier: &mut Vec<Error>,
+    ) -> Result<Self> {
+        let object = error.unusable_object();
+        if object.is_none() || earlier.iter().any(|known| known.unusable_object() == object) {
+            return Err(error);
+        }
+        earlier.push(error);
+        let mut planner = Planner::new(repository).await?;
+        for error in earlier {
+            planner.avoid(error);
+        }
+        let landing = Landing {
+            answer: self.answer,
+            target: self.target.clone(),
+            warnings: self.problems.clone(),
+            ..Landing::exact(self.timeline, self.landing_lsn, self.landing_ts)
+        };
+        loop {
+            match planner.route(&landing).await {
+                Err(e) if planner.avoid(&e) => {}
+                Err(e) => return Err(e),
+                Ok(mut plan) => {
+                    plan.unusable.extend(self.unusable.clone());
+                    return Ok(Self { time_offset_us: self.time_offset_us, ..plan });
+                }
+            }
+        }
+    }
+}

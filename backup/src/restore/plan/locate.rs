@@ -1,0 +1,163 @@
+//! Finds the record of one history that an LSN, a time or "the latest" stands for.
+
+use std::collections::BTreeSet;
+
+use mainstay_engine::{CommitTs, Lsn, TimelineId};
+
+use super::planner::{History, Landing, Planner};
+use super::{Answer, Target};
+use crate::catalog::history::TimelineRange;
+use crate::catalog::log_transfer::{fetch_header, fetch_positions};
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::documents::BaseDoc;
+use crate::window::{Missing, Window};
+
+impl Planner {
+    async fn last_base(&mut self, history: &History) -> Result<BaseDoc> {
+        self.newest_base(history, |_, _| true).await?.ok_or(Error::NoBase { timeline: history.timeline })
+    }
+
+    /// Returns the last record that a usable object has, even if others are missing before it.
+    pub(super) async fn last_usable(&mut self, history: &History) -> Result<(Lsn, CommitTs)> {
+        let base = self.last_base(history).await?.at;
+        let end = match self.path(history, base.lsn, Lsn::MAX).await?.pieces.last() {
+            Some(piece) => self.end_of(piece).await?,
+            None => base.into(),
+        };
+        Ok((end.lsn, end.ts))
+    }
+
+    /// Returns the oldest record that can be restored: the first one of the cluster, or that of the oldest base backup.
+    pub(super) async fn first_usable(&mut self, history: &History) -> Result<Option<(Lsn, CommitTs)>> {
+        Ok(match self.path(history, Lsn::ZERO, Lsn(1)).await?.pieces.first() {
+            Some(first) => {
+                Some((Lsn(1), fetch_header(&self.access, self.catalog.repo.cluster, &first.name).await?.min_ts))
+            }
+            None => history.bases.first().map(|base| (base.at.lsn, base.at.ts)),
+        })
+    }
+
+    async fn window(&mut self, history: &History) -> Result<Window> {
+        let to = self.last_usable(history).await?;
+        Ok(Window { from: self.first_usable(history).await?.unwrap_or(to), to })
+    }
+
+    async fn too_early<T>(&mut self, history: &History, target: Target<'_>) -> Result<T> {
+        Err(Error::BeforeWindow { target: target.to_string(), window: self.window(history).await? })
+    }
+
+    async fn too_late<T>(&mut self, history: &History, target: Target<'_>) -> Result<T> {
+        Err(Error::AfterArchive { target: target.to_string(), window: self.window(history).await? })
+    }
+
+    /// Finds the end of the archive. Warns if a document shows that the cluster had written more.
+    pub(super) async fn find_latest(&mut self, history: &History) -> Result<Landing> {
+        let timeline = history.timeline;
+        let base = self.last_base(history).await?;
+        let access = self.access.clone();
+        let (_, (gaps, _)) =
+            futures::try_join!(self.pieces(history, base.at.lsn, Lsn::MAX), access.list(Listing::Gaps))?;
+        let (lsn, ts) = self.last_usable(history).await?;
+        let epochs = self.catalog.archive(timeline).epochs.values().map(|epoch| epoch.start_lsn);
+        let forks = self.catalog.timelines.values().filter(|doc| doc.parent == timeline).map(|doc| doc.fork_lsn);
+        let gaps = gaps.iter().filter_map(|gap| match gap.name {
+            ObjectName::Gap(own, _, last) if own == timeline => Some(last),
+            _ => None,
+        });
+        // A gap that ends at a fork is no news: an operator has left it with a forced promotion.
+        let (forks, gaps): (BTreeSet<_>, BTreeSet<_>) = (forks.collect(), gaps.collect());
+        let written = epochs.chain(&forks ^ &gaps).chain(history.ranges.last().map(|own| own.from));
+        let lacking = written.max().filter(|written| *written > lsn);
+        let warning = |written| {
+            format!("the archive ends at LSN {lsn}, but the cluster had written at least up to LSN {written}")
+        };
+        let warnings = lacking.map(warning).into_iter().collect();
+        Ok(Landing { answer: Answer::EndOfArchive, warnings, ..Landing::exact(timeline, lsn, ts) })
+    }
+
+    pub(super) async fn find_lsn(&mut self, history: &History, lsn: Lsn) -> Result<Landing> {
+        let target = Target::Lsn(lsn);
+        if let Some(error) = skipped_lsn(&history.ranges, lsn) {
+            return Err(error);
+        }
+        let base = self.newest_base(history, |_, base| base.at.lsn <= lsn).await?;
+        let Some(base) = base.filter(|_| lsn > Lsn::ZERO) else { return self.too_early(history, target).await };
+        let path = self.path(history, base.at.lsn, lsn).await?;
+        let ts = match (path.pieces.last(), path.missing.last()) {
+            (None, None) => base.at.ts,
+            (Some(piece), None) => self.end_of(piece).await?.ts,
+            (_, Some(&last)) => {
+                let is_at_end = last.last == lsn && history.bases.last().is_none_or(|base| base.at.lsn < lsn);
+                if is_at_end && last.timeline == history.timeline && self.ends_before(last.timeline, lsn).await? {
+                    return self.too_late(history, target).await;
+                }
+                return self.fail_for(history, target, path.missing).await;
+            }
+        };
+        Ok(Landing::exact(history.timeline, lsn, ts))
+    }
+
+    /// Finds the last record committed at or before `ts`. Only the next record proves that it is the last one.
+    pub(super) async fn find_time(&mut self, history: &History, ts: CommitTs) -> Result<Landing> {
+        let target = Target::Time(ts);
+        let Some(base) = self.newest_base(history, |_, base| base.at.ts <= ts).await? else {
+            return self.too_early(history, target).await;
+        };
+        let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
+        let path = self.path(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
+        // Timestamps increase along a history, so a binary search finds the first piece that ends after `ts`.
+        let (mut low, mut high, mut last) = (0, path.pieces.len(), base.at.into());
+        while let Some(piece) = path.pieces.get(low + (high - low) / 2).filter(|_| low < high) {
+            match self.end_of(piece).await? {
+                end if end.ts <= ts => (low, last) = (low + (high - low) / 2 + 1, end),
+                _ => high = low + (high - low) / 2,
+            }
+        }
+        let mut next = next_base.map(Into::into);
+        if let Some(piece) = path.pieces.get(low).filter(|_| last.ts < ts) {
+            let positions = fetch_positions(&self.access, piece).await?;
+            last = positions.iter().rfind(|at| at.ts <= ts).copied().unwrap_or(last);
+            next = positions.into_iter().find(|at| at.ts > ts);
+        }
+        let landing = Landing::exact(history.timeline, last.lsn, last.ts);
+        let unproved: Vec<_> = path.missing.into_iter().filter(|m| next.is_none_or(|at| m.first < at.lsn)).collect();
+        match next {
+            _ if last.ts == ts && last.lsn > Lsn::ZERO => Ok(landing),
+            None if unproved.iter().all(|gap| gap.last < last.lsn) => self.too_late(history, target).await,
+            Some(_) if unproved.is_empty() && last.lsn == Lsn::ZERO => self.too_early(history, target).await,
+            Some(next) if unproved.is_empty() => Ok(Landing { answer: Answer::Idle { next_ts: next.ts }, ..landing }),
+            _ => self.fail_for(history, target, unproved).await,
+        }
+    }
+
+    /// Fails for missing records, which may only not be archived yet.
+    async fn fail_for<T>(&mut self, history: &History, target: Target<'_>, missing: Vec<Missing>) -> Result<T> {
+        if let [Missing { timeline, first, .. }] = missing[..]
+            && timeline == history.timeline
+            && self.ends_before(timeline, first).await?
+        {
+            let is_accepted = |name| matches!(name, ObjectName::Gap(own, _, last) if own == timeline && last >= first);
+            if !self.access.list(Listing::Gaps).await?.0.iter().any(|gap| is_accepted(gap.name)) {
+                return Err(Error::NotArchived { target: target.to_string(), next: first });
+            }
+        }
+        Err(self.lack(missing))
+    }
+
+    /// Whether a timeline has no log object with this record or a later one.
+    pub(super) async fn ends_before(&mut self, timeline: TimelineId, lsn: Lsn) -> Result<bool> {
+        self.list(TimelineRange { timeline, from: lsn, to: Lsn::MAX }).await?;
+        Ok(self.catalog.archive(timeline).named().all(|piece| piece.to < lsn))
+    }
+}
+
+/// Returns `InJump` if `lsn` lies between two timelines of the history, where no record exists.
+fn skipped_lsn(history: &[TimelineRange], lsn: Lsn) -> Option<Error> {
+    history.windows(2).find_map(|pair| match pair {
+        [older, younger] if lsn > older.to && lsn < younger.from => {
+            Some(Error::InJump { lsn, timeline: younger.timeline, fork: older.to, start: younger.from })
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,242 @@
+//! Knows which objects of a repository are usable, and chooses those that lead to a record.
+
+use std::collections::BTreeMap;
+
+use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
+
+use super::{Answer, RestorePlan};
+use crate::catalog::history::{TimelineRange, bases, history};
+use crate::catalog::log_transfer::fetch_end;
+use crate::catalog::{Catalog, Piece};
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::BaseDoc;
+use crate::window::Missing;
+
+/// Maximum number of objects to do without. A lifecycle rule can move millions to cold storage.
+const UNUSABLE_MAX: usize = 100;
+
+/// The history of a timeline.
+pub(super) struct History {
+    pub(super) timeline: TimelineId,
+    pub(super) ranges: Vec<TimelineRange>,
+    /// Its base backups, oldest first. Their objects may be unusable.
+    pub(super) bases: Vec<BaseDoc>,
+}
+
+/// The log objects of a history in order, and the gaps between them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Path {
+    pub(super) pieces: Vec<Piece>,
+    pub(super) missing: Vec<Missing>,
+}
+
+/// The last record to restore.
+#[derive(Clone, Debug)]
+pub(super) struct Landing {
+    /// The timeline whose history contains it.
+    pub(super) timeline: TimelineId,
+    pub(super) lsn: Lsn,
+    pub(super) ts: CommitTs,
+    pub(super) answer: Answer,
+    /// The target, written for users.
+    pub(super) target: String,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Landing {
+    pub(super) const fn exact(timeline: TimelineId, lsn: Lsn, ts: CommitTs) -> Self {
+        Self { timeline, lsn, ts, answer: Answer::Exact, target: String::new(), warnings: Vec::new() }
+    }
+}
+
+/// What is known about a repository while a restore is planned.
+pub(super) struct Planner {
+    pub(super) repository: Repository,
+    pub(super) access: Access,
+    pub(super) catalog: Catalog,
+    /// The objects that were found to be unusable, and why.
+    unusable: BTreeMap<ObjectName, String>,
+    /// The ranges whose log objects are in the catalog.
+    listed: Vec<TimelineRange>,
+}
+
+impl Planner {
+    pub(super) async fn new(repository: &Repository) -> Result<Self> {
+        let catalog = Catalog::salvage(repository).await?;
+        let access = repository.access().await?;
+        Ok(Self { repository: repository.clone(), access, catalog, unusable: BTreeMap::new(), listed: Vec::new() })
+    }
+
+    /// Notes the table, manifest or log object that an error calls unusable. Returns whether that is news, so that another attempt
+    /// may succeed.
+    pub(super) fn avoid(&mut self, error: &Error) -> bool {
+        let Some(object) = error.unusable_object().filter(|_| self.unusable.len() < UNUSABLE_MAX) else { return false };
+        match object {
+            ObjectName::Wal(name) => _ = self.catalog.archives.entry(name.timeline).or_default().unusable.insert(name),
+            ObjectName::Table(_) | ObjectName::Manifest(_) => {}
+            _ => return false,
+        }
+        self.unusable.insert(object, error.to_string()).is_none()
+    }
+
+    /// Returns the object that makes a base backup unusable, and why, if one is known.
+    pub(super) fn fault_of(&self, base: &BaseDoc) -> Option<(&ObjectName, &String)> {
+        base.objects().find_map(|object| self.unusable.get_key_value(&object))
+    }
+
+    pub(super) fn history(&self, timeline: TimelineId) -> Result<History> {
+        let ranges = history(&self.catalog, timeline)?;
+        Ok(History { timeline, bases: bases(&self.catalog, &ranges), ranges })
+    }
+
+    /// Lists the log objects of a timeline with records in a range, unless that was done before.
+    pub(super) async fn list(&mut self, range: TimelineRange) -> Result<()> {
+        let TimelineRange { timeline, from, to } = range;
+        if !self.listed.iter().any(|done| done.timeline == timeline && done.from <= from && to <= done.to) {
+            self.catalog.list_log(&self.access, timeline, from, to).await?;
+            self.listed.push(range);
+        }
+        Ok(())
+    }
+
+    /// Returns the usable log of a history with records in `after.next()..=upto`.
+    pub(super) async fn path(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<Path> {
+        let mut path = Path::default();
+        for range in &history.ranges {
+            let range = TimelineRange { from: range.from.max(after.next()), to: range.to.min(upto), ..*range };
+            if range.from <= range.to {
+                self.list(range).await?;
+                let (pieces, missing) =
+                    self.catalog.archive(range.timeline).cover(range.timeline, range.from, range.to);
+                path.pieces.extend(pieces);
+                path.missing.extend(missing);
+            }
+        }
+        Ok(path)
+    }
+
+    /// Returns the error for records that no usable object has: `Lost` if an unusable one has them, or else `Gap`.
+    pub(super) fn lack(&self, missing: Vec<Missing>) -> Error {
+        let lost = missing.iter().find_map(|&gap| {
+            let mut named = self.catalog.archive(gap.timeline).named();
+            let Piece { name, bytes, .. } = named.find(|piece| piece.from <= gap.last && gap.first <= piece.to)?;
+            let wrong_size = || format!("{name} is damaged: no log object has {bytes} bytes");
+            let object = ObjectName::Wal(name);
+            let why = self.unusable.get(&object).cloned().unwrap_or_else(wrong_size);
+            Some(Error::Lost { object, why, missing: gap })
+        });
+        lost.unwrap_or(Error::Gap { missing })
+    }
+
+    /// As [`Planner::path`], but fails if any record is missing.
+    pub(super) async fn pieces(&mut self, history: &History, after: Lsn, upto: Lsn) -> Result<Vec<Piece>> {
+        let Path { pieces, missing } = self.path(history, after, upto).await?;
+        if missing.is_empty() { Ok(pieces) } else { Err(self.lack(missing)) }
+    }
+
+    /// Returns the empty state before a history, if the archive still begins with the first record of the cluster.
+    pub(super) async fn empty_base(&mut self, history: &History) -> Result<Option<BaseDoc>> {
+        let Some(first) = history.ranges.first().filter(|range| range.from == Lsn(1)) else { return Ok(None) };
+        self.list(TimelineRange { to: Lsn(1), ..*first }).await?;
+        let has_first = self.catalog.archive(first.timeline).named().any(|piece| piece.from == Lsn(1));
+        Ok(has_first.then(|| BaseDoc::empty(self.catalog.repo.cluster, first.timeline)))
+    }
+
+    /// Returns the newest base backup of a history that `is_wanted`, or else the empty state if there is one.
+    pub(super) async fn newest_base(
+        &mut self,
+        history: &History,
+        is_wanted: impl Fn(&Self, &BaseDoc) -> bool,
+    ) -> Result<Option<BaseDoc>> {
+        match history.bases.iter().rfind(|base| is_wanted(self, base)) {
+            Some(base) => Ok(Some(base.clone())),
+            None => self.empty_base(history).await,
+        }
+    }
+
+    /// Returns the position of the last record in a piece.
+    pub(super) async fn end_of(&self, piece: &Piece) -> Result<Position> {
+        fetch_end(&self.access, self.catalog.repo.cluster, piece).await
+    }
+
+    /// Chooses the objects that lead to a record.
+    pub(super) async fn route(&mut self, landing: &Landing) -> Result<RestorePlan> {
+        let Landing { timeline, lsn, .. } = *landing;
+        let history = self.history(timeline)?;
+        let (base, pieces) = self.objects_for(&history, lsn).await?;
+        self.check_forks(&history.ranges, &base, &pieces).await?;
+        let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
+        let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
+        let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
+        let mut problems = landing.warnings.clone();
+        for problem in self.catalog.problems.iter().cloned().chain(unknown).chain(avoided) {
+            if !problems.contains(&problem) {
+                problems.push(problem);
+            }
+        }
+        Ok(RestorePlan {
+            url: self.catalog.url.clone(),
+            cluster: self.catalog.repo.cluster,
+            target: landing.target.clone(),
+            timeline,
+            landing_timeline: pieces.last().map_or(base.timeline, |p| p.name.timeline),
+            landing_lsn: lsn,
+            landing_ts: landing.ts,
+            answer: landing.answer,
+            base,
+            records: pieces.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
+            pieces,
+            next_epoch: self.catalog.highest_epoch().next(),
+            used_lsn: self.catalog.highest_lsn(),
+            newer_timeline: self.catalog.newest_timelines().pop().filter(|newest| *newest != timeline),
+            problems,
+            unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
+            time_offset_us: None,
+        })
+    }
+
+    /// Returns the newest usable base backup before a record, and the log between the two.
+    async fn objects_for(&mut self, history: &History, lsn: Lsn) -> Result<(BaseDoc, Vec<Piece>)> {
+        let newest = history.bases.iter().rfind(|base| base.at.lsn <= lsn);
+        let base = self.newest_base(history, |this, base| base.at.lsn <= lsn && this.fault_of(base).is_none()).await?;
+        let found = match base {
+            Some(base) => self.pieces(history, base.at.lsn, lsn).await.map(|pieces| (base, pieces)),
+            None => Err(Error::NoBase { timeline: history.timeline }),
+        };
+        match (found, newest.and_then(|base| self.lost_with(base))) {
+            (Err(Error::NoBase { .. } | Error::Gap { .. }), Some(lost)) => Err(lost),
+            (found, _) => found,
+        }
+    }
+
+    /// Returns the error for an unusable base backup that nothing can replace.
+    pub(super) fn lost_with(&self, base: &BaseDoc) -> Option<Error> {
+        let missing = Missing { timeline: base.timeline, first: base.at.lsn, last: base.at.lsn };
+        let (&object, why) = self.fault_of(base)?;
+        Some(Error::Lost { object, why: format!("base backup {} is unusable, because {why}", base.id), missing })
+    }
+
+    /// Checks that each timeline continues the records that the archive has at its fork. After a forced failover, the
+    /// archive may have others: those of a primary whose data was given up.
+    async fn check_forks(&self, ranges: &[TimelineRange], base: &BaseDoc, pieces: &[Piece]) -> Result<()> {
+        for pair in ranges.windows(2) {
+            let [older, younger] = pair else { continue };
+            let doc = self.catalog.timelines.get(&younger.timeline).filter(|doc| doc.fork_lsn == older.to);
+            let Some(expected) = doc.and_then(|doc| doc.fork_chain) else { continue };
+            let found = match pieces.iter().find(|p| p.name.timeline == older.timeline && p.to == older.to) {
+                Some(piece) => self.end_of(piece).await?.chain,
+                None if base.at.lsn == older.to => base.at.chain,
+                // The plan starts after the fork, or ends before it.
+                None => continue,
+            };
+            if found != expected {
+                let what = format!("timeline {} began there after other records", younger.timeline);
+                return Err(Error::Diverged { timeline: older.timeline, after: older.to, what });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,120 @@
+//! Opens tables that stay in the repository: for an instant restore, and to look into a base backup.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::{TryStreamExt, try_join};
+use mainstay_engine::fs::{Fs, OpenMode, read_exact_at};
+use mainstay_engine::inspect::TableView;
+use mainstay_engine::tree::{ReadOnly, View};
+use mainstay_engine::{Env, Error as EngineError, Options};
+
+use super::RemoteTables;
+use super::list::{Entry, RemoteList, TableEnd};
+use crate::blocking::blocking;
+use crate::catalog::base::{fetch_manifest, table_path};
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, TableRef};
+use crate::repository::in_flight::InFlight;
+
+/// Number of bytes to read at the end of each table. This is usually enough to open it.
+const END_BYTES: u64 = 8 << 10;
+/// The parts of a table that the engine reads when it opens the table.
+const OPENED: [&str; 3] = ["ranges", "properties", "footer"];
+/// Stands for the directory of tables that are only read in the repository.
+const NOWHERE: &str = "base backup";
+/// Memory of the engine for that, in bytes.
+const LOOK_MEMORY: u64 = 64 << 20;
+
+/// Lists `tables` as remote tables of the directory `dir`, and returns the file system for it. `restore_point` is the name of
+/// the restore point that will keep the tables in the repository.
+///
+/// # Errors
+/// `Damaged` if a table is missing, or an error of the store, the engine or the file system.
+pub(crate) async fn create(
+    repository: &Repository,
+    env: &Env,
+    dir: &Path,
+    tables: &[TableRef],
+    restore_point: &str,
+) -> Result<RemoteTables> {
+    let entries = read_ends(&repository.access().await?, tables).await?;
+    let repository = repository.clone();
+    let env = env.clone();
+    let dir = dir.to_owned();
+    let point = restore_point.to_owned();
+    blocking(move || {
+        let remote = RemoteTables::new(&env, &dir, repository.clone(), entries.clone())?;
+        let fs: Arc<dyn Fs> = Arc::new(remote);
+        let entries = entries.into_iter().map(|e| with_needed_end(&fs, &dir, e)).collect::<Result<Vec<_>>>()?;
+        RemoteList::new(repository.address().to_owned(), point, entries.clone())
+            .write(&*env.fs, &dir.join("tables"))?;
+        RemoteTables::new(&env, &dir, repository, entries)
+    })
+    .await
+}
+
+/// Calls `read` with the data of a base backup, including expired values. Downloads little more than that reads, and writes no file.
+///
+/// # Errors
+/// `Damaged`, or an error of the store or the engine.
+pub(crate) async fn look_into<T: Send + 'static>(
+    repository: &Repository,
+    base: &BaseDoc,
+    read: impl FnOnce(&View) -> mainstay_engine::Result<T> + Send + 'static,
+) -> Result<T> {
+    let access = repository.access().await?;
+    let (manifest, entries) = try_join!(fetch_manifest(&access, base), read_ends(&access, &base.tables))?;
+    let repository = repository.clone();
+    let found = blocking(move || {
+        let (env, dir) = (repository.env().clone(), Path::new(NOWHERE));
+        let env = Env { fs: Arc::new(RemoteTables::new(&env, dir, repository, entries)?), ..env };
+        let view = ReadOnly::view_of(&env, dir, &Options::with_memory_limit(LOOK_MEMORY), &manifest)?;
+        Ok(read(&view.with_expired())?)
+    });
+    found.await.map_err(|e| naming_table(e, &base.tables))
+}
+
+/// Lets an error of the engine about a damaged table name the object.
+pub(crate) fn naming_table(error: Error, tables: &[TableRef]) -> Error {
+    let Error::Engine(e @ (EngineError::Corruption { path, .. } | EngineError::Format { path, .. })) = &error else {
+        return error;
+    };
+    match tables.iter().find(|table| path.ends_with(table_path(Path::new(""), table.id.0))) {
+        Some(table) => Error::damaged(ObjectName::Table(table.blake3), e),
+        None => error,
+    }
+}
+
+async fn read_ends(access: &Access, tables: &[TableRef]) -> Result<Vec<Entry>> {
+    let ends: Vec<_> = tables.iter().map(|t| (END_BYTES, read_end(access.clone(), *t))).collect();
+    InFlight::new(access).in_order(ends.into_iter()).try_collect().await
+}
+
+async fn read_end(access: Access, table: TableRef) -> Result<Entry> {
+    let name = ObjectName::Table(table.blake3);
+    let from = table.bytes.saturating_sub(END_BYTES);
+    let end = access.get_range(&name, from..table.bytes).await.map_err(|e| match e {
+        e if e.is_not_found() => Error::damaged(name, "it is missing from the repository"),
+        e => e,
+    })?;
+    if end.len() as u64 != table.bytes - from {
+        return Err(Error::damaged(name, format!("it does not have {} bytes", table.bytes)));
+    }
+    Ok(Entry { table, end: TableEnd(end.to_vec()) })
+}
+
+/// Returns the entry with all that the engine reads when it opens the table, and not more.
+fn with_needed_end(fs: &Arc<dyn Fs>, dir: &Path, entry: Entry) -> Result<Entry> {
+    let path = table_path(dir, entry.table.id.0);
+    let sections = TableView::open(fs, &path)?.properties().sections;
+    let needed = sections.iter().filter(|s| s.bytes > 0 && OPENED.contains(&s.name)).map(|s| s.offset);
+    let from = needed.min().unwrap_or_default();
+    let mut end = vec![0; usize::try_from(entry.table.bytes.saturating_sub(from)).unwrap_or_default()];
+    let file = fs.open(&path, OpenMode::Read).map_err(Error::io("open", &path))?;
+    read_exact_at(&*file, &mut end, from).map_err(Error::io("read", &path))?;
+    Ok(Entry { table: entry.table, end: TableEnd(end) })
+}

@@ -1,0 +1,172 @@
+//! Fetches whole tables in the background.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use mainstay_engine::fs::OpenMode;
+use mainstay_engine::store::final_if_sync;
+
+use super::list::{NAME, RemoteList};
+use super::table::RemoteTable;
+use super::{RemoteTables, UNFINISHED};
+use crate::blocking::blocking;
+use crate::error::{Error, Result};
+use crate::repository::access::Access;
+use crate::repository::in_flight::TABLES_MAX;
+use crate::repository::table_copy::download_table;
+
+/// Pauses after a failed attempt. They grow with each failure.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+/// Fetches tables until it is dropped.
+#[derive(Debug)]
+pub struct Fetching(Option<tokio::task::JoinHandle<()>>);
+
+impl Drop for Fetching {
+    fn drop(&mut self) {
+        if let Some(task) = &self.0 {
+            task.abort();
+        }
+    }
+}
+
+impl RemoteTables {
+    /// Starts to fetch all tables. Those that are read most come first.
+    #[must_use]
+    pub fn fetch(&self) -> Fetching {
+        let this = self.clone();
+        self.inner.progress.lock().started = self.inner.env.clock.monotonic();
+        Fetching(self.inner.requests.spawn(async move {
+            this.fetch_tables().await;
+            match this.finish().await {
+                Ok(()) => tracing::info!("fetched all tables; this node no longer needs the repository for its data"),
+                // The next start repeats this.
+                Err(e) => tracing::warn!(error = %e, "fetched all tables, but cannot remove their list"),
+            }
+        }))
+    }
+
+    async fn fetch_tables(&self) {
+        let mut pause = PAUSE_MIN;
+        while self.left().0 > 0 {
+            let before = self.left().0;
+            let Err(e) = self.fetch_until_error().await else { return };
+            tracing::warn!(error = %e, "cannot fetch a table; trying again");
+            self.inner.progress.lock().error = Some(e.to_string());
+            if self.left().0 < before {
+                pause = PAUSE_MIN;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Fetches many tables at once. After an error, it only waits for those that have started.
+    async fn fetch_until_error(&self) -> Result<()> {
+        let access = &self.inner.requests.repository.access().await?;
+        let has_failed = &AtomicBool::new(false);
+        // Each table is chosen as late as possible, because reads change the order.
+        let next = stream::unfold((), |()| async move {
+            let (path, table) = if has_failed.load(Ordering::Relaxed) { None } else { self.take_next() }?;
+            let admitted = access.transfers().downloads.admit_table(table.table.bytes).await;
+            let fetch = async move {
+                let fetched = self.fetch_table(access, &path, &table).await;
+                drop(admitted);
+                self.inner.progress.lock().error = fetched.as_ref().err().map(Error::to_string);
+                if fetched.is_err() {
+                    has_failed.store(true, Ordering::Relaxed);
+                    table.fetched.store(0, Ordering::Relaxed);
+                    table.failures.fetch_add(1, Ordering::Relaxed);
+                    table.is_taken.store(false, Ordering::Release);
+                }
+                fetched
+            };
+            Some((fetch, ()))
+        });
+        let results = next.buffer_unordered(TABLES_MAX).boxed();
+        results.fold(Ok(()), |first: Result<()>, next| std::future::ready(first.and(next))).await
+    }
+
+    /// Returns the next table to fetch. One that cannot be fetched does not keep the others waiting.
+    fn take_next(&self) -> Option<(PathBuf, Arc<RemoteTable>)> {
+        let tables = self.inner.tables.lock();
+        let free = tables.iter().filter(|(path, t)| self.is_table(path) && !t.is_taken.load(Ordering::Acquire));
+        let order =
+            |t: &RemoteTable| (t.failures.load(Ordering::Relaxed), std::cmp::Reverse(t.reads.load(Ordering::Relaxed)));
+        let (path, table) = free.min_by_key(|(_, t)| order(t))?;
+        table.is_taken.store(true, Ordering::Release);
+        Some((path.clone(), Arc::clone(table)))
+    }
+
+    /// Downloads a table under a temporary name, verifies its hash, and gives it its name.
+    async fn fetch_table(&self, access: &Access, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
+        let env = &self.inner.env;
+        let temporary = path.with_extension(UNFINISHED);
+        let advance = |bytes| {
+            table.fetched.fetch_add(bytes, Ordering::Relaxed);
+            self.inner.progress.lock().bytes += bytes;
+        };
+        let hash = table.table.blake3;
+        let bytes = table.table.bytes;
+        let downloaded = download_table(access, Arc::clone(&env.fs), &temporary, hash, bytes, &advance).await;
+        let this = self.clone();
+        let path = path.to_owned();
+        let table = Arc::clone(table);
+        blocking(move || {
+            let installed = downloaded.and_then(|()| this.install(&path, &temporary, &table));
+            if !matches!(installed, Ok(true)) {
+                // If this fails, the next start removes the file.
+                let _ = this.fs().remove_file(&temporary);
+            }
+            match installed {
+                // The process has a store open on this disk [I3].
+                Err(Error::NotSynced { source, .. }) => {
+                    let failed = mainstay_engine::Error::failed_sync(&temporary, source);
+                    Err(final_if_sync(&this.inner.env, failed).into())
+                }
+                other => other.map(drop),
+            }
+        })
+        .await
+    }
+
+    /// Makes a verified table local. Returns false if the engine has removed or replaced the table meanwhile.
+    fn install(&self, path: &Path, temporary: &Path, table: &Arc<RemoteTable>) -> Result<bool> {
+        let file = self.fs().open(temporary, OpenMode::Read).map_err(Error::io("open", temporary))?;
+        let mut tables = self.inner.tables.lock();
+        if !tables.get(path).is_some_and(|t| Arc::ptr_eq(t, table)) {
+            return Ok(false);
+        }
+        self.fs().rename(temporary, path).map_err(Error::io("rename", temporary))?;
+        table.set_local(file);
+        tables.remove(path);
+        Ok(true)
+    }
+
+    /// Removes the list of the tables after all of them have become durable, and then the restore point that has kept them
+    /// in the repository.
+    async fn finish(&self) -> Result<()> {
+        let this = self.clone();
+        let list = blocking(move || {
+            let dir = &this.inner.dir;
+            let path = this.inner.dir.join(NAME);
+            let list = RemoteList::read(this.fs(), dir)?;
+            this.fs().sync_dir(dir).map_err(Error::not_synced(dir))?;
+            match this.fs().remove_file(&path) {
+                Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", &path)(e)),
+                _ => Ok(list),
+            }
+        })
+        .await?;
+        if let Some(list) = list
+            && let Err(e) = self.inner.requests.repository.remove_restore_point(&list.restore_point).await
+        {
+            tracing::info!(error = %e, "cannot remove the restore point of this node");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,240 @@
+//! Tables that a node reads from the repository until it has fetched them.
+//!
+//! An instant restore creates a data directory without its tables. [`RemoteTables`] is the file system of the node that
+//! opens it: a table that does not exist locally is read from the repository. Meanwhile, `fetch` downloads whole tables. A
+//! table becomes a local file only after its hash was verified.
+//!
+//! Known limit: unlike a full restore, the node cannot do without a table whose damage it finds later.
+
+mod create;
+mod fetch;
+mod list;
+mod requests;
+mod table;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::Env;
+use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
+use parking_lot::Mutex;
+
+use crate::catalog::base::table_path;
+use crate::error::{Error, Result};
+use crate::repository::{Key, Repository};
+pub(crate) use create::{create, look_into, naming_table};
+pub use fetch::Fetching;
+use list::{Entry, RemoteList};
+use requests::Requests;
+use table::RemoteTable;
+
+/// Ends the name of a table that is being fetched.
+const UNFINISHED: &str = "fetch";
+
+/// What a node still has to fetch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remaining {
+    /// URL of the repository, without credentials.
+    pub repository: String,
+    /// Number of tables.
+    pub tables: u64,
+    /// Their size in bytes, without what is fetched already.
+    pub bytes: u64,
+    /// Estimate of the time that this takes, if the repository answers.
+    pub time: Option<Duration>,
+    /// Why the last attempt to fetch a table failed, if it did.
+    pub error: Option<String>,
+}
+
+/// A file system in which some tables are still in a repository. Everything else is passed on to the real one. Clones share
+/// their state.
+#[derive(Clone, Debug)]
+pub struct RemoteTables {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    env: Env,
+    /// The directory of the tables.
+    dir: PathBuf,
+    requests: Arc<Requests>,
+    /// The tables that are not local, and their links in checkpoints.
+    tables: Mutex<BTreeMap<PathBuf, Arc<RemoteTable>>>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// When fetching started, and the number of bytes fetched since.
+    started: Duration,
+    bytes: u64,
+    error: Option<String>,
+}
+
+impl RemoteTables {
+    /// Returns the file system for the data directory `dir`, or `None` if all its tables are local. The caller must have
+    /// locked the directory. Does not connect to the repository, for which `key` is needed if it is encrypted.
+    ///
+    /// # Errors
+    /// `Damaged` or `NewerFormat` if the list of the tables cannot be used, `Url`, or an error of the file system.
+    pub fn open(env: &Env, dir: &Path, key: Option<Key>) -> Result<Option<Self>> {
+        Self::open_with(env, dir, |url| Repository::open_with(url, key))
+    }
+
+    pub(crate) fn open_with(
+        env: &Env,
+        dir: &Path,
+        connect: impl FnOnce(&str) -> Result<Repository>,
+    ) -> Result<Option<Self>> {
+        let tables = dir.join("tables");
+        let Some(list) = RemoteList::read(&*env.fs, &tables)? else { return Ok(None) };
+        for name in env.fs.list(&tables).map_err(Error::io("list", &tables))? {
+            if Path::new(&name).extension().is_some_and(|e| e == UNFINISHED) {
+                let path = tables.join(name);
+                env.fs.remove_file(&path).map_err(Error::io("remove", &path))?;
+            }
+        }
+        Self::new(env, dir, connect(&list.repository)?, list.tables).map(Some)
+    }
+
+    fn new(env: &Env, dir: &Path, repository: Repository, entries: Vec<Entry>) -> Result<Self> {
+        let requests = Arc::new(Requests::new(repository)?);
+        let mut tables = BTreeMap::new();
+        for entry in entries {
+            let path = table_path(dir, entry.table.id.0);
+            if !env.fs.exists(&path).map_err(Error::io("look up", &path))? {
+                tables.insert(path, Arc::new(RemoteTable::new(entry, &requests)));
+            }
+        }
+        let dir = dir.join("tables");
+        let tables = Mutex::new(tables);
+        let progress = Mutex::default();
+        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, requests, tables, progress }) })
+    }
+
+    /// Returns what is not fetched yet, or `None` if all tables are local.
+    #[must_use]
+    pub fn remaining(&self) -> Option<Remaining> {
+        let (tables, bytes) = self.left();
+        if tables == 0 {
+            return None;
+        }
+        let progress = self.inner.progress.lock();
+        let elapsed = self.inner.env.clock.monotonic().saturating_sub(progress.started).as_secs_f64();
+        let seconds = bytes as f64 * elapsed / progress.bytes as f64;
+        let is_known = progress.bytes > 0 && progress.error.is_none();
+        Some(Remaining {
+            repository: self.inner.requests.repository.url().to_owned(),
+            tables,
+            bytes,
+            time: Duration::try_from_secs_f64(seconds).ok().filter(|_| is_known),
+            error: progress.error.clone(),
+        })
+    }
+
+    /// Returns the number of tables that are not local, and the bytes to fetch.
+    fn left(&self) -> (u64, u64) {
+        let tables = self.inner.tables.lock();
+        let left = tables.iter().filter(|(path, _)| self.is_table(path)).map(|(_, t)| t.bytes_left());
+        left.fold((0, 0), |(tables, bytes), left| (tables + 1, bytes + left))
+    }
+
+    /// Returns false for links.
+    fn is_table(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.inner.dir)
+    }
+
+    fn remote(&self, path: &Path) -> Option<Arc<RemoteTable>> {
+        self.inner.tables.lock().get(path).cloned()
+    }
+
+    fn fs(&self) -> &dyn Fs {
+        &*self.inner.env.fs
+    }
+}
+
+impl Fs for RemoteTables {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        match self.remote(path) {
+            Some(table) if mode == OpenMode::Read => Ok(table),
+            _ => self.fs().open(path, mode),
+        }
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
+        self.fs().open_direct(path)
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.fs().create_dir_all(path)
+    }
+
+    /// A table that replaces another one was verified by the engine, so it is local from now on.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.fs().rename(from, to)?;
+        self.inner.tables.lock().retain(|path, _| path != to && !path.starts_with(from));
+        Ok(())
+    }
+
+    /// Links to remote tables are only in memory. Checkpoints do not outlive the process either.
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut tables = self.inner.tables.lock();
+        match tables.get(from).cloned() {
+            Some(table) => {
+                tables.insert(to.to_owned(), table);
+                Ok(())
+            }
+            None => self.fs().hard_link(from, to),
+        }
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let is_remote = self.inner.tables.lock().remove(path).is_some();
+        if is_remote { Ok(()) } else { self.fs().remove_file(path) }
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.fs().remove_dir_all(path)?;
+        self.inner.tables.lock().retain(|table, _| !table.starts_with(path));
+        Ok(())
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let mut names = self.fs().list(path)?;
+        let tables = self.inner.tables.lock();
+        let remote = tables.keys().filter(|table| table.parent() == Some(path)).filter_map(|table| table.file_name());
+        names.extend(remote.map(|name| name.to_string_lossy().into_owned()));
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        if self.remote(path).is_some() { Ok(true) } else { self.fs().exists(path) }
+    }
+
+    fn keep_dir(&self, path: &Path) -> io::Result<()> {
+        self.fs().keep_dir(path)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        self.fs().sync_dir(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
+        self.fs().lock(path)
+    }
+
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        self.fs().resolve(path)
+    }
+
+    /// The space for the remaining tables is not free.
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        Ok(self.fs().free_bytes(path)?.saturating_sub(self.left().1))
+    }
+}

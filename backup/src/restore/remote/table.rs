@@ -1,0 +1,105 @@
+//! A table that is read from the repository until it is local.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use mainstay_engine::fs::File;
+
+use super::list::Entry;
+use super::requests::Requests;
+use crate::names::ObjectName;
+use crate::repository::documents::TableRef;
+
+/// A table. The engine keeps this handle, also when the table has become local.
+#[derive(Debug)]
+pub(super) struct RemoteTable {
+    pub(super) table: TableRef,
+    end: Vec<u8>,
+    requests: Arc<Requests>,
+    /// The complete and verified file.
+    local: OnceLock<Arc<dyn File>>,
+    /// Number of reads from the repository. Tables that are read often are fetched first.
+    pub(super) reads: AtomicU64,
+    /// Whether a task is fetching the table, its progress in bytes, and the number of failed attempts.
+    pub(super) is_taken: AtomicBool,
+    pub(super) fetched: AtomicU64,
+    pub(super) failures: AtomicU32,
+}
+
+impl RemoteTable {
+    pub(super) fn new(entry: Entry, requests: &Arc<Requests>) -> Self {
+        Self {
+            table: entry.table,
+            end: entry.end.0,
+            requests: Arc::clone(requests),
+            local: OnceLock::new(),
+            reads: AtomicU64::new(0),
+            is_taken: AtomicBool::new(false),
+            fetched: AtomicU64::new(0),
+            failures: AtomicU32::new(0),
+        }
+    }
+
+    pub(super) const fn object(&self) -> ObjectName {
+        ObjectName::Table(self.table.blake3)
+    }
+
+    /// Reads from this file from now on.
+    pub(super) fn set_local(&self, file: Arc<dyn File>) {
+        // There is only one attempt at a time, so the cell is empty.
+        let _ = self.local.set(file);
+    }
+
+    /// Returns the number of bytes that are not fetched yet.
+    pub(super) fn bytes_left(&self) -> u64 {
+        self.table.bytes.saturating_sub(self.fetched.load(Ordering::Relaxed))
+    }
+}
+
+/// Tables never change.
+fn read_only<T>() -> io::Result<T> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "a table in the repository cannot be changed"))
+}
+
+impl File for RemoteTable {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        if let Some(file) = self.local.get() {
+            return file.read_at(buf, offset);
+        }
+        let left = usize::try_from(self.table.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let len = buf.len().min(left);
+        let Some(buf) = buf.get_mut(..len).filter(|b| !b.is_empty()) else { return Ok(0) };
+        let end_at = self.table.bytes.saturating_sub(self.end.len() as u64);
+        let known = offset.checked_sub(end_at).and_then(|from| self.end.get(usize::try_from(from).ok()?..)?.get(..len));
+        match known {
+            Some(known) => buf.copy_from_slice(known),
+            None => {
+                self.reads.fetch_add(1, Ordering::Relaxed);
+                // This has the requested length.
+                buf.copy_from_slice(&self.requests.read(self.object(), offset..offset + len as u64)?);
+            }
+        }
+        Ok(len)
+    }
+
+    fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+        read_only()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.table.bytes)
+    }
+
+    fn is_local(&self) -> bool {
+        self.local.get().is_some()
+    }
+
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        read_only()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        read_only()
+    }
+}

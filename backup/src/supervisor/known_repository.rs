@@ -1,0 +1,208 @@
+//! Remembers in the cluster's data that its repository was created, and shows the repository that the cluster is alive.
+//!
+//! After a restart or a failover, a missing repository is then not created again. This happens when the disk of a
+//! `file://` repository is not mounted. A new, empty repository would take the records that are missing in the old one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::db::REPOSITORY_KEY as KEY;
+use mainstay_engine::store::Store;
+use mainstay_engine::value::Value;
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{Epoch, Result};
+
+use crate::repository::Repository;
+use crate::timers::scaled;
+
+/// Time between two looks whether the repository was created.
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// Pause after the repository could not be remembered.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
+pub const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// The parts of a URL that identify a repository. Other options, such as the region, only say how to reach it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Place<'a> {
+    /// The URL without options.
+    pub path: &'a str,
+    endpoint: Option<String>,
+}
+
+impl<'a> Place<'a> {
+    /// Returns the place that a URL names.
+    #[must_use]
+    pub fn of(url: &'a str) -> Self {
+        let (path, options) = url.split_once('?').unwrap_or((url, ""));
+        let endpoint = url::form_urlencoded::parse(options.as_bytes()).find(|(name, _)| name == "endpoint");
+        Self { path: path.trim_end_matches('/'), endpoint: endpoint.map(|(_, at)| at.trim_end_matches('/').to_owned()) }
+    }
+}
+
+/// A repository that the cluster may remember.
+#[derive(Clone, Copy, Debug)]
+pub enum Known<'a> {
+    /// The one with the archive.
+    First(&'a Repository),
+    /// The second one.
+    Copy(&'a Repository),
+}
+
+impl Known<'_> {
+    const fn repository(&self) -> &Repository {
+        let (Self::First(repository) | Self::Copy(repository)) = self;
+        repository
+    }
+
+    /// The start of its name in a key. The URL with its options follows.
+    const fn role(self) -> &'static str {
+        match self {
+            Self::First(_) => "first ",
+            Self::Copy(_) => "copy ",
+        }
+    }
+
+    /// The URL without options, which is all that 0.4.0 writes and reads for the first repository.
+    fn short_name(self) -> Option<String> {
+        matches!(self, Self::First(_)).then(|| self.repository().url().to_owned())
+    }
+
+    /// Looks for the repository among the `names` that the cluster remembers.
+    fn find(self, names: &[String]) -> Memory {
+        let own = Place::of(self.repository().address());
+        let places = || names.iter().filter_map(|name| name.strip_prefix(self.role())).map(Place::of);
+        if places().any(|place| place == own) {
+            Memory::Certain
+        } else if places().all(|place| place.path != own.path) && self.short_name().is_some_and(|n| names.contains(&n))
+        {
+            Memory::Possible
+        } else {
+            Memory::None
+        }
+    }
+
+    async fn look_up(self, store: &Arc<Store>) -> Memory {
+        let store = Arc::clone(store);
+        match tokio::task::spawn_blocking(move || names(&store)).await {
+            Ok(Ok(names)) => self.find(&names),
+            _ => Memory::Possible,
+        }
+    }
+}
+
+/// Whether the cluster has used a repository before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Memory {
+    None,
+    /// The cluster remembers its URL but no endpoint, or the records cannot be read.
+    Possible,
+    Certain,
+}
+
+/// Returns the names of all repositories that the cluster remembers. May read from the disk.
+fn names(store: &Store) -> Result<Vec<String>> {
+    let mut scan = store.view().scan_prefix(Keyspace::SYSTEM, &[KEY], false);
+    let mut names = Vec::new();
+    while let Some(entry) = scan.next_entry()? {
+        names.push(String::from_utf8_lossy(entry.key.get(1..).unwrap_or_default()).into_owned());
+    }
+    Ok(names)
+}
+
+/// Whether the cluster has ever used a repository, or `None` if that cannot be read.
+pub async fn remembers_any(store: &Arc<Store>) -> Option<bool> {
+    let store = Arc::clone(store);
+    Some(!tokio::task::spawn_blocking(move || names(&store)).await.ok()?.ok()?.is_empty())
+}
+
+/// Tells writers not to create the repository if the cluster may have used it. Returns whether that is so.
+pub async fn recall(store: &Arc<Store>, known: Known<'_>) -> bool {
+    let is_known = known.look_up(store).await != Memory::None;
+    if is_known {
+        known.repository().expect_existing();
+    }
+    is_known
+}
+
+/// Remembers the repository as soon as it exists, unless the cluster remembers it already.
+pub async fn remember(store: &Arc<Store>, epoch: Epoch, known: Known<'_>) {
+    let repository = known.repository();
+    while !repository.exists() {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+    loop {
+        let is_there = match known.look_up(store).await {
+            Memory::Certain => return,
+            // The cluster may have used another endpoint. Writing a wrong one would make it forget the right one.
+            Memory::Possible => repository.check_present(store.identity().cluster).await.is_ok(),
+            Memory::None => true,
+        };
+        let names = [format!("{}{}", known.role(), repository.address())].into_iter().chain(known.short_name());
+        let store = Arc::clone(store);
+        if is_there && matches!(tokio::task::spawn_blocking(move || touch(&store, epoch, names)).await, Ok(Ok(()))) {
+            return;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Writes that the cluster uses a repository. Fails if this node is no longer the primary of `epoch`.
+fn touch(store: &Store, epoch: Epoch, names: impl IntoIterator<Item = String>) -> Result<()> {
+    let mut batch = Batch::new();
+    for name in names {
+        batch.put_with(Keyspace::SYSTEM, &[&[KEY], name.as_bytes()].concat(), &Value::plain(b""))?;
+    }
+    store.append(epoch, &batch, &[]).map(drop)
+}
+
+/// Writes a record, so that the archive shows that this cluster is running.
+pub async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Repository) {
+    let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, name)).await {
+        tracing::debug!(%error, "cannot write a record for the archive");
+    }
+}
+
+/// Does that whenever clients have written nothing for a while, and everything is archived.
+pub async fn show_life_when_idle(store: Arc<Store>, epoch: Epoch, repository: Repository, archived: Watermark) {
+    let idle_max = scaled(IDLE_MAX);
+    loop {
+        let last = store.log().last();
+        let idle = store.time_since(last.ts);
+        if idle >= idle_max && archived.get() >= last.lsn && repository.exists() {
+            show_life(&store, epoch, &repository).await;
+        }
+        tokio::time::sleep(idle_max.saturating_sub(idle).max(idle_max / 6)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_is_known_by_its_url_with_its_endpoint() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let repository = Repository::open("s3://b/p?endpoint=http://127.0.0.1:1&region=eu").unwrap();
+        let (first, copy) = (Known::First(&repository), Known::Copy(&repository));
+        for (known, names, expected) in [
+            (first, &[][..], Memory::None),
+            (first, &["first s3://b/p?region=us&endpoint=http://127.0.0.1:1/", "s3://b/p"], Memory::Certain),
+            (first, &["first s3://b/p?endpoint=http://127.0.0.1:2&region=eu", "s3://b/p"], Memory::None),
+            (first, &["first s3://b/p", "s3://b/p"], Memory::None),
+            (first, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=eu"], Memory::None),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:1&region=us"], Memory::Certain),
+            (copy, &["copy s3://b/p?endpoint=http://127.0.0.1:2&region=eu"], Memory::None),
+            // What 0.4.0 has written.
+            (first, &["s3://b/p"], Memory::Possible),
+            (first, &["s3://b/p", "first s3://b/p2", "s3://b/p2", "copy s3://b/p"], Memory::Possible),
+            (first, &["s3://b/p2"], Memory::None),
+            (copy, &["s3://b/p"], Memory::None),
+        ] {
+            let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
+            assert_eq!(known.find(&names), expected, "{}{names:?}", known.role());
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! What the writer of a repository takes from its running store, whether that is a node or an embedded database.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mainstay_engine::directory::SCRATCH_DIR;
+use mainstay_engine::log::Slot;
+use mainstay_engine::record::TimelineStart;
+use mainstay_engine::store::Store;
+use mainstay_engine::{Lsn, Position, TimelineId};
+use tokio::task::spawn_blocking;
+
+use crate::blocking::blocking;
+use crate::catalog::base::BaseInfo;
+use crate::catalog::timeline::{Cause, Origin};
+use crate::error::{Error, Result};
+use crate::owner::compare::compare_log;
+use crate::owner::log_source::LogSource;
+use crate::repository::Repository;
+use crate::repository::wal_object::WriterId;
+use crate::upload::base::BaseSource;
+
+/// Returns how the timeline of a store began, and when, in microseconds since the Unix epoch. Returns `None` until that is applied.
+pub async fn timeline_start(store: &Store) -> Option<(TimelineStart, u64)> {
+    let start = store.tree().timeline().filter(|t| t.timeline == store.identity().timeline)?;
+    // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
+    let dir = store.dir().to_owned();
+    Some((start, spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX)))
+}
+
+/// Returns when a store got its cluster and its timeline, in microseconds since the Unix epoch, or the highest number if that
+/// is not known.
+fn identity_written_us(dir: &Path) -> u64 {
+    let modified = std::fs::metadata(dir.join("IDENTITY")).and_then(|file| file.modified()).ok();
+    let since = modified.and_then(|t| t.duration_since(std::time::UNIX_EPOCH).ok());
+    since.map_or(u64::MAX, |t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX))
+}
+
+/// Returns what [`ArchiverOptions`](crate::ArchiverOptions) need to know about the beginnings of the timeline, and of the epoch
+/// whose first record is `epoch_start`.
+pub async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<Origin>, Option<Position>) {
+    let store = Arc::clone(store);
+    let find = move || (origin(&store), store.log().position_at(epoch_start.prev()).ok().flatten());
+    spawn_blocking(find).await.unwrap_or_default()
+}
+
+fn origin(store: &Store) -> Option<Origin> {
+    let t = store.tree().timeline()?;
+    let first = t.parent == TimelineId(0);
+    Some(Origin {
+        parent: t.parent,
+        fork_lsn: t.fork,
+        fork_chain: store.log().position_at(t.fork).ok().flatten().map(|p| p.chain),
+        start_lsn: if first { Lsn(1) } else { store.tree().first_lsn_after(t.fork) },
+        cause: if first { Cause::Created } else { Cause::Restore },
+    })
+}
+
+/// Chooses the position after which an archive with a gap continues, if the log has one, and retains the log from there on.
+/// A base backup must be taken before the archive continues.
+pub async fn retain_after_gap(store: &Arc<Store>) -> (Slot, Option<Position>) {
+    // Continue with the last applied record, so that the archiver can upload an object immediately. A later writer
+    // continues after this object, so the gap need not be accepted again.
+    let after = store.applied().get().prev();
+    let (slot, log) = (store.log().slot("archiver", after), Arc::clone(store.log()));
+    (slot, spawn_blocking(move || log.position_at(after).ok().flatten()).await.unwrap_or_default())
+}
+
+/// Creates a base backup of everything that is applied. Calls `progress` with the bytes done and the total.
+///
+/// # Errors
+/// `LogBehind` if the archive has writes that the store lacks, those of a checkpoint, and those of [`crate::create_base`].
+pub async fn create_base(
+    repository: &Repository,
+    writer: &WriterId,
+    store: &Arc<Store>,
+    progress: impl Fn(u64, u64) + Send + Sync,
+) -> Result<BaseInfo> {
+    repository.prepare_for(writer.cluster).await?;
+    // Restores would prefer this backup to the archived writes that it lacks. A damaged archive needs a new one, though.
+    let log = Arc::new(LogSource::new(Arc::clone(store.log())));
+    if let Err(e @ (Error::LogBehind { .. } | Error::Store { .. })) =
+        compare_log(repository, writer.cluster, writer.timeline, log).await
+    {
+        return Err(e);
+    }
+    let scratch = store.dir().join(SCRATCH_DIR);
+    let dir = scratch.join(format!("base-{:016x}", store.env().rng.next_u64()));
+    let (from, at) = (Arc::clone(store), dir.clone());
+    let checkpoint = blocking(move || {
+        from.env().fs.create_dir_all(&scratch).map_err(Error::io("create", &scratch))?;
+        Ok(from.checkpoint(&at)?)
+    });
+    let source = BaseSource::new(store.tree().checkpoint_files(&dir), checkpoint.await?);
+    // A forced failover may have started a new timeline since `writer` was created.
+    let made = if store.tree().timeline().is_none_or(|t| t.timeline == writer.timeline) {
+        crate::upload::base::create_base(repository, &source, writer, progress).await
+    } else {
+        let what = "has started a new timeline meanwhile; take the base backup again".to_owned();
+        Err(Error::Directory { path: store.dir().display().to_string(), what })
+    };
+    let fs = Arc::clone(&store.env().fs);
+    let _ = spawn_blocking(move || fs.remove_dir_all(&dir)).await;
+    made
+}

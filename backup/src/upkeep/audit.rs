@@ -1,0 +1,302 @@
+//! Checks that a repository still has what a restore to the newest write needs, and writes again what this node still has \[I9\].
+//!
+//! An audit is cheap. It lists the log since the newest base backup, and reads one byte of each table and of a few log objects. So it
+//! finds objects that were deleted, emptied or moved to cold storage. Only a restore finds changed bytes; it then names the suspects.
+//!
+//! Known limit: an audit can miss a single frozen log object until the next test restore.
+
+mod documents;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::{CommitTs, Lsn, Position};
+
+use crate::blocking::blocking;
+use crate::catalog::history::{bases, history};
+use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
+use crate::catalog::timeline::{ensure_epoch, record_gap};
+use crate::catalog::{Catalog, PARALLEL_READS, Piece};
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::owner::log_source::RecordSource;
+use crate::repository::Repository;
+use crate::repository::access::{Access, Found};
+use crate::repository::documents::BaseDoc;
+use crate::repository::table_copy::read_content;
+use crate::repository::wal_object::WriterId;
+use crate::upload::archive::object::read_object;
+use crate::window::{Missing, utc};
+use documents::Documents;
+
+/// Number of log objects that are chosen at random, to find out whether they can be read.
+const SAMPLES: usize = 8;
+/// By default, S3 moves only objects of at least this size to cold storage.
+const FREEZES_FROM: u64 = 128 << 10;
+/// Target size of the records in a log object that is written again, in bytes.
+const OBJECT_BYTES: usize = 4 << 20;
+/// Time between two audits. A test restore and a base backup start one, too.
+pub const AUDIT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+/// The same while something is wrong.
+pub const SHORT_AUDIT_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Why the newest write cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// What is wrong, and what cannot be restored. Written for users.
+    pub what: String,
+    /// The last record that can still be restored, and its commit timestamp. `None` if that is not known.
+    pub restorable: Option<(Lsn, CommitTs)>,
+    /// Whether a new base backup helps.
+    pub needs_base: bool,
+}
+
+impl Damage {
+    fn of_base(what: String) -> Self {
+        Self { what, restorable: None, needs_base: true }
+    }
+}
+
+/// The result of [`Auditor::run`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audit {
+    /// What was missing and is written again. Written for users.
+    pub repaired: Vec<String>,
+    /// What is still wrong.
+    pub damage: Option<Damage>,
+}
+
+/// Audits the timeline of one writer.
+pub struct Auditor {
+    repository: Repository,
+    writer: WriterId,
+    /// The log of this node. `None` for a copy.
+    log: Option<Arc<dyn RecordSource>>,
+    documents: Documents,
+    /// Position of the newest base backup that was seen.
+    base_lsn: Lsn,
+    /// The last record that has ever counted as restorable. The end of a copy goes back while it is repaired.
+    reached: Lsn,
+    /// Records that are lost. They become a gap when a base backup is beyond them.
+    lost: Vec<Missing>,
+}
+
+impl std::fmt::Debug for Auditor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Auditor").field("url", &self.repository.url()).finish_non_exhaustive()
+    }
+}
+
+impl Auditor {
+    /// Creates an auditor. It can write documents again only if an earlier run has seen them.
+    #[must_use]
+    pub fn new(repository: Repository, writer: WriterId, log: Option<Arc<dyn RecordSource>>) -> Self {
+        Self {
+            repository,
+            writer,
+            log,
+            documents: Documents::default(),
+            base_lsn: Lsn::ZERO,
+            reached: Lsn::ZERO,
+            lost: Vec::new(),
+        }
+    }
+
+    /// Checks that everything up to `archived` can be restored, and repairs what it can. Reads all of the `suspects` that are needed.
+    ///
+    /// # Errors
+    /// `NewerEpoch`, `RepositoryGone` or an error of the store. The state of the repository is unknown then.
+    pub fn run<'a>(&'a mut self, archived: Lsn, suspects: &'a [ObjectName]) -> BoxFuture<'a, Result<Audit>> {
+        Box::pin(async move {
+            let mut audit = Audit::default();
+            self.reached = self.reached.max(archived);
+            audit.damage = match self.check(self.reached, suspects, &mut audit.repaired).await {
+                Ok(damage) => damage,
+                Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
+                    let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
+                    let what = match e.unusable_object() {
+                        Some(ObjectName::Timeline(_) | ObjectName::Epoch(..)) => {
+                            format!("no audit is possible: {e}{next}")
+                        }
+                        _ => format!("nothing can be restored: {e}{next}"),
+                    };
+                    Some(Damage { what, restorable: None, needs_base: false })
+                }
+                Err(e) => return Err(e),
+            };
+            Ok(audit)
+        })
+    }
+
+    async fn check(
+        &mut self,
+        archived: Lsn,
+        suspects: &[ObjectName],
+        repaired: &mut Vec<String>,
+    ) -> Result<Option<Damage>> {
+        let timeline = self.writer.timeline;
+        repaired.extend(self.documents.keep(&self.repository, &self.writer, archived).await?);
+        let access = self.repository.access().await?;
+        let mut catalog = Catalog::load(&self.repository).await?;
+        if let Some(newest) = catalog.archive(timeline).epochs.keys().next_back() {
+            self.writer.check_epoch(*newest)?;
+        }
+        let base = bases(&catalog, &history(&catalog, timeline)?).pop().filter(|base| base.timeline == timeline);
+        let Some(base) = base.filter(|base| base.at.lsn >= self.base_lsn) else {
+            let what = "the document of the newest base backup is missing or cannot be read";
+            return Ok((self.base_lsn > Lsn::ZERO).then(|| Damage::of_base(what.to_owned())));
+        };
+        self.base_lsn = base.at.lsn;
+        self.accept_gaps(&access, base.at.lsn).await?;
+        let from = base.at.lsn.next();
+        catalog.list_log(&access, timeline, from, archived).await?;
+        let (mut pieces, missing) = catalog.archive(timeline).cover(timeline, from, archived);
+        let mut lost = Vec::new();
+        for range in missing {
+            match self.write_again(&access, range).await {
+                Ok(true) => repaired.push(format!("the log of LSN {}-{}", range.first, range.last)),
+                Ok(false) => lost.push(range),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot archive lost records again");
+                    lost.push(range);
+                }
+            }
+        }
+        self.lost.clone_from(&lost);
+        if let Some(damage) = self.check_tables(&access, &base, suspects).await? {
+            return Ok(Some(damage));
+        }
+        let hole = lost.first().map(|m| (m.first, format!("it has lost LSN {}-{}", m.first, m.last)));
+        pieces.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
+        let Some((first, what)) = self.check_log(&access, &pieces, suspects).await?.or(hole) else { return Ok(None) };
+        // The object before may be unreadable, too. Only the base backup is known to be good then.
+        let before = pieces.iter().rfind(|p| p.to < first && p.to == p.name.last);
+        let end = match before {
+            Some(piece) => fetch_header(&access, self.writer.cluster, &piece.name).await.ok().map(|h| h.end()),
+            None => None,
+        };
+        let Position { lsn, ts, .. } = end.unwrap_or(base.at.into());
+        let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
+        Ok(Some(Damage { what, restorable: Some((lsn, ts)), needs_base: true }))
+    }
+
+    /// Records the lost records before a base backup as a gap, so that readers neither wait for them nor report them again.
+    async fn accept_gaps(&mut self, access: &Access, base: Lsn) -> Result<()> {
+        for missing in self.lost.iter().filter(|missing| missing.last <= base) {
+            record_gap(&self.repository, access, &self.writer, *missing).await?;
+        }
+        self.lost.retain(|missing| missing.last > base);
+        Ok(())
+    }
+
+    /// Archives missing records again. Returns false if the log no longer has them.
+    async fn write_again(&self, access: &Access, missing: Missing) -> Result<bool> {
+        let Some(log) = &self.log else { return Ok(false) };
+        let source = Arc::clone(log);
+        let Some(mut prev) = blocking(move || position_at(&*source, missing.first.prev())).await? else {
+            return Ok(false);
+        };
+        while prev.lsn < missing.last {
+            let (source, writer) = (Arc::clone(log), self.writer);
+            let object = match blocking(move || read_object(&*source, &writer, prev, missing.last, OBJECT_BYTES)).await
+            {
+                Ok(Some(object)) => object,
+                Ok(None) | Err(Error::LogGap { .. }) => return Ok(false),
+                Err(e) => return Err(e),
+            };
+            let name = object.header.name;
+            self.repository.check_present(self.writer.cluster).await?;
+            ensure_epoch(access, &self.writer, name.epoch, prev, name.first, self.repository.env().clock.wall())
+                .await?;
+            upload(access, &name, object.bytes).await?;
+            prev = object.header.end();
+        }
+        Ok(true)
+    }
+
+    /// Checks the tables and the manifest of a base backup.
+    async fn check_tables(&self, access: &Access, base: &BaseDoc, suspects: &[ObjectName]) -> Result<Option<Damage>> {
+        let manifest = (ObjectName::Manifest(base.manifest.blake3), base.manifest.blake3, base.manifest.bytes);
+        let tables = base.tables.iter().map(|t| (ObjectName::Table(t.blake3), t.blake3, t.bytes));
+        let check = |(name, blake3, bytes)| async move {
+            let mut problem = problem_of(access, &name, bytes).await?;
+            if problem.is_none() && suspects.contains(&name) {
+                problem = damage_in(read_content(access, &name, blake3, bytes, None, &|_| ()).await)?;
+                self.repository.damaged().lock().extend(problem.map(|_| name));
+            }
+            Ok::<_, Error>(problem.map(|problem| (name, problem)))
+        };
+        let checks: Vec<_> = tables.chain([manifest]).map(check).collect();
+        let found: Vec<_> = stream::iter(checks).buffered(PARALLEL_READS).try_collect().await?;
+        let mut unusable = found.into_iter().flatten();
+        let Some((name, problem)) = unusable.next() else { return Ok(None) };
+        let more = match unusable.count() {
+            0 => String::new(),
+            n => format!(" (and {n} more of its objects are unusable)"),
+        };
+        let what = format!("the newest base backup, {}, cannot be restored: {name} {problem}{more}", base.id);
+        Ok(Some(Damage::of_base(what)))
+    }
+
+    /// Checks some log objects. Returns the first record of one that is unusable, and why it is.
+    async fn check_log(
+        &self,
+        access: &Access,
+        pieces: &[Piece],
+        suspects: &[ObjectName],
+    ) -> Result<Option<(Lsn, String)>> {
+        let is_suspect = |p: &Piece| suspects.contains(&ObjectName::Wal(p.name));
+        // Lifecycle rules choose by age and by size.
+        let likely =
+            [pieces.first(), pieces.iter().find(|p| p.bytes >= FREEZES_FROM), pieces.iter().max_by_key(|p| p.bytes)];
+        let rng = &self.repository.env().rng;
+        let random = (0..SAMPLES).filter_map(|_| pieces.get(rng.next_u64().checked_rem(pieces.len() as u64)? as usize));
+        let mut chosen: Vec<_> =
+            likely.into_iter().flatten().chain(random).chain(pieces.iter().filter(|p| is_suspect(p))).collect();
+        chosen.sort_unstable_by_key(|p| p.from);
+        chosen.dedup();
+        for piece in chosen {
+            let name = ObjectName::Wal(piece.name);
+            let mut problem = problem_of(access, &name, piece.bytes).await?;
+            if problem.is_none() && is_suspect(piece) {
+                problem = damage_in(fetch_object(access, &piece.name).await)?;
+            }
+            if let Some(problem) = problem {
+                return Ok(Some((piece.from, format!("{name} {problem}"))));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Says why an object of this size cannot be read, as the rest of a sentence.
+async fn problem_of(access: &Access, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
+    Ok(match access.look_at(name).await? {
+        Found::Readable(size) if size == bytes => None,
+        Found::Readable(_) => Some("has the wrong size"),
+        Found::Frozen => Some("is in cold storage (thaw it, or use a new URL)"),
+        Found::Missing => Some("is missing"),
+    })
+}
+
+fn damage_in<T>(read: Result<T>) -> Result<Option<&'static str>> {
+    match read {
+        Err(Error::Damaged { .. }) => Ok(Some("is damaged")),
+        read => read.map(|_| None),
+    }
+}
+
+/// Returns the position of a record, or `None` if the log has released it.
+fn position_at(log: &dyn RecordSource, lsn: Lsn) -> Result<Option<Position>> {
+    let start = log.start()?;
+    if lsn <= start.lsn {
+        return Ok((lsn == start.lsn).then_some(start));
+    }
+    match log.read(lsn, lsn, 1) {
+        Ok(Some(chunk)) => Ok(chunk.records().next().transpose()?.map(|record| record.position())),
+        Ok(None) | Err(mainstay_engine::Error::LogGone { .. }) => Ok(None),
+        Err(e) => Err(e.into()),
+    }
+}

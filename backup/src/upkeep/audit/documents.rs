@@ -1,0 +1,92 @@
+//! Remembers the documents that are written only once and that every restore needs, to write them again if they disappear.
+//!
+//! They are the oldest objects of a repository, so a rule that deletes by age takes them first.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstay_engine::Lsn;
+
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::access::Access;
+use crate::repository::documents::DOCUMENT_BYTES_MAX;
+use crate::repository::listing::{LIST_PAGE, Listed};
+use crate::repository::wal_object::WriterId;
+use crate::repository::{NEWEST_DATA_FORMAT, Repository};
+
+/// The documents as they are stored, so that encrypted ones stay encrypted.
+#[derive(Debug, Default)]
+pub(super) struct Documents(BTreeMap<ObjectName, Bytes>);
+
+impl Documents {
+    /// Writes the missing documents again, and remembers new ones. Returns the names of those that were written.
+    pub(super) async fn keep(
+        &mut self,
+        repository: &Repository,
+        writer: &WriterId,
+        archived: Lsn,
+    ) -> Result<Vec<String>> {
+        let present = repository.check_present(writer.cluster).await;
+        let is_gone = matches!(present, Err(Error::RepositoryGone(_)));
+        if !is_gone || self.0.is_empty() {
+            present?;
+        }
+        let gone = || Error::RepositoryGone(repository.url().to_owned());
+        let stored = repository.stored(false).await.map_err(|_| gone())?;
+        let mut found = list(&stored, writer).await?;
+        // An empty place may be a disk that is not mounted.
+        if is_gone && !found.iter().any(|name| self.0.contains_key(name)) && !has_log(&stored, writer, archived).await?
+        {
+            return Err(gone());
+        }
+        found.extend((!is_gone).then_some(ObjectName::Repo));
+        // A change of the key deletes the older documents on purpose.
+        let newest_keys =
+            found.iter().chain(self.0.keys()).filter(|name| matches!(name, ObjectName::Keys(_))).max().copied();
+        let is_current = |name: &ObjectName| !matches!(name, ObjectName::Keys(_)) || Some(*name) == newest_keys;
+        self.0.retain(|name, _| is_current(name));
+        found.retain(is_current);
+        let mut written = Vec::new();
+        // `repo.json` is the last one, because it lets all writers continue.
+        for (name, bytes) in self.0.iter().rev().filter(|(name, _)| !found.contains(name)) {
+            stored
+                .create(name, bytes.clone())
+                .await
+                .map_err(|e| Error::damaged(name, format!("it is missing, and {e}")))?;
+            written.push(name.to_string());
+        }
+        for name in found {
+            // A catalog reads all others in each audit.
+            if !self.0.contains_key(&name) || Some(name) == newest_keys {
+                let bytes = stored.get(&name, DOCUMENT_BYTES_MAX as u64).await?;
+                if *self.0.entry(name).or_insert(bytes.clone()) != bytes {
+                    return Err(Error::damaged(name, "its content has changed"));
+                }
+            }
+        }
+        if newest_keys.is_none() && repository.is_encrypted() {
+            return Err(Error::damaged("keys/", "the data keys are missing"));
+        }
+        Ok(written)
+    }
+}
+
+/// Returns the names of the documents that exist, except `repo.json`. The epochs of other timelines are left out: written again, they
+/// would look as if those timelines were still in use.
+async fn list(stored: &Access, writer: &WriterId) -> Result<Vec<ObjectName>> {
+    let mut names = Vec::new();
+    for what in [Listing::Keys, Listing::Timelines, Listing::EpochsOf(writer.timeline)] {
+        names.extend(stored.list(what).await?.0.iter().map(|listed| listed.name));
+    }
+    for name in (2..=NEWEST_DATA_FORMAT).map(ObjectName::DataFormat) {
+        names.extend(stored.size(&name).await?.map(|_| name));
+    }
+    Ok(names)
+}
+
+/// Whether the store has records that count as archived. The archiver counts them only if they went into the repository.
+async fn has_log(stored: &Access, writer: &WriterId, archived: Lsn) -> Result<bool> {
+    let is_counted = |l: &Listed| Some(matches!(l.name, ObjectName::Wal(name) if name.last <= archived));
+    Ok(!stored.find(Listing::Log(writer.timeline), LIST_PAGE, is_counted).await?.is_empty())
+}

@@ -1,0 +1,435 @@
+//! Copies a repository into another one, which may have another key.
+//!
+//! A copy only grows at its end, in the order of the history, and each object comes after all that it needs. So it can be restored at
+//! any moment, an interrupted copy continues by itself, and nothing returns that a prune of the copy has deleted.
+//!
+//! The source is only read. Not even a pin delays its prunes: a copy that falls behind one gets a gap.
+
+mod bases;
+mod log;
+mod reports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::catalog::activity::{Beginning, choose_timeline, rank};
+use crate::catalog::end::archive_end;
+use crate::catalog::history::{bases, history};
+use crate::catalog::log_transfer::fetch_end;
+use crate::catalog::timeline::record_gap;
+use crate::catalog::{Catalog, apart};
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, TimelineDoc};
+use crate::repository::remembered::Remembered;
+use crate::repository::wal_object::WriterId;
+use crate::repository::{Repository, create_document, new_ulid};
+use crate::restore::plan::{Target, plan};
+use crate::upkeep::audit::Auditor;
+use crate::upkeep::verify::AcceptedGap;
+use crate::window::Missing;
+
+/// What to copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Everything that is newer than the copy.
+    All,
+    /// Only the newest base backup, and the log after it.
+    Latest,
+    /// As `Latest` if the copy has no base backup, and as `All` otherwise.
+    Continue,
+}
+
+/// What a [`Copier`] has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Copied {
+    /// Number of base backups.
+    pub bases: u64,
+    /// Number of log records.
+    pub records: u64,
+    /// Uploaded bytes.
+    pub bytes: u64,
+    /// The newest ranges of records that the copy lacks, because the source no longer had them.
+    pub gaps: Vec<AcceptedGap>,
+}
+
+/// Number of gaps that [`Copied`] lists.
+const GAPS_MAX: usize = 100;
+/// Minimum time between two checks whether another cluster writes to the copy.
+const TIMELINES_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What the copy has of a timeline.
+#[derive(Clone, Debug, Default)]
+struct Has {
+    /// The record after which its log continues. `None` if a base backup must come first.
+    log: Option<Position>,
+    /// The newest base backup.
+    base: Option<Position>,
+    /// Epochs that are known to have a document.
+    epochs: BTreeSet<Epoch>,
+}
+
+/// The progress of a [`Copier`]. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct CopyProgress(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    copied: Copied,
+    timelines: BTreeMap<TimelineId, Has>,
+}
+
+impl CopyProgress {
+    /// Returns what was copied so far.
+    #[must_use]
+    pub fn copied(&self) -> Copied {
+        self.0.lock().copied.clone()
+    }
+
+    /// Returns the last record of a timeline that can be restored from the copy, as far as that is known.
+    #[must_use]
+    pub fn end(&self, timeline: TimelineId) -> Option<Position> {
+        let has = self.of(timeline);
+        has.log.into_iter().chain(has.base).max_by_key(|at| at.lsn)
+    }
+
+    /// Returns the position of the newest base backup of a timeline in the copy.
+    #[must_use]
+    pub fn base(&self, timeline: TimelineId) -> Option<Position> {
+        self.of(timeline).base
+    }
+
+    fn of(&self, timeline: TimelineId) -> Has {
+        self.0.lock().timelines.get(&timeline).cloned().unwrap_or_default()
+    }
+
+    fn update(&self, timeline: TimelineId, change: impl FnOnce(&mut Has, &mut Copied)) {
+        let State { copied, timelines } = &mut *self.0.lock();
+        change(timelines.entry(timeline).or_default(), copied);
+    }
+}
+
+/// Copies the timelines of a repository, up to a chosen one.
+#[derive(Debug)]
+pub struct Copier {
+    from: Repository,
+    to: Repository,
+    source: Access,
+    target: Access,
+    /// The chosen timeline.
+    timeline: TimelineDoc,
+    /// What the caller has asked for.
+    scope: Scope,
+    progress: CopyProgress,
+    documents: Remembered,
+    /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
+    known: BTreeSet<TimelineId>,
+    known_at: Mutex<Duration>,
+    /// The newest object of the history of the objectives in the copy, once that was listed.
+    newest_history: Mutex<Option<ObjectName>>,
+}
+
+/// The base backups of a timeline itself, oldest first.
+fn bases_of(catalog: &Catalog, timeline: TimelineId) -> Result<Vec<BaseDoc>> {
+    let mut all = bases(catalog, &history(catalog, timeline)?);
+    all.retain(|base| base.timeline == timeline);
+    Ok(all)
+}
+
+impl Copier {
+    /// Creates the copy if it does not exist, copies the timelines before `timeline`, and makes that one restorable there. By default,
+    /// it is the newest one. [`Copier::copy_log`] and [`Copier::copy_bases`] then continue it, and may run at the same time.
+    ///
+    /// # Errors
+    /// `NoCopy`, `NoBase`, `Ambiguous`, `UnknownTimeline`, `Damaged`, or those of [`Repository::prepare_for`].
+    pub fn start<'a>(
+        from: &'a Repository,
+        to: &'a Repository,
+        timeline: Option<TimelineId>,
+        scope: Scope,
+        progress: CopyProgress,
+    ) -> BoxFuture<'a, Result<Self>> {
+        Box::pin(async move {
+            let catalog = Catalog::load(from).await?;
+            let source = from.access().await?;
+            let chosen = choose_timeline(&source, &catalog, timeline).await?;
+            let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
+            if is_inside(from, to) || is_inside(to, from) {
+                return Err(Error::NoCopy {
+                    url: to.url().to_owned(),
+                    what: "one repository is inside the other".to_owned(),
+                });
+            }
+            to.prepare_for(catalog.repo.cluster).await?;
+            let target = to.access().await?;
+            check_distinct(from, to).await?;
+            let known_at = Mutex::new(to.env().clock.monotonic());
+            let copy = Catalog::load(to).await?;
+            let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied().collect();
+            let (from, to, documents) = (from.clone(), to.clone(), Remembered::default());
+            let newest_history = Mutex::default();
+            let this = Self {
+                from,
+                to,
+                source,
+                target,
+                timeline,
+                scope,
+                progress,
+                documents,
+                known,
+                known_at,
+                newest_history,
+            };
+            let scope = match scope {
+                Scope::Continue if copy.bases.is_empty() => Scope::Latest,
+                scope => scope,
+            };
+            for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != Scope::Latest) {
+                let finished = async {
+                    this.begin(&catalog, &copy, doc, scope).await?;
+                    this.log_of(doc).await?;
+                    this.bases_of(doc).await
+                };
+                match finished.await {
+                    // The source cannot restore the rest of this timeline either, or an operator has given up that of the copy.
+                    Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. } | Error::Diverged { .. }) => {}
+                    Err(e) => return Err(e),
+                }
+            }
+            this.begin(&catalog, &copy, &this.timeline, scope).await?;
+            Ok(this)
+        })
+    }
+
+    /// Returns the timelines to copy before the chosen one, oldest first. One that is older than the newest in the copy would look
+    /// as if it had been written after that began.
+    fn older_timelines<'a>(&self, source: &'a Catalog, copy: &Catalog) -> Result<Vec<&'a TimelineDoc>> {
+        let (chosen, held) = (self.timeline(), copy.known_timelines());
+        let in_source = rank(source.beginnings());
+        // The order in the copy, if it got all other timelines from now on.
+        let mut all = copy.beginnings();
+        let now = all.iter().map(|b| b.written_us).max().unwrap_or_default();
+        for b in source.beginnings().into_iter().filter(|b| !held.contains(&b.timeline)) {
+            let place = in_source.iter().position(|(_, timeline)| *timeline == b.timeline).unwrap_or_default();
+            all.push(Beginning { written_us: now + 1 + place as u64, ..b });
+        }
+        let ranked = rank(all);
+        let own = ranked.iter().find(|(_, timeline)| *timeline == chosen).map(|(rank, _)| *rank);
+        let newest = ranked.iter().rfind(|(_, timeline)| held.contains(timeline));
+        if let Some((_, newer)) = newest.filter(|(rank, _)| Some(*rank) > own) {
+            let what = format!("it has timeline {newer}, which is newer than timeline {chosen}");
+            return Err(Error::NoCopy { url: self.to.url().to_owned(), what });
+        }
+        let between =
+            ranked.iter().filter(|older| Some(older.0) < own && newest.is_none_or(|n| n == *older || n.0 < older.0));
+        Ok(between.filter_map(|(_, timeline)| source.timelines.get(timeline)).collect())
+    }
+
+    /// Returns the chosen timeline.
+    #[must_use]
+    pub const fn timeline(&self) -> TimelineId {
+        self.timeline.timeline
+    }
+
+    /// Copies the log up to the end of the archive. If what follows the copy is missing or unusable, continues from a base backup.
+    ///
+    /// # Errors
+    /// `Gap` or `Uncopied` if there is no such base backup yet; `Diverged`, `NewerData`, `NoCopy`, `RepositoryGone`, or an error of a store.
+    pub fn copy_log(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.log_of(&self.timeline).await })
+    }
+
+    /// Copies the base backups that are newer than those of the copy, and the restore points. With [`Scope::Latest`], copies only the
+    /// restore points whose names stand for another base backup in the copy. Then copies what a report needs.
+    ///
+    /// # Errors
+    /// `Uncopied` if one is unusable; the others are copied then. `NoCopy`, `RepositoryGone`, or an error of a store.
+    pub fn copy_bases(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let bases = self.bases_of(&self.timeline).await;
+            if matches!(bases, Ok(()) | Err(Error::Uncopied { .. })) {
+                self.copy_reports().await?;
+            }
+            bases
+        })
+    }
+
+    /// Copies the newest base backup again, as far as the copy has lost it, and continues the log from there.
+    ///
+    /// # Errors
+    /// As [`Copier::copy_bases`], and `NoBase`.
+    pub async fn start_over(&self) -> Result<()> {
+        let timeline = self.timeline();
+        let newest = bases_of(&Catalog::load(&self.from).await?, timeline)?.pop().ok_or(Error::NoBase { timeline })?;
+        self.progress.update(timeline, |has, _| has.epochs.clear());
+        self.continue_from(&self.timeline, &newest).await
+    }
+
+    /// Makes sure that the copy can restore all that it is taken to have, because an earlier run may have left less.
+    ///
+    /// # Errors
+    /// `Uncopied` if it cannot, even after [`Copier::start_over`]; or those of that call.
+    pub fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut auditor = Auditor::new(self.to.clone(), writer(&self.timeline, Epoch(u64::MAX)), None);
+            let end = self.progress.end(self.timeline()).unwrap_or_default().lsn;
+            let mut damage = auditor.run(end, &[]).await?.damage;
+            if damage.as_ref().is_some_and(|damage| damage.needs_base) {
+                self.start_over().await?;
+                self.copy_log().await?;
+                damage = auditor.run(end, &[]).await?.damage;
+            }
+            damage.map_or(Ok(()), |damage| {
+                Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
+            })
+        })
+    }
+
+    /// Fails if the copy has disappeared, or if a cluster that was restored from it has begun to write there.
+    async fn check_target(&self) -> Result<()> {
+        self.to.check_present(self.timeline.cluster).await?;
+        let now = self.to.env().clock.monotonic();
+        if now < *self.known_at.lock() + TIMELINES_INTERVAL {
+            return Ok(());
+        }
+        for listed in self.target.list(Listing::Timelines).await?.0 {
+            if let ObjectName::Timeline(other) = listed.name
+                && !self.known.contains(&other)
+            {
+                let what = format!("another cluster has begun timeline {other} there");
+                return Err(Error::NoCopy { url: self.to.url().to_owned(), what });
+            }
+        }
+        *self.known_at.lock() = now;
+        Ok(())
+    }
+
+    /// Finds out where the copy of a timeline continues. Copies a base backup if it has no start.
+    async fn begin(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: Scope) -> Result<()> {
+        let timeline = doc.timeline;
+        let base = bases_of(copy, timeline)?.last().map(|base| Position::from(base.at));
+        let end = archive_end(&self.target, &mut copy.archive(timeline).clone(), timeline, Lsn::ZERO).await?;
+        if let Some(last) = end.into_iter().chain(base).max_by_key(|at| at.lsn) {
+            self.check_source_has(source, timeline, last).await?;
+        }
+        // The log counts only if it continues a base backup.
+        let mut log = end.filter(|_| !copy.bases.is_empty());
+        if log.is_none() && self.has_fork(doc).await? {
+            log = Some(Position { lsn: doc.start_lsn.prev(), ..Position::default() });
+        }
+        let log = log.or(base);
+        self.progress.update(timeline, |has, _| *has = Has { log, base, epochs: BTreeSet::new() });
+        let bases = bases_of(source, timeline)?;
+        let start = match (log, scope) {
+            (Some(log), Scope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),
+            (Some(_), _) => None,
+            (None, Scope::Latest) => Some(bases.last().ok_or(Error::NoBase { timeline })?),
+            (None, _) => Some(bases.first().ok_or(Error::NoBase { timeline })?),
+        };
+        let Some(base) = start else { return self.state_timeline(doc).await };
+        self.continue_from(doc, base).await?;
+        // The writes before the first base backup of a cluster belong to it, too.
+        if log.is_none() && self.scope != Scope::Latest && bases.first() == Some(base) && doc.start_lsn == Lsn(1) {
+            let mut archive = source.archive(timeline).clone();
+            archive.list(&self.source, timeline, Lsn(1), base.at.lsn).await?;
+            if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
+                self.progress.update(timeline, |has, _| has.log = Some(Position::default()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the source has the last record of the copy, or has had it \[I14\]. Otherwise, the source was set back to an
+    /// earlier state, and its new records would count as copied.
+    async fn check_source_has(&self, source: &Catalog, timeline: TimelineId, last: Position) -> Result<()> {
+        let mut archive = source.archive(timeline).clone();
+        archive.list(&self.source, timeline, last.lsn, Lsn::MAX).await?;
+        let is_same = match archive.cover(timeline, last.lsn, last.lsn).0.first() {
+            Some(piece) => {
+                apart(fetch_end(&self.source, source.repo.cluster, piece).await)?.map_or(true, |end| end == last)
+            }
+            None => {
+                let is_later = |at: Position| at.lsn > last.lsn || at == last;
+                archive.named().any(|piece| piece.to >= last.lsn)
+                    || source.bases_on(timeline).any(|b| is_later(b.at.into()))
+            }
+        };
+        let what = format!("{} has writes up to there that {} lacks", self.to.url(), self.from.url());
+        if is_same { Ok(()) } else { Err(Error::Diverged { timeline, after: last.lsn, what }) }
+    }
+
+    /// Whether the copy can restore the record after which a timeline begins.
+    async fn has_fork(&self, doc: &TimelineDoc) -> Result<bool> {
+        let plan = match plan(&self.to, Target::Lsn(doc.fork_lsn), Some(doc.parent)).await {
+            Err(e @ Error::Store { .. }) => return Err(e),
+            Err(_) => return Ok(false),
+            Ok(plan) => plan,
+        };
+        let chain = match plan.pieces.last() {
+            Some(piece) => apart(fetch_end(&self.target, doc.cluster, piece).await)?.ok().map(|end| end.chain),
+            None => Some(plan.base.at.chain),
+        };
+        Ok(doc.fork_chain.is_none_or(|expected| chain == Some(expected)))
+    }
+
+    /// Copies a base backup, and lets the log continue after it.
+    async fn continue_from(&self, doc: &TimelineDoc, base: &BaseDoc) -> Result<()> {
+        let timeline = doc.timeline;
+        self.copy_base(doc, base).await?;
+        let before = self.progress.of(timeline).log.map(|log| log.lsn);
+        let before = before.or(self.progress.of(doc.parent).log.map(|_| doc.start_lsn.prev()));
+        if let Some(first) = before.map(Lsn::next).filter(|first| *first <= base.at.lsn) {
+            let gap = Missing { timeline, first, last: base.at.lsn };
+            record_gap(&self.to, &self.target, &writer(doc, Epoch(0)), gap).await?;
+            self.progress.update(timeline, |_, copied| {
+                copied.gaps.push(AcceptedGap { timeline, first_lsn: first, last_lsn: gap.last });
+                copied.gaps.drain(..copied.gaps.len().saturating_sub(GAPS_MAX));
+            });
+        }
+        self.progress.update(timeline, |has, _| has.log = Some(base.at.into()));
+        Ok(())
+    }
+
+    /// Creates the document of a timeline. From then on, a restore from the copy chooses that timeline.
+    async fn state_timeline(&self, doc: &TimelineDoc) -> Result<()> {
+        self.check_target().await?;
+        let name = ObjectName::Timeline(doc.timeline);
+        match create_document(&self.target, &name, doc).await? {
+            Some(other) if (other.parent, other.fork_lsn) != (doc.parent, doc.fork_lsn) => {
+                Err(self.target.conflict(&name))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn is_inside(outer: &Repository, inner: &Repository) -> bool {
+    let options = |repository: &Repository| repository.address().split_once('?').map(|(_, options)| options.to_owned());
+    let rest = inner.url().strip_prefix(outer.url().trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.starts_with('/') && rest.len() > 1) && options(outer) == options(inner)
+}
+
+/// Fails if both URLs name the same place.
+async fn check_distinct(from: &Repository, to: &Repository) -> Result<()> {
+    let (source, target) = (from.access().await?, to.access().await?);
+    let name = ObjectName::Probe(new_ulid(to.env()));
+    target.create(&name, Bytes::from_static(b"copy")).await?;
+    let seen = source.size(&name).await;
+    target.discard(&name).await;
+    let what = "it is the repository itself; choose another URL, or give the nodes --copy-to none".to_owned();
+    seen?.map_or(Ok(()), |_| Err(Error::NoCopy { url: to.url().to_owned(), what }))
+}
+
+/// The writer of the objects in a copy. No node has the ID zero.
+const fn writer(doc: &TimelineDoc, epoch: Epoch) -> WriterId {
+    WriterId { cluster: doc.cluster, timeline: doc.timeline, epoch, node: 0, incarnation: 0 }
+}

@@ -1,0 +1,96 @@
+//! Copies base backups and restore points.
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::{Copier, Scope, bases_of};
+use crate::catalog::base::fetch_manifest;
+use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
+use crate::catalog::{Catalog, apart};
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::repository::create_document;
+use crate::repository::documents::{BaseDoc, TableRef, TimelineDoc};
+use crate::repository::pin::Pin;
+use crate::repository::table_upload::{parallel_tables, transfer_table};
+use crate::restore::INSTANT_POINT;
+use crate::upload::base::{ensure_content, ensure_manifest};
+
+impl Copier {
+    pub(super) async fn bases_of(&self, doc: &TimelineDoc) -> Result<()> {
+        let mut result = Ok(());
+        let mut skip = |what: String, e: Error| result = Err(Error::Uncopied { what, why: e.to_string() });
+        let no_point = |url: &str| format!("cannot read a restore point in {url}");
+        let points = read_each_point(&self.source, doc.cluster).await?.into_iter();
+        let mut points: Vec<_> =
+            points.filter_map(|p| p.map_err(|e| skip(no_point(self.from.url()), e)).ok()).collect();
+        // Nobody would remove those of instant restores from the copy.
+        points.retain(|point| !point.name.to_string().starts_with(INSTANT_POINT));
+        if self.scope == Scope::Latest {
+            let held = self.to.restore_points().await?;
+            points.retain(|point| held.contains_key(&point.name.to_string()));
+        }
+        let newest = self.progress.base(doc.timeline).map(|at| at.lsn);
+        for base in bases_of(&Catalog::load(&self.from).await?, doc.timeline)? {
+            let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
+            let is_wanted =
+                (self.scope != Scope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();
+            if is_wanted && self.target.size(&ObjectName::Base(base.id)).await?.is_none() {
+                match self.copy_base(doc, &base).await {
+                    Err(e) if e.is_unusable() => {
+                        let point =
+                            own.first().map(|point| format!(" (restore point {})", point.name)).unwrap_or_default();
+                        skip(format!("cannot copy base backup {}{point} from {}", base.id, self.from.url()), e);
+                        continue;
+                    }
+                    copied => copied?,
+                }
+            }
+            for point in own {
+                let name = point.name.to_string();
+                match apart(bases_named(&self.target, doc.cluster, &name).await)? {
+                    Ok(held) if held.contains(&base.id) => {}
+                    Ok(held) if held.is_empty() => self.to.create_restore_point(&name, base.id).await?,
+                    Ok(_) => self.to.create_restore_point(&namesake(&name, base.id), base.id).await?,
+                    Err(e) => skip(no_point(self.to.url()), e),
+                }
+            }
+        }
+        result
+    }
+
+    /// Copies what the copy lacks of a base backup.
+    pub(super) async fn copy_base(&self, doc: &TimelineDoc, base: &BaseDoc) -> Result<()> {
+        let pin = self.to.pin("a base backup is being copied").await?;
+        let copied = self.copy_pinned(doc, base, &pin).await;
+        pin.release().await;
+        copied
+    }
+
+    async fn copy_pinned(&self, doc: &TimelineDoc, base: &BaseDoc, pin: &Pin) -> Result<()> {
+        self.to.state_format_of(&self.from).await?;
+        let copies: Vec<_> = base.tables.iter().map(|table| self.copy_table(doc, table)).collect();
+        stream::iter(copies).buffer_unordered(parallel_tables(&self.target)).try_collect::<()>().await?;
+        ensure_manifest(&self.to, doc.cluster, fetch_manifest(&self.source, base).await?).await?;
+        pin.check()?;
+        self.state_timeline(doc).await?;
+        let name = ObjectName::Base(base.id);
+        if create_document(&self.target, &name, base).await?.is_some() {
+            return Err(self.target.conflict(&name));
+        }
+        self.to.check_present(doc.cluster).await?;
+        self.progress.update(doc.timeline, |has, copied| {
+            has.base = has.base.into_iter().chain([base.at.into()]).max_by_key(|at| at.lsn);
+            copied.bases += 1;
+        });
+        Ok(())
+    }
+
+    async fn copy_table(&self, doc: &TimelineDoc, table: &TableRef) -> Result<()> {
+        let name = ObjectName::Table(table.blake3);
+        let send = |replace| transfer_table(&self.source, &self.target, table, replace);
+        if ensure_content(&self.to, doc.cluster, &name, table.bytes, send).await? {
+            self.progress.update(doc.timeline, |_, copied| copied.bytes += table.bytes);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,209 @@
+//! When a base backup or a prune is due. What is decided depends only on [`Facts`].
+
+use std::time::Duration;
+
+use mainstay_engine::store::Identity;
+use mainstay_engine::{CommitTs, TimelineId};
+
+use crate::catalog::base::BaseInfo;
+use crate::error::{Error, Result};
+use crate::repository::Repository;
+use crate::restore::plan::{Target, plan};
+use crate::upkeep::schedule::Schedule;
+
+/// Pause between two checks whether a base backup is needed.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause after a scheduled base backup failed. A missing one is tried again at the next check.
+pub const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// Shortest time between two base backups that are taken because the log is long.
+const EARLY_INTERVAL: Duration = Duration::from_secs(300);
+/// Time between two prunes. A new base backup starts one, too.
+pub const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// Pause after a prune that failed, for example because a restore is running.
+pub const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
+
+/// What is known about the base backups in the repository.
+#[derive(Clone, Debug, Default)]
+pub enum Bases {
+    /// The repository has not answered yet.
+    #[default]
+    Unknown,
+    /// There is no base backup of the writer's timeline, so it may not be possible to restore it.
+    None,
+    /// There is none of the writer's timeline yet. But its archive continues that of an older timeline, which has this one.
+    Inherited(BaseInfo),
+    /// The newest one of the writer's timeline.
+    Newest(BaseInfo),
+}
+
+impl Bases {
+    /// Looks for those of a timeline.
+    ///
+    /// # Errors
+    /// The repository cannot be read, or belongs to another cluster.
+    pub async fn find(repository: &Repository, own: Identity) -> Result<Self> {
+        let bases = async {
+            repository.verify_owner(Some(own.cluster)).await?;
+            repository.bases().await
+        };
+        let all = match bases.await {
+            // The first base backup creates the repository.
+            Err(Error::NoRepository(_)) if !repository.exists() => return Ok(Self::None),
+            all => all?,
+        };
+        if let Some(newest) = newest(all, own.timeline, repository.env().clock.wall().0) {
+            return Ok(Self::Newest(newest));
+        }
+        // After a restore, the plan starts from a base backup of the restored timeline. It finds any gap.
+        Ok(match plan(repository, Target::Latest, Some(own.timeline)).await {
+            Ok(plan) if !plan.base.is_empty() => Self::Inherited(BaseInfo::from(&plan.base)),
+            _ => Self::None,
+        })
+    }
+
+    /// Returns the newest one of the writer's timeline.
+    #[must_use]
+    pub const fn newest(&self) -> Option<&BaseInfo> {
+        if let Self::Newest(base) = self { Some(base) } else { None }
+    }
+
+    /// Returns the one that a restore would start from.
+    #[must_use]
+    pub const fn start(&self) -> Option<&BaseInfo> {
+        match self {
+            Self::Newest(base) | Self::Inherited(base) => Some(base),
+            Self::Unknown | Self::None => None,
+        }
+    }
+
+    /// Returns its commit timestamp, or zero if none is known.
+    #[must_use]
+    pub fn ts(&self) -> CommitTs {
+        self.start().map_or(CommitTs(0), |base| base.ts)
+    }
+}
+
+/// Why a base backup is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Due {
+    /// There is none of the writer's timeline. Even if its parent has one, the log between the two may not be archived.
+    First,
+    /// The archive has a gap. Without a new base backup, no later write can be restored.
+    Gap,
+    /// The repository has lost something that a restore from the newest one needs.
+    Damage,
+    /// The schedule says so.
+    Scheduled,
+    /// Replaying the log since the last one would take too long for the objective `recovery.rto`.
+    RecoveryTime,
+}
+
+/// Everything that the decision depends on.
+#[derive(Clone, Debug)]
+pub struct Facts {
+    /// What the repository has.
+    pub bases: Bases,
+    /// The archiver has stopped at a gap.
+    pub is_at_gap: bool,
+    /// An audit asks for a base backup.
+    pub is_damaged: bool,
+    /// Microseconds since the Unix epoch.
+    pub now_us: u64,
+    /// Predicted time to download the newest base backup, and to replay the log after it.
+    pub prediction: Option<(Duration, Duration)>,
+    /// The objective.
+    pub rto: Option<Duration>,
+}
+
+impl Facts {
+    /// Whether the log takes more than half of the time that the objective leaves for it. A new base backup does not help
+    /// if the download takes too long.
+    fn is_log_long(&self) -> bool {
+        let (Some((download, replay)), Some(rto)) = (self.prediction, self.rto) else { return false };
+        rto > download && replay > (rto - download) / 2
+    }
+}
+
+/// Returns the newest base backup of `timeline`. `now_us` is the time in microseconds since the Unix epoch.
+fn newest(bases: Vec<BaseInfo>, timeline: TimelineId, now_us: u64) -> Option<BaseInfo> {
+    let own = bases.into_iter().filter(|base| base.timeline == timeline);
+    let mut newest = own.max_by_key(|base| (base.lsn, base.created_us))?;
+    if newest.created_us > now_us {
+        // The clock of the node that took it was ahead. The next one must not wait until that time.
+        newest.created_us = newest.ts.0;
+    }
+    Some(newest)
+}
+
+/// Returns why a base backup is due, or `None` if it is not.
+#[must_use]
+pub fn due(schedule: &Schedule, facts: &Facts) -> Option<Due> {
+    let age = |base: &BaseInfo| Duration::from_micros(facts.now_us.saturating_sub(base.created_us));
+    match &facts.bases {
+        _ if facts.is_at_gap => Some(Due::Gap),
+        _ if facts.is_damaged => Some(Due::Damage),
+        Bases::None | Bases::Inherited(_) => Some(Due::First),
+        Bases::Newest(base) if schedule.is_due(base.created_us, facts.now_us) => Some(Due::Scheduled),
+        Bases::Newest(base) if facts.is_log_long() && age(base) >= EARLY_INTERVAL => Some(Due::RecoveryTime),
+        Bases::Unknown | Bases::Newest(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_engine::Lsn;
+
+    use super::*;
+
+    const HOUR: u64 = 3_600_000_000;
+
+    /// A base backup with all records up to `lsn`, which were committed after `ts` hours.
+    fn base(lsn: u64, ts: u64, created: u64) -> BaseInfo {
+        BaseInfo {
+            id: Default::default(),
+            timeline: TimelineId(1),
+            epoch: mainstay_engine::Epoch(1),
+            lsn: Lsn(lsn),
+            ts: CommitTs(ts * HOUR),
+            bytes: 1,
+            tables: 1,
+            uploaded_bytes: 1,
+            created_us: created * HOUR,
+        }
+    }
+
+    #[test]
+    fn a_node_whose_clock_is_ahead_does_not_stop_the_schedule() {
+        let ahead = base(5, 4, 1000);
+        let newest = |bases: &[BaseInfo]| newest(bases.to_vec(), TimelineId(1), 10 * HOUR).unwrap();
+        assert_eq!(newest(&[base(2, 2, 3), ahead.clone()]), base(5, 4, 4));
+        assert_eq!(newest(&[base(7, 7, 8), ahead]), base(7, 7, 8));
+    }
+
+    #[test]
+    fn a_base_backup_is_due_for_a_reason() {
+        let schedule = "every 6h".parse().unwrap();
+        let facts = |bases: &Bases, is_at_gap, hours: u64| Facts {
+            bases: bases.clone(),
+            is_at_gap,
+            is_damaged: false,
+            now_us: hours * HOUR,
+            prediction: None,
+            rto: Some(Duration::from_secs(100)),
+        };
+        let is_due = |bases: &Bases, is_at_gap, hours| due(&schedule, &facts(bases, is_at_gap, hours));
+        let newest = Bases::Newest(base(1, 1, 1));
+        assert_eq!(is_due(&Bases::Unknown, false, 100), None);
+        assert_eq!(is_due(&Bases::None, false, 1), Some(Due::First));
+        assert_eq!(is_due(&newest, false, 6), None);
+        assert_eq!(is_due(&newest, false, 7), Some(Due::Scheduled));
+        assert_eq!(is_due(&newest, true, 1), Some(Due::Gap));
+        assert_eq!(due(&schedule, &Facts { is_damaged: true, ..facts(&newest, false, 1) }), Some(Due::Damage));
+        // The log may take half of the time that the download leaves. A new base backup does not shorten the download.
+        for (download, replay, why) in [(60, 20, None), (60, 21, Some(Due::RecoveryTime)), (100, 500, None)] {
+            let prediction = Some((Duration::from_secs(download), Duration::from_secs(replay)));
+            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, false, 2) }), why);
+            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, false, 1) }), None);
+        }
+    }
+}

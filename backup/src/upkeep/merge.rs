@@ -1,0 +1,372 @@
+//! Merges small log objects into larger ones \[I10\].
+//!
+//! A quiet cluster archives a small object every few seconds. A [`Merger`] creates one object with the same records for
+//! each row of small ones. Readers always use the object that reaches furthest, so they use the new one from then on. The
+//! small ones are deleted a day later, because a restore may have planned to read them.
+//!
+//! All decisions depend only on what the repository contains. So a merger can be interrupted at any point, and several nodes
+//! can merge the same objects.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::{Chain, CommitTs, Epoch, Lsn, Position};
+
+use crate::blocking::blocking;
+use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
+use crate::catalog::{Piece, TimelineArchive, wal_object};
+use crate::error::{Error, Result};
+use crate::names::{ObjectName, WalName};
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::EpochDoc;
+use crate::repository::listing::LIST_PAGE;
+use crate::repository::pin::Pin;
+use crate::repository::wal_object::{RAW_BYTES_MAX, WalObject, WalObjectBuilder, WriterId};
+use crate::timers::scaled;
+
+/// Maximum size of a small object in bytes.
+const SMALL_BYTES: u64 = 64 << 10;
+/// Minimum number of neighboring small objects to merge.
+const ROW_MIN: usize = 10;
+/// Maximum number of objects to merge into one. [`TimelineArchive::list`] relies on this limit.
+const ROW_MAX: usize = LIST_PAGE / 2;
+/// Target size of the records in a merged object, in uncompressed bytes.
+const MERGED_BYTES: usize = 8 << 20;
+/// Age of a merged object at which the small ones are deleted. A restore that cannot create a pin has this time.
+const COPIES_STAY: Duration = Duration::from_secs(24 * 3600);
+/// Number of names to list at once.
+const LISTED: usize = 10 * LIST_PAGE;
+/// The same for a store that lists its objects in any order, so that each listing reads the names of the whole archive.
+const LISTED_UNORDERED: usize = 20 * LISTED;
+/// Number of small objects to read at the same time.
+const PARALLEL: usize = 8;
+
+/// What a [`Merger`] has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Merged {
+    /// Number of large objects that were created.
+    pub created: u64,
+    /// Number of small objects that were deleted.
+    pub deleted: u64,
+}
+
+/// Merges the small log objects of one timeline.
+#[derive(Debug)]
+pub struct Merger {
+    repository: Repository,
+    writer: WriterId,
+    /// Where to start in each epoch. Nothing changes before these records.
+    from: BTreeMap<Epoch, Lsn>,
+}
+
+/// An object that contains others.
+#[derive(Clone, Debug)]
+struct MergedObject {
+    name: WalName,
+    /// When it was written, by the clock of the store, in microseconds since the Unix epoch.
+    written_us: u64,
+    /// The objects whose range of records it contains.
+    small: Vec<WalName>,
+}
+
+/// What there is to merge and to delete in a part of an epoch.
+#[derive(Debug, Default)]
+struct Work {
+    /// Rows of small neighbors that can be merged.
+    rows: Vec<Vec<WalName>>,
+    larges: Vec<MergedObject>,
+    /// First record of the objects that the next run must look at.
+    unfinished: Option<Lsn>,
+    /// Where the next part starts. `None` if this is the last one.
+    next: Option<Lsn>,
+}
+
+fn age(now: CommitTs, written_us: u64) -> Duration {
+    Duration::from_micros(now.0.saturating_sub(written_us))
+}
+
+impl Work {
+    /// Lists the objects of `epoch` from the record `from` on. `epochs` are those of the timeline.
+    async fn list(
+        access: &Access,
+        epochs: &TimelineArchive,
+        writer: &WriterId,
+        (epoch, from): (&EpochDoc, Lsn),
+        now: CommitTs,
+    ) -> Result<Self> {
+        let max = if access.lists_log_in_order(epoch) { LISTED } else { LISTED_UNORDERED };
+        let listed = access.list_first_log(epoch, from, max).await?;
+        let written: BTreeMap<WalName, u64> =
+            listed.iter().filter_map(|l| Some((wal_object(l)?.0, l.written_us))).collect();
+        let objects = listed.iter().filter_map(wal_object).collect();
+        let archive = TimelineArchive { epochs: epochs.epochs.clone(), objects, ..TimelineArchive::default() };
+        let (mut pieces, _) = archive.cover(writer.timeline, from, Lsn::MAX);
+        // The last objects may be contained in one that was not listed.
+        let mut ends: Vec<Lsn> = written.keys().map(|name| name.last).collect();
+        ends.sort_unstable();
+        let end = if listed.len() < max { None } else { ends.iter().nth_back(LIST_PAGE).copied() };
+        pieces.retain(|p| end.is_none_or(|end| p.to < end));
+        let mut part = Self::default();
+        part.find_larges(&pieces, &written);
+        let last_row = part.find_rows(&pieces);
+        let row_start = last_row.first().map(|name| name.first);
+        let recent =
+            written.iter().filter(|(_, at)| age(now, **at) < 2 * scaled(COPIES_STAY)).map(|(name, _)| name.first).min();
+        part.unfinished = recent;
+        if let Some(end) = end {
+            let after = pieces.last().map_or(end, |p| p.to.next());
+            part.next = Some(row_start.unwrap_or(after).max(from.next()));
+        } else if archive.epoch_end(epoch.epoch) < Lsn::MAX {
+            part.rows.push(last_row);
+        } else {
+            // More objects will follow.
+            part.unfinished = recent.into_iter().chain(row_start).min();
+        }
+        part.rows.retain(|row| row.len() >= ROW_MIN);
+        Ok(part)
+    }
+
+    /// Finds the objects that contain others. `pieces` are those that readers use.
+    fn find_larges(&mut self, pieces: &[Piece], written: &BTreeMap<WalName, u64>) {
+        let mut larges: BTreeMap<WalName, Vec<WalName>> = BTreeMap::new();
+        for name in written.keys() {
+            let used = pieces.get(pieces.partition_point(|p| p.to < name.first)).map(|p| p.name);
+            if let Some(large) = used.filter(|l| l != name && l.first <= name.first && name.last <= l.last) {
+                larges.entry(large).or_default().push(*name);
+            }
+        }
+        let large =
+            |(name, small)| MergedObject { name, written_us: written.get(&name).copied().unwrap_or(u64::MAX), small };
+        self.larges = larges.into_iter().map(large).collect();
+    }
+
+    /// Finds the rows of small neighbors. Returns the last row, which may continue after `pieces`.
+    fn find_rows(&mut self, pieces: &[Piece]) -> Vec<WalName> {
+        let mut row: Vec<WalName> = Vec::new();
+        for p in pieces {
+            let is_whole = (p.from, p.to) == (p.name.first, p.name.last);
+            // An object is merged again only when those that it contains are deleted, so that `ROW_MAX` limits their number.
+            let is_small =
+                is_whole && p.bytes <= SMALL_BYTES && self.larges.binary_search_by_key(&p.name, |l| l.name).is_err();
+            let continues = row.last().is_none_or(|last| last.last.next() == p.from);
+            if !is_small || !continues || row.len() == ROW_MAX {
+                self.rows.push(std::mem::take(&mut row));
+            }
+            if is_small {
+                row.push(p.name);
+            }
+        }
+        row
+    }
+}
+
+/// Merges the small log objects of a writer once an hour, until the future is dropped.
+pub fn merge_regularly(repository: Repository, writer: WriterId) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut merger = Merger::new(repository, writer);
+        loop {
+            tokio::time::sleep(scaled(Duration::from_secs(3600))).await;
+            match merger.run().await {
+                Ok(Merged { created: 0, deleted: 0 }) => {}
+                Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
+                Err(e) => tracing::warn!(error = %e, "cannot merge small log objects; trying again in an hour"),
+            }
+        }
+    })
+}
+
+impl Merger {
+    /// Creates a merger for the timeline of `writer`.
+    #[must_use]
+    pub const fn new(repository: Repository, writer: WriterId) -> Self {
+        Self { repository, writer, from: BTreeMap::new() }
+    }
+
+    /// Merges what can be merged now, and deletes what was merged a day ago. The first call looks at the whole archive of the
+    /// timeline, and later ones at the last two days.
+    ///
+    /// # Errors
+    /// An error of the store. The next call continues.
+    pub async fn run(&mut self) -> Result<Merged> {
+        self.repository.check_present(self.writer.cluster).await?;
+        let access = self.repository.access().await?;
+        let epochs = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
+        let mut merged = Merged::default();
+        for (&epoch, doc) in &epochs.epochs {
+            let mut from = self.from.get(&epoch).copied().unwrap_or(doc.start_lsn);
+            // Nothing is left to do in this epoch.
+            if from == Lsn::MAX {
+                continue;
+            }
+            let mut unfinished = None;
+            loop {
+                let now = self.repository.env().clock.wall();
+                let part = Work::list(&access, &epochs, &self.writer, (doc, from), now).await?;
+                let created = self.merge(&access, part.rows).await?;
+                let deleted = self.delete_copies(&access, part.larges).await?;
+                merged.created += created;
+                merged.deleted += deleted.unwrap_or(0);
+                // The copies of new large objects are deleted by a later run, even if they are old.
+                let must_return = created > 0 || deleted.is_none();
+                unfinished = unfinished.or(if must_return { Some(from) } else { part.unfinished });
+                match part.next {
+                    Some(next) => from = next,
+                    None => break,
+                }
+            }
+            let done = if epochs.epoch_end(epoch) < Lsn::MAX { Lsn::MAX } else { from };
+            self.from.insert(epoch, unfinished.unwrap_or(done));
+        }
+        Ok(merged)
+    }
+
+    /// Creates the large objects. Returns their number.
+    async fn merge(&self, access: &Access, rows: Vec<Vec<WalName>>) -> Result<u64> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        // A prune must not delete these objects before the large one exists.
+        let pin = self.repository.pin("small log objects are being merged").await?;
+        let merging = async {
+            let mut created = 0;
+            for row in rows {
+                match self.merge_row(access, &pin, row).await {
+                    Ok(n) => created += n,
+                    Err(e @ Error::Damaged { .. }) => tracing::warn!(error = %e, "cannot merge small log objects"),
+                    // A prune was faster.
+                    Err(e) if e.is_not_found() => {}
+                    Err(e) => return Err(e),
+                }
+            }
+            Ok(created)
+        };
+        let created = merging.await;
+        pin.release().await;
+        created
+    }
+
+    async fn merge_row(&self, access: &Access, pin: &Pin, row: Vec<WalName>) -> Result<u64> {
+        let mut objects = stream::iter(row).map(|name| self.read(access, name)).buffered(PARALLEL);
+        let mut next = Vec::new();
+        let mut bytes = 0;
+        let mut created = 0;
+        while let Some(object) = objects.try_next().await? {
+            if bytes + object.raw.len() > MERGED_BYTES {
+                created += self.create(access, pin, std::mem::take(&mut next)).await?;
+                bytes = 0;
+            }
+            bytes += object.raw.len();
+            next.push(object);
+        }
+        Ok(created + self.create(access, pin, next).await?)
+    }
+
+    async fn read(&self, access: &Access, name: WalName) -> Result<WalObject> {
+        let object = fetch_object(access, &name).await?;
+        if object.header.cluster != self.writer.cluster {
+            return Err(Error::damaged(name, "it belongs to another cluster"));
+        }
+        Ok(object)
+    }
+
+    /// Creates one object with the records of several. Returns the number of created objects.
+    async fn create(&self, access: &Access, pin: &Pin, objects: Vec<WalObject>) -> Result<u64> {
+        if objects.len() < 2 {
+            return Ok(0);
+        }
+        let writer = self.writer;
+        let (name, bytes) = blocking(move || {
+            let mut merged: Option<WalObjectBuilder> = None;
+            for object in &objects {
+                let name = object.header.name;
+                let lsn = object.header.prev_lsn;
+                let chain = object.header.prev_chain;
+                // The epoch and the time before the first record are not known, but zero is a valid lower bound.
+                let before = Position { lsn, chain, ..Position::default() };
+                let merged = merged.get_or_insert_with(|| WalObjectBuilder::new(before, RAW_BYTES_MAX));
+                object.each::<Error>(|record| match merged.push(record) {
+                    Ok(true) => Ok(()),
+                    _ => Err(Error::damaged(name, "it does not continue the log object before it")),
+                })?;
+            }
+            let merged = merged.and_then(|m| m.finish(&writer).ok());
+            merged.map(|(header, bytes)| (header.name, bytes)).ok_or_else(|| Error::Task("merged no records".into()))
+        })
+        .await?;
+        pin.check()?;
+        self.repository.check_present(self.writer.cluster).await?;
+        upload(access, &name, bytes).await.map(|()| 1)
+    }
+
+    /// Deletes the small objects whose records have been in a large one for a day. Returns their number, or `None` if a
+    /// backup or a restore prevents it.
+    async fn delete_copies(&self, access: &Access, larges: Vec<MergedObject>) -> Result<Option<u64>> {
+        let wall = self.repository.env().clock.wall();
+        let is_due = |large: &MergedObject, now| age(now, large.written_us) >= scaled(COPIES_STAY);
+        if !larges.iter().any(|large| is_due(large, wall)) {
+            return Ok(Some(0));
+        }
+        let pin = match self.repository.pin_to_delete("merged log objects are being deleted").await {
+            Err(Error::InUse { .. }) => return Ok(None),
+            // They stay until a prune with other credentials deletes this part of the log.
+            Err(Error::CannotDelete(_)) => return Ok(Some(0)),
+            pin => pin?,
+        };
+        let deleting = async {
+            // A wrong clock must not make an object look old.
+            let now = wall.min(CommitTs(pin.store_time().await?));
+            let mut deleted = 0;
+            for large in larges.iter().filter(|large| is_due(large, now)) {
+                let copies = self.copies(access, large).await?;
+                if let Some(e) = pin.delete(&copies).await? {
+                    // Younger objects are probably locked, too. What the runs of the next day cannot delete stays until a prune.
+                    tracing::info!(error = %e, "the store refuses to delete merged log objects, so they stay");
+                    break;
+                }
+                deleted += copies.len() as u64;
+            }
+            Ok(deleted)
+        };
+        let deleted = deleting.await;
+        pin.release().await;
+        match deleted {
+            // A backup or a restore waits. The next run continues.
+            Err(Error::InUse { .. }) => Ok(None),
+            deleted => deleted.map(Some),
+        }
+    }
+
+    /// Returns the small objects that can be deleted, because the large one is undamaged and has the same records.
+    async fn copies(&self, access: &Access, large: &MergedObject) -> Result<Vec<ObjectName>> {
+        let object = match self.read(access, large.name).await {
+            Err(e @ Error::Damaged { .. }) => {
+                tracing::warn!(error = %e, "the small log objects with the same records stay");
+                return Ok(Vec::new());
+            }
+            // A prune has deleted it.
+            Err(e) if e.is_not_found() => return Ok(Vec::new()),
+            object => object?,
+        };
+        let mut chains = BTreeMap::new();
+        object.each::<Error>(|record| {
+            chains.insert(record.header.lsn, record.position().chain);
+            Ok(())
+        })?;
+        let check = |name: WalName| async move {
+            match fetch_header(access, self.writer.cluster, &name).await {
+                // The chain hash covers all records up to this one.
+                Ok(header) => Ok((name, Some(header.end_chain))),
+                // No restore can use a damaged object.
+                Err(e) if e.is_not_found() || matches!(e, Error::Damaged { .. }) => Ok((name, None)),
+                Err(e) => Err(e),
+            }
+        };
+        let ends: Vec<_> =
+            stream::iter(large.small.iter().copied()).map(check).buffered(PARALLEL).try_collect().await?;
+        let is_copy = |(name, end): &(WalName, Option<Chain>)| end.is_none() || *end == chains.get(&name.last).copied();
+        Ok(ends.iter().filter(|e| is_copy(e)).map(|(name, _)| ObjectName::Wal(*name)).collect())
+    }
+}

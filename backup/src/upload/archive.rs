@@ -1,0 +1,567 @@
+//! Archives the committed log: uploads it to the repository as log objects \[I9\].
+//!
+//! The archiver uploads one object at a time, and each object continues the one before. So the archive cannot have a
+//! gap that nobody accepted. Only the parts of a large object travel in parallel. The archiver stops when it finds a
+//! newer epoch or an object that another history wrote, because then another node is the primary.
+//!
+//! Known limits: an object uses up to seven connections only in S3 stores that enforce `If-None-Match` for multipart uploads.
+//! Elsewhere, it uses one, and large tables are uploaded without a condition. A memory limit below 256 MiB also slows the
+//! archive.
+
+pub(crate) mod object;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use mainstay_engine::fault::{Bug, planted};
+use mainstay_engine::record::{Kind, TimelineStart};
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::blocking;
+use crate::catalog::TimelineArchive;
+use crate::catalog::end::{archive_end, archived_lsn};
+use crate::catalog::log_transfer::upload;
+use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::owner::compare;
+use crate::owner::log_source::RecordSource;
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::{Cause, TimelineDoc};
+use crate::repository::wal_object::{WalHeader, WriterId};
+use crate::window::Missing;
+use object::{PendingObject, read_object};
+
+/// Time between two checks of the repository while there is nothing to archive.
+const IDLE_CHECK: Duration = Duration::from_secs(10);
+/// Maximum time to archive the remaining records when the archiver is asked to stop.
+const LAST_DRAIN: Duration = Duration::from_secs(10);
+/// Objects grow only while an upload is faster than this. Their records are not safe until it has ended.
+const UPLOAD_TIME: Duration = Duration::from_secs(1);
+/// Factor by which objects grow at most in a local directory. The sync of a large file delays the log of a node on that disk.
+const LOCAL_GROWTH: usize = 4;
+/// Bytes to read at once while looking for the start of a timeline.
+const SCAN_BYTES: usize = 1 << 20;
+/// Shortest pause between two attempts after a failure.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Longest pause between two attempts after a failure that should pass by itself.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Longest pause after other failures, such as missing permissions. Somebody has to correct them.
+const LONG_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Options of an archiver.
+#[derive(Clone, Debug)]
+pub struct ArchiverOptions {
+    /// Minimum time between two rounds of uploads. Each round uploads everything committed.
+    pub interval: Duration,
+    /// Target size of the records in one object, in uncompressed bytes.
+    pub object_bytes: usize,
+    /// Size to which objects grow while the archive is behind. Each object costs several requests, whatever its size.
+    pub object_bytes_max: usize,
+    /// Time between two checks for newer epochs.
+    pub epoch_check: Duration,
+    /// How the timeline began. If `None`, the archiver looks for its first record in the log.
+    pub origin: Option<Origin>,
+    /// The position before this epoch's `EpochStart` record. With it, the archiver writes the epoch's document as soon as
+    /// that record is committed, even if older records are not archived yet.
+    pub epoch_start: Option<Position>,
+    /// If the log no longer contains the records after the archive's end, continue the archive after this position. The
+    /// records after it can only be restored from a base backup taken at or after it.
+    pub accept_gap: Option<Position>,
+}
+
+impl Default for ArchiverOptions {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_secs(1),
+            object_bytes: 4 << 20,
+            object_bytes_max: 0,
+            epoch_check: Duration::from_secs(5),
+            origin: None,
+            epoch_start: None,
+            accept_gap: None,
+        }
+    }
+}
+
+/// What an archiver is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ArchiverState {
+    /// It is looking for the end of the archive.
+    #[default]
+    Starting,
+    /// It is archiving.
+    Running,
+    /// It stopped, either on request or because of `last_error`.
+    Stopped,
+    /// It stopped at a gap that was not accepted.
+    AtGap,
+    /// The repository has disappeared. It waits until the repository is back, or has stopped meanwhile.
+    NoRepository,
+}
+
+/// The status of an archiver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveStatus {
+    /// What the archiver is doing.
+    pub state: ArchiverState,
+    /// Commit timestamp of the oldest record that was found committed but not archived. `None` if the last round
+    /// archived everything.
+    pub oldest_unarchived_ts: Option<CommitTs>,
+    /// Commit timestamp of the last archived record, or zero if it is not known.
+    pub archived_ts: CommitTs,
+    /// The last error. The next success clears it.
+    pub last_error: Option<String>,
+    /// The last gap that was found: first and last LSN that were never archived. Accepted gaps stay here.
+    pub gap: Option<(Lsn, Lsn)>,
+}
+
+/// Returns the status of a running archiver. Clones share the status.
+#[derive(Clone, Debug, Default)]
+pub struct ArchiverHandle(Arc<Mutex<ArchiveStatus>>);
+
+impl ArchiverHandle {
+    /// Returns the current status.
+    #[must_use]
+    pub fn status(&self) -> ArchiveStatus {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ArchiveStatus> {
+        self.0.lock()
+    }
+}
+
+/// The result of [`Archiver::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// An object was uploaded.
+    Archived(WalHeader),
+    /// Everything committed is archived.
+    CaughtUp,
+}
+
+/// State of an archiver that has found the end of the archive.
+struct Running {
+    access: Access,
+    /// The end of the archive.
+    end: Position,
+    /// Epochs that have a document.
+    documented: BTreeSet<Epoch>,
+    next_epoch_check: Duration,
+    pending: Option<PendingObject>,
+    /// Target size of the next object.
+    object_bytes: usize,
+    /// First and last LSN of the accepted gap before `pending`.
+    gap: Option<(Lsn, Lsn)>,
+}
+
+/// Archives one timeline while its node is the primary of one epoch.
+pub struct Archiver {
+    repository: Repository,
+    writer: WriterId,
+    source: Arc<dyn RecordSource>,
+    committed: Watermark,
+    archived: Watermark,
+    options: ArchiverOptions,
+    handle: ArchiverHandle,
+    running: Option<Running>,
+}
+
+impl std::fmt::Debug for Archiver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Archiver")
+            .field("writer", &self.writer)
+            .field("url", &self.repository.url())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Archiver {
+    /// Creates an archiver. It archives records up to `committed` and raises `archived`, which nothing else may raise.
+    #[must_use]
+    pub fn new(
+        repository: Repository,
+        writer: WriterId,
+        source: Arc<dyn RecordSource>,
+        committed: Watermark,
+        archived: Watermark,
+        options: ArchiverOptions,
+    ) -> Self {
+        let handle = ArchiverHandle::default();
+        Self { repository, writer, source, committed, archived, options, handle, running: None }
+    }
+
+    /// Returns a handle to the status.
+    #[must_use]
+    pub fn handle(&self) -> ArchiverHandle {
+        self.handle.clone()
+    }
+
+    /// Archives until `shutdown` is canceled, its sender is dropped, or an error makes it impossible to continue.
+    ///
+    /// Errors of the store are retried forever, and so are damaged objects and a repository that has disappeared. Meanwhile
+    /// the log keeps the records, up to its size limit.
+    ///
+    /// # Errors
+    /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in
+    /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
+    pub fn run(mut self, shutdown: CancellationToken) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let mut pause = self.options.interval.max(PAUSE_MIN);
+            let mut reported = String::new();
+            let result = loop {
+                let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
+                // `drain` may be canceled at any point: the next attempt continues with the same object.
+                let round = tokio::select! {
+                    biased;
+                    () = shutdown.cancelled() => None,
+                    reached = tokio::time::timeout(IDLE_CHECK, self.committed.reached(next)) => match reached {
+                        Ok(Err(_)) => None,
+                        Ok(Ok(_)) | Err(_) => tokio::select! {
+                            () = shutdown.cancelled() => None,
+                            result = self.drain() => Some(result),
+                        },
+                    },
+                };
+                let wait = match round {
+                    None => break self.last_drain().await,
+                    Some(Ok(())) => {
+                        if !std::mem::take(&mut reported).is_empty() {
+                            tracing::debug!("archiving the log again");
+                        }
+                        pause = self.options.interval.max(PAUSE_MIN);
+                        self.options.interval
+                    }
+                    Some(Err(e)) if can_pass(&e) => {
+                        let error = e.to_string();
+                        if reported != error {
+                            tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
+                            reported = error;
+                        }
+                        let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
+                        pause = (pause * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
+                        pause
+                    }
+                    Some(Err(e)) => break Err(e),
+                };
+                tokio::select! {
+                    () = tokio::time::sleep(wait) => {}
+                    () = shutdown.cancelled() => {}
+                }
+            };
+            let mut status = self.handle.lock();
+            if !matches!(status.state, ArchiverState::AtGap | ArchiverState::NoRepository) {
+                status.state = ArchiverState::Stopped;
+            }
+            drop(status);
+            result
+        })
+    }
+
+    async fn last_drain(&mut self) -> Result<()> {
+        match tokio::time::timeout(LAST_DRAIN, self.drain()).await {
+            // The log still has the remaining records, and the next archiver uploads them.
+            Ok(Err(e)) if !can_pass(&e) => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    async fn drain(&mut self) -> Result<()> {
+        while let Step::Archived(_) = self.step().await? {}
+        Ok(())
+    }
+
+    /// Uploads one object. The first call also finds the end of the archive.
+    ///
+    /// # Errors
+    /// As [`Archiver::run`], and errors of the store. After one of the store, the next call retries.
+    pub async fn step(&mut self) -> Result<Step> {
+        let result = self.try_step().await;
+        let mut status = self.handle.lock();
+        match &result {
+            Ok(_) => {
+                status.last_error = None;
+                status.state = ArchiverState::Running;
+            }
+            Err(e) => {
+                status.last_error = Some(e.to_string());
+                if matches!(e, Error::RepositoryGone(_)) {
+                    status.state = ArchiverState::NoRepository;
+                }
+            }
+        }
+        drop(status);
+        result
+    }
+
+    async fn try_step(&mut self) -> Result<Step> {
+        let mut running = match self.running.take() {
+            Some(running) => running,
+            None => match self.find_end().await? {
+                Some(running) => running,
+                None => return Ok(Step::CaughtUp),
+            },
+        };
+        let result = self.upload_next(&mut running).await;
+        self.handle.lock().archived_ts = running.end.ts;
+        // A repository that comes back may be an older copy, so look for its end again.
+        self.running = if matches!(result, Err(Error::RepositoryGone(_))) { None } else { Some(running) };
+        result
+    }
+
+    async fn upload_next(&self, running: &mut Running) -> Result<Step> {
+        self.check_epochs(running).await?;
+        if running.pending.is_none() {
+            running.pending = self.prepare(running).await?;
+        }
+        let Some(pending) = &running.pending else {
+            self.handle.lock().oldest_unarchived_ts = None;
+            return Ok(Step::CaughtUp);
+        };
+        let header = pending.header;
+        self.handle.lock().oldest_unarchived_ts = Some(header.min_ts);
+        if !running.documented.contains(&header.name.epoch) {
+            let now = self.repository.env().clock.wall();
+            ensure_epoch(&running.access, &self.writer, header.name.epoch, pending.prev, header.name.first, now)
+                .await?;
+            running.documented.insert(header.name.epoch);
+        }
+        // While the archive is behind, compress the next object during the upload. `prepare` finds its errors again.
+        let next = async {
+            if !pending.is_full {
+                return None;
+            }
+            self.read_object(header.end(), self.committed.get(), running.object_bytes).await.ok().flatten()
+        };
+        let (took, next) = futures::join!(self.upload(running, pending), next);
+        let bytes = match took? {
+            took if took > UPLOAD_TIME * 2 => running.object_bytes / 2,
+            took if took < UPLOAD_TIME && pending.is_full => running.object_bytes.saturating_mul(2),
+            _ => running.object_bytes,
+        };
+        let most =
+            if running.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
+        running.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
+        running.end = header.end();
+        running.pending = next;
+        running.gap = None;
+        Ok(Step::Archived(header))
+    }
+
+    /// Adds an object to the archive. Returns how long that took.
+    async fn upload(&self, running: &Running, pending: &PendingObject) -> Result<Duration> {
+        let clock = &self.repository.env().clock;
+        let start = clock.monotonic();
+        // Without the first check, this object could start a new repository in the place of an unmounted disk. The second
+        // one finds out whether the repository disappeared during the upload: then the object must not count.
+        self.repository.check_present(self.writer.cluster).await?;
+        self.repository.state_format(&running.access).await?;
+        upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
+        // Until this object exists, another primary that still has the missing records may archive them.
+        if let Some((first, last)) = running.gap {
+            self.record_gap(&running.access, self.writer.timeline, first, last).await?;
+        }
+        self.repository.check_present(self.writer.cluster).await?;
+        self.archived.raise(pending.header.name.last);
+        Ok(clock.monotonic().saturating_sub(start))
+    }
+
+    /// Fails if the repository has disappeared. Also fails if this timeline has a newer epoch, because then
+    /// another node is the primary.
+    async fn check_epochs(&self, running: &mut Running) -> Result<()> {
+        let now = self.repository.env().clock.monotonic();
+        if now < running.next_epoch_check {
+            return Ok(());
+        }
+        self.repository.check_present(self.writer.cluster).await?;
+        let (listed, _) = running.access.list(Listing::EpochsOf(self.writer.timeline)).await?;
+        for l in listed {
+            if let ObjectName::Epoch(_, epoch) = l.name {
+                self.writer.check_epoch(epoch)?;
+                running.documented.insert(epoch);
+            }
+        }
+        running.next_epoch_check = now.saturating_add(self.options.epoch_check);
+        Ok(())
+    }
+
+    /// Creates the next object. Returns `None` if everything committed is archived.
+    async fn prepare(&self, running: &mut Running) -> Result<Option<PendingObject>> {
+        let committed = if planted(Bug::ArchiveAboveCommit) { Lsn::MAX } else { self.committed.get() };
+        if committed <= running.end.lsn {
+            return Ok(None);
+        }
+        match self.read_object(running.end, committed, running.object_bytes).await {
+            Err(Error::LogGap { timeline, archived, oldest }) => match self.options.accept_gap {
+                Some(after) if after.lsn > archived => self.continue_after_gap(running, after, committed).await,
+                _ => Err(self.stop_at_gap(timeline, archived, oldest)),
+            },
+            other => other,
+        }
+    }
+
+    /// Creates the first object after an accepted gap.
+    async fn continue_after_gap(
+        &self,
+        running: &mut Running,
+        after: Position,
+        committed: Lsn,
+    ) -> Result<Option<PendingObject>> {
+        let archived = running.end.lsn;
+        match self.read_object(after, committed, running.object_bytes).await {
+            // The log has released more records since the gap was accepted, so the gap is now larger than accepted.
+            Err(Error::LogGap { timeline, oldest, .. }) => Err(self.stop_at_gap(timeline, archived, oldest)),
+            Err(e) => Err(e),
+            Ok(pending) => {
+                let first = archived.next();
+                let last = after.lsn;
+                running.gap = Some((first, last));
+                tracing::warn!(%first, %last, "archiving continues after an accepted gap");
+                self.handle.lock().gap = Some((first, last));
+                running.end = after;
+                Ok(pending)
+            }
+        }
+    }
+
+    /// Records in the repository that a gap was accepted, so that `verify` can tell it from lost objects.
+    async fn record_gap(&self, access: &Access, timeline: TimelineId, first: Lsn, last: Lsn) -> Result<()> {
+        record_gap(&self.repository, access, &self.writer, Missing { timeline, first, last }).await
+    }
+
+    fn stop_at_gap(&self, timeline: TimelineId, archived: Lsn, oldest: Lsn) -> Error {
+        let mut status = self.handle.lock();
+        status.gap = Some((archived.next(), oldest.prev()));
+        status.state = ArchiverState::AtGap;
+        Error::LogGap { timeline, archived, oldest }
+    }
+
+    async fn read_object(&self, prev: Position, committed: Lsn, object_bytes: usize) -> Result<Option<PendingObject>> {
+        let source = Arc::clone(&self.source);
+        let writer = self.writer;
+        blocking(move || read_object(&*source, &writer, prev, committed, object_bytes)).await
+    }
+
+    /// Prepares the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
+    /// Returns `None` if the log has no committed record yet that shows how the timeline began.
+    async fn find_end(&self) -> Result<Option<Running>> {
+        self.repository.prepare_for(self.writer.cluster).await?;
+        let access = self.repository.access().await?;
+        let now = self.repository.env().clock.wall();
+        let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };
+        let mut archive = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
+        if let Some(&newest) = archive.epochs.keys().next_back() {
+            self.writer.check_epoch(newest)?;
+        }
+        let end = archive_end(&access, &mut archive, self.writer.timeline, self.archived.get()).await?;
+        // Before the document of this epoch, which would cut off archived records that the log lacks.
+        compare::compare(&access, &archive, self.writer.timeline, end, Arc::clone(&self.source)).await?;
+        let mut documented: BTreeSet<Epoch> = archive.epochs.keys().copied().collect();
+        // An epoch that starts a timeline begins before its `EpochStart` record. Its first object writes its document.
+        if let Some(prev) = self.options.epoch_start.filter(|prev| prev.epoch < self.writer.epoch)
+            && self.committed.get() > prev.lsn
+        {
+            // The `EpochStart` record must be committed first: if it were truncated, its document would cut off records
+            // that stay in the log.
+            ensure_epoch(&access, &self.writer, self.writer.epoch, prev, prev.lsn.next(), now).await?;
+            documented.insert(self.writer.epoch);
+        }
+        let source = Arc::clone(&self.source);
+        let start = blocking(move || Ok(source.start()?)).await?;
+        let end = match (end, timeline.fork_chain) {
+            (Some(end), _) => {
+                self.archived.raise(end.lsn);
+                end
+            }
+            // The log also has records of the parent timeline. Start after the fork. Its epoch and timestamp are not
+            // known, but zero is a valid lower bound, and the chain identifies the history.
+            (None, Some(chain)) if start.lsn < timeline.fork_lsn => {
+                Position { lsn: timeline.fork_lsn, chain, ..Position::default() }
+            }
+            (None, _) => start,
+        };
+        Ok(Some(Running {
+            access,
+            end,
+            documented,
+            next_epoch_check: Duration::ZERO,
+            pending: None,
+            object_bytes: self.options.object_bytes,
+            gap: None,
+        }))
+    }
+
+    /// Returns the timeline's document, and creates it if it does not exist.
+    async fn write_timeline(&self, access: &Access, now: CommitTs) -> Result<Option<TimelineDoc>> {
+        match read_timeline(access, self.writer.cluster, self.writer.timeline).await {
+            Ok(doc) => return Ok(Some(doc)),
+            Err(e) if e.is_not_found() => {}
+            Err(e) => return Err(e),
+        }
+        let source = Arc::clone(&self.source);
+        let writer = self.writer;
+        let committed = self.committed.get();
+        let origin = match self.options.origin {
+            Some(origin) => Some(origin),
+            None => blocking(move || origin_from_log(&*source, &writer, committed)).await?,
+        };
+        let Some(origin) = origin else { return Ok(None) };
+        // After a forced promotion, nobody archives the last records of the parent.
+        if origin.parent != TimelineId(0) {
+            match archived_lsn(&self.repository, writer.cluster, origin.parent, Lsn::ZERO).await {
+                Ok(Some(end)) if end < origin.fork_lsn => {
+                    self.record_gap(access, origin.parent, end.next(), origin.fork_lsn).await?;
+                }
+                Err(e @ Error::Store { .. }) => return Err(e),
+                // Damage in the archive of the parent must not stop this one.
+                _ => {}
+            }
+        }
+        ensure_timeline(access, &self.writer, &origin, now).await.map(Some)
+    }
+}
+
+/// Whether a later attempt can succeed. An operator can correct credentials and buckets, and replace damaged objects. A
+/// failed read of the log may succeed later, or turn out to be a gap.
+fn can_pass(e: &Error) -> bool {
+    matches!(e, Error::Store { .. } | Error::RepositoryGone(_) | Error::Damaged { .. } | Error::CannotReplace { .. })
+        || matches!(e, Error::Engine(e) if e.damaged_file().is_some())
+}
+
+/// Finds out from the log how the timeline began.
+///
+/// This looks for the record that starts the timeline, and reads the whole log if that record is gone. Returns `None`
+/// while no record is committed: the timeline's document can never be changed, so it must not contain a guess.
+fn origin_from_log(source: &dyn RecordSource, writer: &WriterId, committed: Lsn) -> Result<Option<Origin>> {
+    let begin = source.start()?;
+    let mut prev = begin;
+    while let Some(chunk) = source.read(prev.lsn.next(), committed, SCAN_BYTES)? {
+        for record in chunk.records() {
+            let record = record?;
+            if record.header.kind == Kind::TimelineStart {
+                let start = TimelineStart::decode(record.body).map_err(mainstay_engine::Error::from)?;
+                if start.timeline == writer.timeline {
+                    return Ok(Some(Origin {
+                        parent: start.parent,
+                        fork_lsn: start.fork,
+                        fork_chain: (start.fork == prev.lsn).then_some(prev.chain),
+                        start_lsn: record.header.lsn,
+                        cause: if start.parent == TimelineId(0) { Cause::Created } else { Cause::Forked },
+                    }));
+                }
+            }
+            prev = record.position();
+        }
+    }
+    let cause = if begin.lsn == Lsn::ZERO { Cause::Created } else { Cause::Attached };
+    let attached =
+        Origin { parent: TimelineId(0), fork_lsn: Lsn::ZERO, fork_chain: None, start_lsn: begin.lsn.next(), cause };
+    Ok((prev != begin).then_some(attached))
+}
