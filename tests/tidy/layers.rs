@@ -1,4 +1,4 @@
-//! Checks that the modules of the node use each other in one direction only.
+//! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
 const NODE: [&str; 17] = [
@@ -19,6 +19,29 @@ const NODE: [&str; 17] = [
     "events",
     "codes",
     "system",
+];
+
+/// The same for `backup/src`.
+const BACKUP: [&str; 19] = [
+    "tests",
+    "testing",
+    "decoders",
+    "embedded",
+    "supervisor",
+    "upkeep",
+    "restore",
+    "evidence",
+    "upload",
+    "owner",
+    "catalog",
+    "repository",
+    "blocking",
+    "error",
+    "names",
+    "window",
+    "duration",
+    "timers",
+    "sim",
 ];
 
 /// Crates that the lower modules of the node must not use, because they belong to one protocol.
@@ -98,4 +121,28 @@ fn modules_of_the_node_use_only_those_below_them() {
     assert_eq!(violations("server/node/src/admin/x.rs", "store.append(epoch, &batch, &[])").len(), 1);
     assert_eq!(violations("server/node/src/other/mod.rs", "").len(), 1);
     assert_eq!(violations("server/node/src/node/mod.rs", "use crate::service::{Code, Failure};"), Vec::<String>::new());
+}
+
+fn violations_in_backup(name: &str, text: &str) -> Vec<String> {
+    let Some(path) = name.strip_prefix("backup/src/").filter(|path| *path != "lib.rs") else { return Vec::new() };
+    let module = path.split(['/', '.']).next().unwrap_or_default();
+    let place = |module: &str| BACKUP.iter().position(|m| *m == module);
+    let Some(own) = place(module) else {
+        return vec![format!("{name}: the module {module} has no place in {BACKUP:?}")];
+    };
+    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+    let used = code.lines().filter(|line| !line.trim_start().starts_with("//")).flat_map(used);
+    // What the root of the crate exports may come from any layer.
+    let is_above = |other: &&str| place(other).or(place("embedded")) < Some(own);
+    used.filter(is_above).map(|other| format!("{name}: {module} must not use {other}, which is above it")).collect()
+}
+
+#[test]
+fn modules_of_the_backups_use_only_those_below_them() {
+    let wrong: Vec<String> =
+        crate::sources().iter().flat_map(|(name, text)| violations_in_backup(name, text)).collect();
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert_eq!(violations_in_backup("backup/src/error.rs", "use crate::repository::Key;").len(), 1);
+    assert_eq!(violations_in_backup("backup/src/owner/x.rs", "use crate::{Archiver, catalog};").len(), 1);
+    assert_eq!(violations_in_backup("backup/src/other.rs", "").len(), 1);
 }
