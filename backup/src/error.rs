@@ -186,6 +186,9 @@ pub enum Error {
         /// The newer epoch.
         newer: Epoch,
     },
+    /// The writer is no longer the owner of this repository.
+    #[error("another writer has fenced this one in {0}, so its uploads no longer count as archived")]
+    Fenced(String),
     /// The log does not continue the archived history.
     #[error("the log does not continue the archive of timeline {timeline} after LSN {after}: {what}")]
     Diverged {

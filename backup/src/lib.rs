@@ -26,6 +26,7 @@ pub mod names;
 pub mod owner;
 pub mod repository;
 pub mod restore;
+mod sim;
 pub mod supervisor;
 pub mod timers;
 pub mod upkeep;

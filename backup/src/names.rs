@@ -148,6 +148,14 @@ impl fmt::Display for WalName {
     }
 }
 
+/// Number of fences in one directory. A reader finds the newest one with two short listings, however many there are.
+const FENCES_PER_GROUP: u64 = 256;
+
+/// Returns what the names of a fence and its records begin with.
+fn fence_stem(number: u64) -> String {
+    format!("owner/{:014x}/{number:016x}", number / FENCES_PER_GROUP)
+}
+
 /// The name of any object in a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ObjectName {
@@ -163,6 +171,14 @@ pub enum ObjectName {
     Epoch(TimelineId, Epoch),
     /// A gap in the archive of a timeline that was accepted: the first and the last missing record. Never deleted.
     Gap(TimelineId, Lsn, Lsn),
+    /// The fence with this number. Never deleted.
+    Fence(u64),
+    /// The record of the owner with this fence, and its version. Never deleted.
+    Owner(u64, u64),
+    /// Says that the writer of this fence will not become the owner.
+    Withdrawal(u64),
+    /// Says that the first timeline has the owner, and that clients have written to the second one nevertheless.
+    Split(TimelineId, TimelineId),
     /// A log object.
     Wal(WalName),
     /// A table file.
@@ -194,6 +210,10 @@ impl fmt::Display for ObjectName {
             ObjectName::Timeline(t) => write!(f, "timeline/{t}.json"),
             ObjectName::Epoch(t, e) => write!(f, "fence/{t}/{:016x}.json", e.0),
             ObjectName::Gap(t, first, last) => write!(f, "gap/{t}/{:016x}-{:016x}.json", first.0, last.0),
+            ObjectName::Fence(n) => write!(f, "{}.json", fence_stem(*n)),
+            ObjectName::Owner(n, version) => write!(f, "{}-{version:016x}.json", fence_stem(*n)),
+            ObjectName::Withdrawal(n) => write!(f, "{}.withdrawn", fence_stem(*n)),
+            ObjectName::Split(owned, fenced) => write!(f, "split/{owned}/{fenced}"),
             ObjectName::Wal(w) => w.fmt(f),
             ObjectName::Table(h) => write!(f, "sst/{:02x}/{h}.table", h.0[0]),
             ObjectName::Manifest(h) => write!(f, "manifest/{h}"),
@@ -223,6 +243,12 @@ impl ObjectName {
                 let (first, last) = range.strip_suffix(".json")?.split_once('-')?;
                 ObjectName::Gap(TimelineId(hex_u64(t)?), Lsn(hex_u64(first)?), Lsn(hex_u64(last)?))
             }
+            ["owner", _, name] => match name.split_at_checked(16)? {
+                (n, ".json") => ObjectName::Fence(hex_u64(n)?),
+                (n, ".withdrawn") => ObjectName::Withdrawal(hex_u64(n)?),
+                (n, version) => ObjectName::Owner(hex_u64(n)?, hex_u64(version.get(1..17)?)?),
+            },
+            ["split", owned, fenced] => ObjectName::Split(TimelineId(hex_u64(owned)?), TimelineId(hex_u64(fenced)?)),
             ["wal", t, e, range] => ObjectName::Wal(WalName::parse(t, e, range)?),
             ["sst", _, hash] => ObjectName::Table(ContentHash::parse(hash.strip_suffix(".table")?)?),
             ["manifest", hash] => ObjectName::Manifest(ContentHash::parse(hash)?),
@@ -259,6 +285,10 @@ pub enum Listing {
     Epochs,
     /// The epochs of one timeline.
     EpochsOf(TimelineId),
+    /// One directory of fences, with the records of their owners.
+    Owners(u64),
+    /// The fenced timelines that clients have written to while this one had the owner.
+    SplitsOf(TimelineId),
     /// The accepted gaps of all timelines.
     Gaps,
     /// The log objects of one epoch of a timeline.
@@ -292,6 +322,8 @@ impl Listing {
             Listing::Timelines => "timeline".to_owned(),
             Listing::Epochs => "fence".to_owned(),
             Listing::EpochsOf(t) => format!("fence/{t}"),
+            Listing::Owners(group) => format!("owner/{group:014x}"),
+            Listing::SplitsOf(t) => format!("split/{t}"),
             Listing::Gaps => "gap".to_owned(),
             Listing::Wal(t, e) => format!("wal/{t}/{:016x}", e.0),
             Listing::Log(t) => format!("wal/{t}"),
@@ -358,6 +390,10 @@ mod tests {
         prop_oneof![
             Just(ObjectName::Repo),
             any::<u64>().prop_map(ObjectName::Keys),
+            any::<u64>().prop_map(ObjectName::Fence),
+            any::<u64>().prop_map(ObjectName::Withdrawal),
+            any::<(u64, u64)>().prop_map(|(n, version)| ObjectName::Owner(n, version)),
+            any::<(u64, u64)>().prop_map(|(a, b)| ObjectName::Split(TimelineId(a), TimelineId(b))),
             any::<u64>().prop_map(|t| ObjectName::Timeline(TimelineId(t))),
             any::<(u64, u64)>().prop_map(|(t, e)| ObjectName::Epoch(TimelineId(t), Epoch(e))),
             any::<[u64; 3]>().prop_map(|[t, first, last]| ObjectName::Gap(TimelineId(t), Lsn(first), Lsn(last))),

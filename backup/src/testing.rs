@@ -113,6 +113,14 @@ impl History {
         self
     }
 
+    /// Adds a record that was read from a repository. Returns false if it does not continue the history.
+    pub(crate) fn replay(&mut self, record: &Record<'_>) -> bool {
+        let mut bytes = Vec::new();
+        let chain = encode(&mut bytes, self.end().chain, &record.header, |b| b.extend_from_slice(record.body));
+        self.records.push((record.position(), bytes));
+        chain == record.position().chain
+    }
+
     /// Lets time pass before the next record.
     pub(crate) fn pause(mut self, by: Duration) -> Self {
         self.pause_us += by.as_micros() as u64;
@@ -215,12 +223,26 @@ impl MemoryLog {
         Arc::new(Self { history: Mutex::new(history.clone()), overshoot: AtomicBool::new(false) })
     }
 
+    pub(crate) fn get(&self) -> History {
+        self.history.lock().unwrap().clone()
+    }
+
     pub(crate) fn set(&self, history: &History) {
         *self.history.lock().unwrap() = history.clone();
     }
 }
 
 impl RecordSource for MemoryLog {
+    fn epoch_start(&self, epoch: Epoch) -> Option<(Epoch, Lsn, CommitTs)> {
+        self.history
+            .lock()
+            .unwrap()
+            .records
+            .iter()
+            .find(|r| r.0.epoch >= epoch)
+            .map(|(at, _)| (at.epoch, at.lsn, at.ts))
+    }
+
     fn start(&self) -> mainstay_engine::Result<Position> {
         Ok(self.history.lock().unwrap().start)
     }
@@ -320,6 +342,11 @@ impl FaultStore {
         *self.clock.lock().unwrap() += by;
     }
 
+    /// Sets the clock of the store to this time after its start.
+    pub(crate) fn set_time(&self, time: Duration) {
+        *self.clock.lock().unwrap() = time;
+    }
+
     /// Lets a microsecond pass with each object that is written from now on.
     pub(crate) fn tick(&self) {
         self.ticks.store(true, Ordering::Relaxed);
@@ -397,7 +424,7 @@ fn count_change(left: &AtomicUsize) -> object_store::Result<()> {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).map(drop).map_err(|_| unavailable())
 }
 
-fn unavailable() -> object_store::Error {
+pub(crate) fn unavailable() -> object_store::Error {
     object_store::Error::Generic { store: "fault", source: "503 Slow Down".into() }
 }
 

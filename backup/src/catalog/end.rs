@@ -1,17 +1,19 @@
 //! Finds the end of an archive, where a new archiver continues.
 
 use futures::future::BoxFuture;
-use mainstay_engine::{ClusterId, Lsn, Position, TimelineId};
+use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 
-use crate::catalog::TimelineArchive;
+use crate::catalog::owners::{BaseRef, OwnerDoc};
+use crate::catalog::{Piece, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
 use crate::repository::access::Access;
-use crate::repository::documents::BaseDoc;
+use crate::repository::documents::{BaseDoc, EpochDoc};
 use crate::repository::listing::Listed;
 use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::{HEADER_BYTES, WalHeader};
 use crate::repository::{Repository, read_document};
+use crate::window::Missing;
 
 /// Maximum number of damaged objects to skip at the end of an archive. More than that are hardly an accident.
 const DAMAGED_MAX: usize = 16;
@@ -53,8 +55,8 @@ pub fn archived_lsn_with<'a>(
 ) -> BoxFuture<'a, Result<Option<Lsn>>> {
     Box::pin(async move {
         let access = repository.access().await?;
-        let mut archive = TimelineArchive::load_with(&access, cluster, timeline, documents).await?;
-        Ok(archive_end(&access, &mut archive, timeline, known).await?.map(|end| end.lsn))
+        let mut tail = Tail::open(&access, cluster, timeline, None, documents).await?;
+        Ok(tail.end(known).await?.map(|end| end.lsn))
     })
 }
 
@@ -74,29 +76,133 @@ pub async fn time_offset(repository: &Repository, cluster: ClusterId, timeline: 
 /// # Errors
 /// An error of the store, or `Damaged`.
 pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<(Position, u64)>> {
-    let mut archive = TimelineArchive::load(access, cluster, timeline).await?;
-    let end = archive_end(access, &mut archive, timeline, Lsn::ZERO).await?;
-    let Some((end, epoch)) = end.and_then(|end| Some((end, archive.epochs.get(&end.epoch)?))) else { return Ok(None) };
-    let (log, _) = access.list_log(epoch, end.lsn, |_| false).await?;
-    Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| (end, written_us)))
+    Tail::open(access, cluster, timeline, None, &Remembered::default()).await?.last_upload().await
 }
 
-/// Returns the position of the newest base backup of a timeline that can be read.
-pub(crate) async fn newest_base(access: &Access, timeline: TimelineId) -> Result<Option<Position>> {
-    let (timelines, _) = access.list(Listing::Timelines).await?;
-    if !timelines.iter().any(|listed| listed.name == ObjectName::Timeline(timeline)) {
-        // A new timeline need not read the base backups of all others.
-        return Ok(None);
+/// The newest epochs of a timeline. It reads backward, and only as far as a question needs.
+pub(crate) struct Tail<'a> {
+    pub(crate) access: &'a Access,
+    cluster: ClusterId,
+    pub(crate) timeline: TimelineId,
+    /// The owner, if it has this timeline.
+    pub(crate) owner: Option<&'a OwnerDoc>,
+    documents: &'a Remembered,
+    /// The epochs before this one are not listed yet.
+    listed_from: Epoch,
+    unread: Vec<Listed>,
+    pub(crate) archive: TimelineArchive,
+}
+
+impl<'a> Tail<'a> {
+    /// Reads the newest epoch.
+    pub(crate) async fn open(
+        access: &'a Access,
+        cluster: ClusterId,
+        timeline: TimelineId,
+        owner: Option<&'a OwnerDoc>,
+        documents: &'a Remembered,
+    ) -> Result<Self> {
+        let listed_from = owner.and_then(|owner| owner.end).map_or(Epoch(0), |end| end.epoch);
+        let unread = access.list_epochs_from(timeline, listed_from).await?;
+        let mut this = Self {
+            access,
+            cluster,
+            timeline,
+            owner,
+            documents,
+            listed_from,
+            unread,
+            archive: TimelineArchive::default(),
+        };
+        this.read_more().await?;
+        Ok(this)
     }
-    next_base(access, &mut access.list(Listing::Bases).await?.0, timeline).await
+
+    pub(crate) fn newest_epoch(&self) -> Option<&EpochDoc> {
+        self.archive.epochs.values().next_back()
+    }
+
+    /// Doubles the number of epochs that are read. Returns false if there are no more.
+    async fn read_more(&mut self) -> Result<bool> {
+        if self.unread.is_empty() && self.listed_from > Epoch(0) {
+            let first_listed = ObjectName::Epoch(self.timeline, std::mem::take(&mut self.listed_from));
+            self.unread = self.access.list(Listing::EpochsOf(self.timeline)).await?.0;
+            self.unread.retain(|listed| listed.name < first_listed);
+        }
+        let next = self.unread.split_off(self.unread.len().saturating_sub(self.archive.epochs.len().max(1)));
+        let has_more = !next.is_empty();
+        for doc in super::read_epochs(self.access, self.cluster, next, self.documents).await? {
+            let doc = doc?;
+            self.archive.epochs.insert(doc.epoch, doc);
+        }
+        Ok(has_more)
+    }
+
+    /// Returns where the usable archive ends. The search begins at `known`, unless the owner has recorded a later record.
+    pub(crate) async fn end(&mut self, known: Lsn) -> Result<Option<Position>> {
+        let recorded = self.owner.and_then(|owner| owner.base.map(|base| base.lsn).max(owner.end.map(|end| end.lsn)));
+        let known = known.max(recorded.unwrap_or_default());
+        loop {
+            let end = archive_end(self.access, &mut self.archive, self.timeline, known).await?;
+            if end.is_some() || !self.read_more().await? {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// As [`last_upload`].
+    pub(crate) async fn last_upload(&mut self) -> Result<Option<(Position, u64)>> {
+        let end = self.end(Lsn::ZERO).await?;
+        let epoch = self.archive.last().and_then(|piece| self.archive.epochs.get(&piece.name.epoch));
+        let Some((end, epoch)) = end.zip(epoch) else { return Ok(None) };
+        let (log, _) = self.access.list_log(epoch, end.lsn, |_| false).await?;
+        Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| (end, written_us)))
+    }
+
+    /// Lists and returns the log in `from..=to`, and what is missing there.
+    pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<(Vec<Piece>, Vec<Missing>)> {
+        while !self.archive.epochs.values().any(|epoch| epoch.start_lsn <= from) && self.read_more().await? {}
+        self.archive.list(self.access, self.timeline, from, to).await?;
+        Ok(self.archive.cover(self.timeline, from, to))
+    }
+
+    /// Returns the base backups from the one that the owner has recorded on, or else the newest one.
+    pub(crate) async fn newest_bases(&self) -> Result<Vec<BaseDoc>> {
+        // A new timeline need not read the base backups of all others.
+        let is_new = self.archive.epochs.is_empty()
+            && (self.owner.is_some() || self.access.size(&ObjectName::Timeline(self.timeline)).await?.is_none());
+        if is_new {
+            return Ok(Vec::new());
+        }
+        newest_bases(self.access, self.timeline, self.owner.and_then(|owner| owner.base)).await
+    }
 }
 
-/// Removes base backups from the end of a listing until one belongs to the timeline. Returns its position.
-async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineId) -> Result<Option<Position>> {
+/// Returns the base backups of a timeline from `known` on. If there are none, returns the newest one that can be read.
+pub(crate) async fn newest_bases(
+    access: &Access,
+    timeline: TimelineId,
+    known: Option<BaseRef>,
+) -> Result<Vec<BaseDoc>> {
+    let mut found = Vec::new();
+    if let Some(known) = known {
+        let mut listed = access.list_bases_from(known.id).await?;
+        while let Some(base) = next_base(access, &mut listed, timeline).await? {
+            found.push(base);
+        }
+    }
+    if found.is_empty() {
+        found.extend(next_base(access, &mut access.list(Listing::Bases).await?.0, timeline).await?);
+    }
+    Ok(found)
+}
+
+/// Removes base backups from the end of a listing until one belongs to the timeline, and returns that.
+async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineId) -> Result<Option<BaseDoc>> {
     // The names of base backups sort by time.
     while let Some(base) = bases.pop() {
         match read_document::<BaseDoc>(access, &base.name).await {
-            Ok(base) if base.timeline == timeline => return Ok(Some(base.at.into())),
+            Ok(base) if base.timeline == timeline => return Ok(Some(base)),
             Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => {}
             // A prune has deleted it, or a lifecycle rule has frozen it.
             Err(e) if e.is_not_found() || e.is_frozen() => {}
@@ -136,16 +242,17 @@ async fn end_of_usable(
     timeline: TimelineId,
     known: Lsn,
 ) -> Result<Option<Position>> {
+    let Some(first) = archive.epochs.values().map(|epoch| epoch.start_lsn).min() else { return Ok(None) };
+    let mut from = Lsn::MAX;
     if known > Lsn::ZERO {
-        archive.list(access, timeline, known, Lsn::MAX).await?;
-    }
-    let mut bases = if archive.last().is_some() { Vec::new() } else { access.list(Listing::Bases).await?.0 };
-    while archive.last().is_none() && !archive.epochs.is_empty() {
-        let from = next_base(access, &mut bases, timeline).await?.map_or(Lsn(1), |base| base.lsn.max(Lsn(1)));
+        from = known;
         archive.list(access, timeline, from, Lsn::MAX).await?;
-        if from == Lsn(1) {
-            break;
-        }
+    }
+    let is_done = |archive: &TimelineArchive, from| archive.last().is_some() || from <= first;
+    let mut bases = if is_done(archive, from) { Vec::new() } else { access.list(Listing::Bases).await?.0 };
+    while !is_done(archive, from) {
+        from = next_base(access, &mut bases, timeline).await?.map_or(first, |base| base.at.lsn);
+        archive.list(access, timeline, from, Lsn::MAX).await?;
     }
     let Some(last) = archive.last() else { return Ok(None) };
     if last.to < last.name.last {

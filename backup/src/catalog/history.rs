@@ -99,7 +99,7 @@ mod tests {
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = list.iter().map(doc).collect();
         let (archives, bases, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, problems }
+        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems }
     }
 
     #[test]

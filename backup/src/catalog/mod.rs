@@ -5,12 +5,15 @@
 //!
 //! An archive can have millions of log objects, so nothing lists all of them. Callers name the range that they need.
 
-pub mod activity;
 pub mod base;
 pub mod end;
 pub mod history;
+pub(crate) mod inference;
+pub mod latest;
 pub(crate) mod log_listing;
 pub(crate) mod log_transfer;
+pub mod owners;
+mod partial;
 pub mod restore_point;
 mod salvage;
 pub mod settings;
@@ -26,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::owners::{OwnerDoc, Owners};
 use crate::catalog::timeline::read_listed_timeline;
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName, UnknownNames, WalName};
@@ -36,6 +40,7 @@ use crate::repository::remembered::Remembered;
 use crate::repository::spelling::number;
 use crate::repository::wal_object::is_possible_size;
 use crate::repository::{Repository, read_document};
+use crate::sim::{Rule, omits};
 use crate::window::Missing;
 use log_listing::LogListing;
 
@@ -221,6 +226,29 @@ pub(crate) fn wal_object(l: &Listed) -> Option<(WalName, u64)> {
     if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
 }
 
+/// Returns the timelines whose documents have these names.
+pub(crate) fn timeline_ids(names: impl Iterator<Item = ObjectName>) -> Vec<TimelineId> {
+    names.filter_map(|name| if let ObjectName::Timeline(timeline) = name { Some(timeline) } else { None }).collect()
+}
+
+/// The documents from which a catalog is read.
+struct Listings {
+    timelines: Vec<Listed>,
+    epochs: Vec<Listed>,
+    bases: Vec<Listed>,
+    unknown: UnknownNames,
+}
+
+impl Listings {
+    async fn all(access: &Access) -> Result<Self> {
+        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
+            try_join!(access.list(Listing::Timelines), access.list(Listing::Epochs), access.list(Listing::Bases))?;
+        unknown.extend(&of_epochs);
+        unknown.extend(&of_bases);
+        Ok(Self { timelines, epochs, bases, unknown })
+    }
+}
+
 /// The documents of a repository, and the log objects that were listed.
 #[derive(Clone, Debug)]
 pub struct Catalog {
@@ -236,6 +264,8 @@ pub struct Catalog {
     pub bases: Vec<BaseDoc>,
     /// When the store received each document, by its clock, in microseconds since the Unix epoch. Also has the damaged ones.
     pub written: BTreeMap<ObjectName, u64>,
+    /// The record of the owner, if its fence orders all timelines.
+    pub(crate) owner: Option<OwnerDoc>,
     /// What was ignored and why, such as damaged base backups. Written for users.
     pub problems: Vec<String>,
 }
@@ -260,21 +290,36 @@ impl Catalog {
     async fn read(repository: &Repository, documents: &Remembered) -> Result<(Self, Vec<Error>)> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
-        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) =
-            try_join!(access.list(Listing::Timelines), access.list(Listing::Epochs), access.list(Listing::Bases))?;
-        unknown.extend(&of_epochs);
-        unknown.extend(&of_bases);
+        let read = async { Self::from_listings(&access, repo.clone(), Listings::all(&access).await?, documents).await };
+        let ((mut catalog, unusable), owners) = try_join!(read, Owners::read(&access, repo.cluster, documents))?;
+        catalog.set_owner(owners);
+        Ok((catalog, unusable))
+    }
+
+    fn set_owner(&mut self, owners: Owners) {
+        let timelines = timeline_ids(self.written.keys().copied());
+        self.owner = owners.owner.filter(|owner| owner.covers(&timelines) && !omits(Rule::OrderByFences));
+    }
+
+    /// As [`Catalog::read`], for these documents and without the owner.
+    async fn from_listings(
+        access: &Access,
+        repo: RepoDoc,
+        listings: Listings,
+        documents: &Remembered,
+    ) -> Result<(Self, Vec<Error>)> {
+        let Listings { timelines, epochs, bases, unknown } = listings;
         let mut problems = Vec::new();
         if !unknown.is_empty() {
             problems.push(unknown.to_string());
         }
         let written = timelines.iter().chain(&epochs).chain(&bases).map(|l| (l.name, l.written_us)).collect();
         let reads: Vec<_> =
-            timelines.into_iter().map(|l| read_listed_timeline(&access, repo.cluster, l, documents)).collect();
+            timelines.into_iter().map(|l| read_listed_timeline(access, repo.cluster, l, documents)).collect();
         let (docs, epochs, bases) = try_join!(
             stream::iter(reads).buffered(PARALLEL_READS).map(apart).try_collect::<Vec<_>>(),
-            read_epochs(&access, repo.cluster, epochs, documents),
-            read_bases(&access, repo.cluster, bases, &mut problems),
+            read_epochs(access, repo.cluster, epochs, documents),
+            read_bases(access, repo.cluster, bases, &mut problems),
         )?;
         let mut unusable = Vec::new();
         let docs = docs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()?);
@@ -283,8 +328,8 @@ impl Catalog {
         for epoch in epochs.into_iter().filter_map(|read| read.map_err(|e| unusable.push(e)).ok()) {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
-        let url = repository.url().to_owned();
-        Ok((Self { url, repo, timelines, archives, bases, written, problems }, unusable))
+        let url = access.url().to_owned();
+        Ok((Self { url, repo, timelines, archives, bases, written, owner: None, problems }, unusable))
     }
 
     /// Adds the log objects of a timeline with records in `from..=to`.

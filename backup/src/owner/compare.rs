@@ -6,27 +6,32 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use mainstay_engine::{Chain, ClusterId, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 
 use super::log_source::RecordSource;
 use crate::blocking::blocking;
 use crate::catalog::TimelineArchive;
-use crate::catalog::end::{archive_end, newest_base};
+use crate::catalog::base::BaseInfo;
+use crate::catalog::end::{Tail, archive_end};
+use crate::catalog::owners::Owners;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::access::Access;
+use crate::repository::remembered::Remembered;
 
 /// A record that the repository knows. The document of an epoch and the name of a damaged object have no hash for it.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+pub(super) struct Known {
     epoch: Epoch,
     lsn: Lsn,
     chain: Option<Chain>,
+    /// Its timestamp, if it begins the epoch of an owner.
+    start_ts: Option<CommitTs>,
 }
 
 impl From<Position> for Known {
     fn from(Position { epoch, lsn, chain, .. }: Position) -> Self {
-        Self { epoch, lsn, chain: Some(chain) }
+        Self { epoch, lsn, chain: Some(chain), start_ts: None }
     }
 }
 
@@ -42,40 +47,68 @@ pub fn compare_log(
     source: Arc<dyn RecordSource>,
 ) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let access = repository.access().await?;
-        let mut archive = TimelineArchive::load(&access, cluster, timeline).await?;
-        let end = archive_end(&access, &mut archive, timeline, Lsn::ZERO).await?;
-        compare(&access, &archive, timeline, end, source).await
+        let (access, documents) = (repository.access().await?, Remembered::default());
+        let owners = Owners::read(&access, cluster, &documents).await?;
+        let mut tail = Tail::open(&access, cluster, timeline, owners.on(timeline), &documents).await?;
+        compare(&mut tail, Lsn::ZERO, source).await.map(drop)
     })
 }
 
-/// As [`compare_log`], for an archive that ends at `end`.
-pub(crate) async fn compare(
-    access: &Access,
-    archive: &TimelineArchive,
-    timeline: TimelineId,
-    end: Option<Position>,
-    source: Arc<dyn RecordSource>,
-) -> Result<()> {
-    // Readers ignore a base backup that a newer epoch has cut off.
-    let base = newest_base(access, timeline).await?.filter(|at| at.lsn < archive.epoch_end(at.epoch));
-    let newest = archive.epochs.values().next_back().map(|e| Known { epoch: e.epoch, lsn: e.start_lsn, chain: None });
-    let named = archive.named().max_by_key(|p| p.to).map(|p| Known { epoch: p.name.epoch, lsn: p.to, chain: None });
-    let known: Vec<Known> = end.into_iter().chain(base).map(Known::from).chain(newest).chain(named).collect();
-    let Some(last) = known.iter().copied().max_by_key(|k| k.lsn) else { return Ok(()) };
+/// What a repository has of a log.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Archived {
+    /// The record after which the archive continues.
+    pub(crate) end: Option<Position>,
+    /// The newest base backup.
+    pub(crate) base: Option<BaseInfo>,
+}
+
+/// As [`compare_log`]. `known` is an LSN that is archived, or zero.
+pub(crate) async fn compare(tail: &mut Tail<'_>, known: Lsn, source: Arc<dyn RecordSource>) -> Result<Archived> {
+    let mut bases = tail.newest_bases().await?;
+    bases.sort_by_key(|base| (base.at.lsn, base.created_us));
+    let end = tail.end(bases.last().map_or(known, |base| base.at.lsn.max(known))).await?;
+    let unhashed = |epoch, lsn| Known { epoch, lsn, chain: None, start_ts: None };
+    let fence = tail.owner.map(|owner| owner.fence);
+    let fence =
+        fence.map(|f| Known { epoch: f.epoch, lsn: f.start_lsn, chain: f.start_chain, start_ts: Some(f.start_ts) });
+    let starts: Vec<_> = tail.newest_epoch().map(|e| unhashed(e.epoch, e.start_lsn)).into_iter().chain(fence).collect();
+    let named = tail.archive.named().max_by_key(|p| p.to).map(|p| unhashed(p.name.epoch, p.to));
+    let ends: Vec<_> = end.map(Known::from).into_iter().chain(named).collect();
+    let (timeline, recorded) = (tail.timeline, tail.owner.and_then(|owner| owner.end));
+    let is_compared = tail.owner.is_some_and(|owner| owner.is_compared);
     blocking(move || {
-        for record in known {
-            if !has(&*source, record)? {
-                return Err(Error::LogBehind { timeline, epoch: last.epoch, archived: last.lsn });
+        let (mut archived, mut lacking) = (Archived { end, base: None }, Vec::new());
+        for &start in &starts {
+            lacking.extend((!has(&*source, start)?).then_some(start));
+        }
+        for end in ends {
+            match has(&*source, end)? {
+                true => {}
+                // The owner had all that was archived at its fence. So this upload came later, and was never confirmed.
+                false if lacking.is_empty() && is_compared && fence.is_some_and(|fence| end.epoch < fence.epoch) => {
+                    archived.end = recorded.map(Into::into)
+                }
+                false => lacking.push(end),
             }
         }
-        Ok(())
+        for base in bases {
+            let at = Known::from(Position::from(base.at));
+            match has(&*source, at)? {
+                true => archived.base = Some(BaseInfo::from(&base)),
+                // Readers ignore a base backup that a newer epoch cuts off.
+                false if starts.iter().any(|start| at.epoch < start.epoch) => {}
+                false => lacking.push(at),
+            }
+        }
+        let last = lacking.into_iter().max_by_key(|known| known.lsn);
+        last.map_or(Ok(archived), |last| Err(Error::LogBehind { timeline, epoch: last.epoch, archived: last.lsn }))
     })
     .await
 }
 
 /// Whether a log has a record, or had it as far as can be told.
-fn has(source: &dyn RecordSource, known: Known) -> Result<bool> {
+pub(super) fn has(source: &dyn RecordSource, known: Known) -> Result<bool> {
     let is_same = |own: Position| {
         (own.lsn, own.epoch) == (known.lsn, known.epoch) && known.chain.is_none_or(|chain| chain == own.chain)
     };
@@ -84,7 +117,14 @@ fn has(source: &dyn RecordSource, known: Known) -> Result<bool> {
         Ok(None) => Ok(false),
         Err(mainstay_engine::Error::LogGone { .. }) => {
             let start = source.start()?;
-            Ok(if start.lsn == known.lsn { is_same(start) } else { start.epoch >= known.epoch })
+            let began_there =
+                known.start_ts.is_none_or(|ts| source.epoch_start(known.epoch) == Some((known.epoch, known.lsn, ts)));
+            let lasted = source.epoch_start(known.epoch.next()).is_none_or(|(_, next, _)| known.lsn < next);
+            Ok(if start.lsn == known.lsn {
+                is_same(start)
+            } else {
+                start.epoch >= known.epoch && began_there && lasted
+            })
         }
         Err(e) => Err(e.into()),
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use mainstay_engine::log::{Chunk, Log, Reader};
-use mainstay_engine::{Lsn, Position, Result};
+use mainstay_engine::{CommitTs, Epoch, Lsn, Position, Result};
 use parking_lot::Mutex;
 
 /// The log that an archiver reads. Calls may block, so the archiver makes them outside of the async threads.
@@ -23,6 +23,12 @@ pub trait RecordSource: Send + Sync + 'static {
     /// # Errors
     /// `LogGone` if the log no longer contains `from`, and those of the log.
     fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>>;
+
+    /// Returns the epoch, the LSN and the timestamp of the record that began `epoch`, or else the next epoch. A store knows them
+    /// even after its log has released that record.
+    fn epoch_start(&self, _epoch: Epoch) -> Option<(Epoch, Lsn, CommitTs)> {
+        None
+    }
 
     /// Whether the log is known to be damaged, and no other node can archive the records instead. Records that cannot
     /// be read are a gap then.
@@ -61,6 +67,19 @@ impl RecordSource for LogSource {
         let chunk = reader.next(upto, max_bytes)?;
         *kept = Some(reader);
         Ok(chunk)
+    }
+}
+
+/// Returns the position of a record, or `None` if the log has released it.
+pub(crate) fn position_at(log: &dyn RecordSource, lsn: Lsn) -> Result<Option<Position>> {
+    let start = log.start()?;
+    if lsn <= start.lsn {
+        return Ok((lsn == start.lsn).then_some(start));
+    }
+    match log.read(lsn, lsn, 1) {
+        Ok(Some(chunk)) => Ok(chunk.records().next().transpose()?.map(|record| record.position())),
+        Ok(None) | Err(mainstay_engine::Error::LogGone { .. }) => Ok(None),
+        Err(e) => Err(e),
     }
 }
 

@@ -17,6 +17,9 @@ pub use relation::Relation;
 /// A cluster that has not written for this long counts as stopped. A running one writes at least twice in that time.
 pub const QUIET_TIME: Duration = Duration::from_secs(60);
 
+/// An owner begins an upload at least this often. That leaves five seconds to complete one within half the quiet time.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
+
 /// The last write of another timeline to a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastWrite {

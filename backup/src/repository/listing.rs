@@ -8,6 +8,7 @@ use futures::StreamExt;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::ObjectStore;
 use object_store::path::Path;
+use ulid::Ulid;
 
 use super::access::{Access, with_timeout};
 use super::documents::EpochDoc;
@@ -51,6 +52,17 @@ impl Access {
     /// Lists the objects of a group whose names sort after `after`.
     pub(crate) async fn list_after(&self, what: Listing, after: ObjectName) -> Result<Vec<Listed>> {
         Ok(self.list_until(what, Some(after), self.lists_in_order, |_| Some(true), |_| false).await?.0)
+    }
+
+    /// Lists the epochs of a timeline from this one on.
+    pub(crate) async fn list_epochs_from(&self, timeline: TimelineId, first: Epoch) -> Result<Vec<Listed>> {
+        self.list_after(Listing::EpochsOf(timeline), ObjectName::Epoch(timeline, Epoch(first.0.saturating_sub(1))))
+            .await
+    }
+
+    /// Lists the base backups from this one on. Their names sort by time.
+    pub(crate) async fn list_bases_from(&self, first: Ulid) -> Result<Vec<Listed>> {
+        self.list_after(Listing::Bases, ObjectName::Base(Ulid(first.0.saturating_sub(1)))).await
     }
 
     /// Returns up to `max` objects for which `select` returns true. `max` is a multiple of 1,000. `select`
@@ -194,6 +206,13 @@ impl Access {
         }
         listed.objects.iter().for_each(|object| unknown.insert(object.location.as_ref()));
         Ok((found, unknown))
+    }
+
+    /// Returns the numbers of the directories with fences.
+    pub(crate) async fn list_owner_groups(&self) -> Result<BTreeSet<u64>> {
+        let prefix = Path::from("owner");
+        let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
+        Ok(listed.common_prefixes.iter().filter_map(|group| u64::from_str_radix(group.filename()?, 16).ok()).collect())
     }
 
     /// Returns the epochs of a timeline that have log objects, also those without a document.

@@ -14,7 +14,7 @@ use futures::stream::BoxStream;
 use mainstay_engine::{ClusterId, Lsn, TimelineId};
 use tokio::time::Instant;
 
-use crate::catalog::activity::check_ended;
+use crate::catalog::latest::check_ended;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::timeline::read_listed_timeline;
 use crate::catalog::{Catalog, Piece, TimelineArchive, wal_object};

@@ -28,6 +28,7 @@ use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Piece;
+use crate::catalog::settings::Settings;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::documents::{BaseDoc, TableRef};
@@ -130,6 +131,12 @@ pub struct RestorePlan {
     /// By how much the time of the cluster was ahead of the store's clock at a target time, if it [was wrong](is_wrong_time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_offset_us: Option<i64>,
+    /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.
+    #[serde(skip)]
+    pub closed_fence: Option<u64>,
+    /// The newest settings that an owner has recorded, whatever the target is.
+    #[serde(skip)]
+    pub settings: Option<Settings>,
 }
 
 impl RestorePlan {
@@ -240,7 +247,12 @@ impl RestorePlan {
                 Err(e) => return Err(e),
                 Ok(mut plan) => {
                     plan.unusable.extend(self.unusable.clone());
-                    return Ok(Self { time_offset_us: self.time_offset_us, ..plan });
+                    return Ok(Self {
+                        time_offset_us: self.time_offset_us,
+                        closed_fence: self.closed_fence,
+                        newer_timeline: self.newer_timeline,
+                        ..plan
+                    });
                 }
             }
         }

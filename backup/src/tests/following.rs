@@ -9,8 +9,8 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Lsn, Position, TimelineId};
 
 use super::{base, drain, in_bucket, options, primary};
-use crate::catalog::activity::current_timeline;
 use crate::catalog::end::archived_lsn_with;
+use crate::catalog::latest::current_timeline;
 use crate::repository::NEWEST_DATA_FORMAT;
 use crate::restore::follow::{ArchiveTail, plan_seed};
 use crate::testing::{CLUSTER, History, MemoryLog, T1, WRITER};

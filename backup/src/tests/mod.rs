@@ -18,6 +18,7 @@ mod measuring;
 mod merging;
 mod model;
 mod old_names;
+mod ownership;
 mod parts;
 mod patience;
 mod planning;

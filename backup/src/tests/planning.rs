@@ -7,7 +7,7 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use super::{archive_all, opaque_base, primary};
 use crate::WriterId;
 use crate::catalog::Catalog;
-use crate::catalog::activity::choose_timeline;
+use crate::catalog::latest::choose_timeline;
 use crate::error::Error;
 use crate::restore::plan::{Answer, RestorePlan, Target, plan};
 use crate::testing::{FaultStore, History, T1, WRITER, names, range_of, remove, repository, ts_of};

@@ -21,7 +21,7 @@ use crate::catalog::timeline::{ensure_epoch, record_gap};
 use crate::catalog::{Catalog, PARALLEL_READS, Piece};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
-use crate::owner::log_source::RecordSource;
+use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
 use crate::repository::access::{Access, Found};
 use crate::repository::documents::BaseDoc;
@@ -195,7 +195,7 @@ impl Auditor {
     async fn write_again(&self, access: &Access, missing: Missing) -> Result<bool> {
         let Some(log) = &self.log else { return Ok(false) };
         let source = Arc::clone(log);
-        let Some(mut prev) = blocking(move || position_at(&*source, missing.first.prev())).await? else {
+        let Some(mut prev) = blocking(move || Ok(position_at(&*source, missing.first.prev())?)).await? else {
             return Ok(false);
         };
         while prev.lsn < missing.last {
@@ -285,18 +285,5 @@ fn damage_in<T>(read: Result<T>) -> Result<Option<&'static str>> {
     match read {
         Err(Error::Damaged { .. }) => Ok(Some("is damaged")),
         read => read.map(|_| None),
-    }
-}
-
-/// Returns the position of a record, or `None` if the log has released it.
-fn position_at(log: &dyn RecordSource, lsn: Lsn) -> Result<Option<Position>> {
-    let start = log.start()?;
-    if lsn <= start.lsn {
-        return Ok((lsn == start.lsn).then_some(start));
-    }
-    match log.read(lsn, lsn, 1) {
-        Ok(Some(chunk)) => Ok(chunk.records().next().transpose()?.map(|record| record.position())),
-        Ok(None) | Err(mainstay_engine::Error::LogGone { .. }) => Ok(None),
-        Err(e) => Err(e.into()),
     }
 }

@@ -19,9 +19,10 @@ use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::catalog::activity::{Beginning, choose_timeline, rank};
 use crate::catalog::end::archive_end;
 use crate::catalog::history::{bases, history};
+use crate::catalog::inference::{Beginning, rank};
+use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::timeline::record_gap;
 use crate::catalog::{Catalog, apart};

@@ -167,7 +167,7 @@ struct Sweep<'a> {
 
 impl<'a> Sweep<'a> {
     async fn new(repository: &Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
-        let catalog = Catalog::load(repository).await?;
+        let catalog = Catalog::load_outline(repository).await?;
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
@@ -244,24 +244,27 @@ impl<'a> Sweep<'a> {
 
     /// Deletes the log objects of a timeline that have no record from `keep` on. Deletes all if that is `None`.
     async fn sweep_log(&self, timeline: TimelineId, archive: &TimelineArchive, keep: Option<Lsn>) -> Result<Amount> {
-        let mut deleted = Amount::default();
         if let Some(keep) = keep {
             // The last object shows a new archiver where to continue. It may be older than the base backup.
             let mut recent = archive.clone();
             recent.list(&self.access, timeline, keep, Lsn::MAX).await?;
             if recent.last().is_none() {
-                return Ok(deleted);
+                return Ok(Amount::default());
             }
         }
-        for epoch in archive.epochs.values().filter(|f| keep.is_none_or(|keep| f.start_lsn < keep)).map(|f| f.epoch) {
-            // The names sort by the last record.
-            let is_garbage = |l: &Listed| match l.name {
-                ObjectName::Wal(name) if keep.is_none_or(|keep| name.last < keep) => Some(true),
-                _ => None,
-            };
-            deleted.add(self.sweep(Listing::Wal(timeline, epoch), is_garbage).await?);
-        }
-        Ok(deleted)
+        let keep = keep.unwrap_or(Lsn::MAX);
+        let Some(last) = archive.epochs.values().rfind(|epoch| epoch.start_lsn < keep) else {
+            return Ok(Amount::default());
+        };
+        // The names sort by the epoch, and then by the last record.
+        let is_garbage = |l: &Listed| match l.name {
+            ObjectName::Wal(name) if name.last < keep => {
+                Some(self.catalog.written.contains_key(&ObjectName::Epoch(timeline, name.epoch)))
+            }
+            ObjectName::Wal(name) if name.epoch < last.epoch => Some(false),
+            _ => None,
+        };
+        self.sweep(Listing::Log(timeline), is_garbage).await
     }
 
     /// Deletes the objects that `is_garbage` selects. As in [`Access::find`], `None` ends the search.

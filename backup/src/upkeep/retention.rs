@@ -278,7 +278,7 @@ mod tests {
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = timelines.iter().map(timeline).collect();
         let (archives, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, problems }
+        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems }
     }
 
     /// Pairs of a timeline and a day, or of a timeline and an LSN.

@@ -12,6 +12,7 @@ use ulid::Ulid;
 
 use crate::catalog::end::archived_lsn;
 use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::owners::Owners;
 use crate::catalog::{PARALLEL_READS, Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, Listing, ObjectName, UnknownNames, WalName};
@@ -20,6 +21,7 @@ use crate::repository::documents::{BaseDoc, Document, EpochDoc, GapDoc, Timeline
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::listing::Listed;
 use crate::repository::pin::has_unfinished_prune;
+use crate::repository::remembered::Remembered;
 use crate::repository::spelling::{number, text};
 use crate::repository::table_copy::{check_size, read_content};
 use crate::repository::wal_object::{WalObject, is_possible_size};
@@ -192,6 +194,9 @@ impl Verifier {
             self.documents(Listing::Bases, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id))).await?;
         let gap = |d: &GapDoc| (d.cluster, ObjectName::Gap(d.timeline, d.first_lsn, d.last_lsn));
         let accepted: Vec<GapDoc> = self.documents(Listing::Gaps, gap).await?;
+        if let Some((name, why)) = Owners::read(&self.access, self.cluster, &Remembered::default()).await?.damage {
+            self.report(name, format!("cannot be read, so the order of the timelines is inferred: {why}"));
+        }
         self.out.bases = bases.len() as u64;
         let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
         for epoch in epochs {

@@ -1,8 +1,8 @@
 //! Archives the committed log: uploads it to the repository as log objects \[I9\].
 //!
 //! The archiver uploads one object at a time, and each object continues the one before. So the archive cannot have a
-//! gap that nobody accepted. Only the parts of a large object travel in parallel. The archiver stops when it finds a
-//! newer epoch or an object that another history wrote, because then another node is the primary.
+//! gap that nobody accepted. Only the parts of a large object travel in parallel. An object counts as archived only if
+//! no newer fence exists after its upload \[I17\]. The archiver also stops at a newer epoch, and at an object of another history.
 //!
 //! Known limits: an object uses up to seven connections only in S3 stores that enforce `If-None-Match` for multipart uploads.
 //! Elsewhere, it uses one, and large tables are uploaded without a condition. A memory limit below 256 MiB also slows the
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::watermark::Watermark;
@@ -24,17 +24,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
 use crate::catalog::TimelineArchive;
-use crate::catalog::end::{archive_end, archived_lsn};
+use crate::catalog::end::{Tail, archive_end, archived_lsn};
 use crate::catalog::log_transfer::upload;
 use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
-use crate::owner::compare;
 use crate::owner::log_source::RecordSource;
+use crate::owner::succession::HEARTBEAT_INTERVAL;
+use crate::owner::{Fence, compare};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{Cause, TimelineDoc};
+use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::{WalHeader, WriterId};
+use crate::sim::{Rule, omits};
+use crate::timers::scaled;
 use crate::window::Missing;
 use object::{PendingObject, read_object};
 
@@ -58,7 +62,8 @@ const LONG_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Options of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverOptions {
-    /// Minimum time between two rounds of uploads. Each round uploads everything committed.
+    /// Minimum time between two rounds of uploads. Each round uploads everything committed. It is cut to
+    /// [`HEARTBEAT_INTERVAL`].
     pub interval: Duration,
     /// Target size of the records in one object, in uncompressed bytes.
     pub object_bytes: usize,
@@ -74,6 +79,8 @@ pub struct ArchiverOptions {
     /// If the log no longer contains the records after the archive's end, continue the archive after this position. The
     /// records after it can only be restored from a base backup taken at or after it.
     pub accept_gap: Option<Position>,
+    /// The fence of the owner. Without one, the caller must not confirm what is uploaded.
+    pub fence: Option<Arc<Fence>>,
 }
 
 impl Default for ArchiverOptions {
@@ -86,6 +93,7 @@ impl Default for ArchiverOptions {
             origin: None,
             epoch_start: None,
             accept_gap: None,
+            fence: None,
         }
     }
 }
@@ -155,6 +163,7 @@ struct Running {
     /// Epochs that have a document.
     documented: BTreeSet<Epoch>,
     next_epoch_check: Duration,
+    next_idle_check: Duration,
     pending: Option<PendingObject>,
     /// Target size of the next object.
     object_bytes: usize,
@@ -198,6 +207,12 @@ impl Archiver {
         Self { repository, writer, source, committed, archived, options, handle, running: None }
     }
 
+    /// Continues the status of an archiver that has failed, so that its error stays until this one succeeds.
+    #[must_use]
+    pub fn with_handle(self, handle: ArchiverHandle) -> Self {
+        Self { handle, ..self }
+    }
+
     /// Returns a handle to the status.
     #[must_use]
     pub fn handle(&self) -> ArchiverHandle {
@@ -210,51 +225,19 @@ impl Archiver {
     /// the log keeps the records, up to its size limit.
     ///
     /// # Errors
-    /// An error that a retry cannot fix: `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in
+    /// An error that a retry cannot fix: `Fenced`, `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in
     /// the store can be overwritten, `ForeignCluster`, a wrong key, or an error of the engine.
     pub fn run(mut self, shutdown: CancellationToken) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let mut pause = self.options.interval.max(PAUSE_MIN);
-            let mut reported = String::new();
-            let result = loop {
-                let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
-                // `drain` may be canceled at any point: the next attempt continues with the same object.
-                let round = tokio::select! {
-                    biased;
-                    () = shutdown.cancelled() => None,
-                    reached = tokio::time::timeout(IDLE_CHECK, self.committed.reached(next)) => match reached {
-                        Ok(Err(_)) => None,
-                        Ok(Ok(_)) | Err(_) => tokio::select! {
-                            () = shutdown.cancelled() => None,
-                            result = self.drain() => Some(result),
-                        },
-                    },
-                };
-                let wait = match round {
-                    None => break self.last_drain().await,
-                    Some(Ok(())) => {
-                        if !std::mem::take(&mut reported).is_empty() {
-                            tracing::debug!("archiving the log again");
-                        }
-                        pause = self.options.interval.max(PAUSE_MIN);
-                        self.options.interval
-                    }
-                    Some(Err(e)) if can_pass(&e) => {
-                        let error = e.to_string();
-                        if reported != error {
-                            tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
-                            reported = error;
-                        }
-                        let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
-                        pause = (pause * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
-                        pause
-                    }
-                    Some(Err(e)) => break Err(e),
-                };
-                tokio::select! {
-                    () = tokio::time::sleep(wait) => {}
-                    () = shutdown.cancelled() => {}
-                }
+            let too_late = async {
+                shutdown.cancelled().await;
+                tokio::time::sleep(LAST_DRAIN).await;
+            };
+            // The log still has what is left, and the next archiver uploads it.
+            let result = tokio::select! {
+                biased;
+                result = self.upload_rounds(&shutdown) => result,
+                () = too_late => Ok(()),
             };
             let mut status = self.handle.lock();
             if !matches!(status.state, ArchiverState::AtGap | ArchiverState::NoRepository) {
@@ -265,11 +248,36 @@ impl Archiver {
         })
     }
 
-    async fn last_drain(&mut self) -> Result<()> {
-        match tokio::time::timeout(LAST_DRAIN, self.drain()).await {
-            // The log still has the remaining records, and the next archiver uploads them.
-            Ok(Err(e)) if !can_pass(&e) => Err(e),
-            _ => Ok(()),
+    /// Uploads until `shutdown` is canceled, and then once more.
+    async fn upload_rounds(&mut self, shutdown: &CancellationToken) -> Result<()> {
+        let longest = if omits(Rule::UploadInterval) { Duration::MAX } else { scaled(HEARTBEAT_INTERVAL) };
+        let interval = self.options.interval.min(longest);
+        let (mut pause, mut reported) = (interval, String::new());
+        loop {
+            let next = self.running.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
+            let reached =
+                shutdown.run_until_cancelled(tokio::time::timeout(IDLE_CHECK, self.committed.reached(next))).await;
+            let is_last = matches!(reached, None | Some(Ok(Err(_))));
+            match self.drain().await {
+                Err(e) if !can_pass(&e) => return Err(e),
+                _ if is_last => return Ok(()),
+                Ok(()) => {
+                    if !std::mem::take(&mut reported).is_empty() {
+                        tracing::debug!("archiving the log again");
+                    }
+                    pause = interval;
+                }
+                Err(e) => {
+                    let error = e.to_string();
+                    if reported != error {
+                        tracing::debug!(error, "cannot archive the log; retrying until it succeeds");
+                        reported = error;
+                    }
+                    let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
+                    pause = (pause.max(PAUSE_MIN) * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
+                }
+            }
+            shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
@@ -317,7 +325,14 @@ impl Archiver {
     }
 
     async fn upload_next(&self, running: &mut Running) -> Result<Step> {
-        self.check_epochs(running).await?;
+        let now = self.repository.env().clock.monotonic();
+        if self.committed.get() > running.end.lsn || self.options.fence.is_none() {
+            self.check_epochs(running).await?;
+            running.next_idle_check = now + IDLE_CHECK / 2;
+        } else if now >= running.next_idle_check {
+            self.check_owner().await?;
+            running.next_idle_check = now + IDLE_CHECK / 2;
+        }
         if running.pending.is_none() {
             running.pending = self.prepare(running).await?;
         }
@@ -359,30 +374,38 @@ impl Archiver {
     async fn upload(&self, running: &Running, pending: &PendingObject) -> Result<Duration> {
         let clock = &self.repository.env().clock;
         let start = clock.monotonic();
-        // Without the first check, this object could start a new repository in the place of an unmounted disk. The second
-        // one finds out whether the repository disappeared during the upload: then the object must not count.
-        self.repository.check_present(self.writer.cluster).await?;
+        // Without the first check, this object could start a new repository in the place of an unmounted disk, or be the
+        // heartbeat of a fenced writer. The second one decides whether the object counts.
+        self.check_owner().await?;
         self.repository.state_format(&running.access).await?;
         upload(&running.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
         if let Some((first, last)) = running.gap {
             self.record_gap(&running.access, self.writer.timeline, first, last).await?;
         }
-        self.repository.check_present(self.writer.cluster).await?;
+        if !omits(Rule::CheckAfterUpload) {
+            self.check_owner().await?;
+        }
         self.archived.raise(pending.header.name.last);
         Ok(clock.monotonic().saturating_sub(start))
     }
 
-    /// Fails if the repository has disappeared. Also fails if this timeline has a newer epoch, because then
-    /// another node is the primary.
+    /// Fails if the repository has disappeared, or has a newer fence.
+    async fn check_owner(&self) -> Result<()> {
+        let fence = OptionFuture::from(self.options.fence.as_deref().map(Fence::check));
+        let (present, fence) = futures::join!(self.repository.check_present(self.writer.cluster), fence);
+        present.and(fence.unwrap_or(Ok(())))
+    }
+
+    /// Fails if the repository has disappeared. Also fails if this timeline has a newer epoch, which an older release begins
+    /// without a fence.
     async fn check_epochs(&self, running: &mut Running) -> Result<()> {
         let now = self.repository.env().clock.monotonic();
         if now < running.next_epoch_check {
             return Ok(());
         }
         self.repository.check_present(self.writer.cluster).await?;
-        let (listed, _) = running.access.list(Listing::EpochsOf(self.writer.timeline)).await?;
-        for l in listed {
+        for l in running.access.list_epochs_from(self.writer.timeline, running.end.epoch).await? {
             if let ObjectName::Epoch(_, epoch) = l.name {
                 self.writer.check_epoch(epoch)?;
                 running.documented.insert(epoch);
@@ -456,14 +479,9 @@ impl Archiver {
         let access = self.repository.access().await?;
         let now = self.repository.env().clock.wall();
         let Some(timeline) = self.write_timeline(&access, now).await? else { return Ok(None) };
-        let mut archive = TimelineArchive::load(&access, self.writer.cluster, self.writer.timeline).await?;
-        if let Some(&newest) = archive.epochs.keys().next_back() {
-            self.writer.check_epoch(newest)?;
-        }
-        let end = archive_end(&access, &mut archive, self.writer.timeline, self.archived.get()).await?;
         // Before the document of this epoch, which would cut off archived records that the log lacks.
-        compare::compare(&access, &archive, self.writer.timeline, end, Arc::clone(&self.source)).await?;
-        let mut documented: BTreeSet<Epoch> = archive.epochs.keys().copied().collect();
+        let end = self.compare(&access).await?;
+        let mut documented = BTreeSet::new();
         // An epoch that starts a timeline begins before its `EpochStart` record. Its first object writes its document.
         if let Some(prev) = self.options.epoch_start.filter(|prev| prev.epoch < self.writer.epoch)
             && self.committed.get() > prev.lsn
@@ -492,10 +510,30 @@ impl Archiver {
             end,
             documented,
             next_epoch_check: Duration::ZERO,
+            next_idle_check: Duration::ZERO,
             pending: None,
             object_bytes: self.options.object_bytes,
             gap: None,
         }))
+    }
+
+    /// Returns the end of the archive, after checking that the log continues it.
+    async fn compare(&self, access: &Access) -> Result<Option<Position>> {
+        let fence = self.options.fence.as_deref();
+        if let Some(end) = fence.and_then(Fence::take_end) {
+            return Ok(Some(end));
+        }
+        let (owner, documents) = (fence.map(|fence| fence.record().clone()), Remembered::default());
+        let mut tail =
+            Tail::open(access, self.writer.cluster, self.writer.timeline, owner.as_ref(), &documents).await?;
+        if let Some(newest) = tail.newest_epoch() {
+            self.writer.check_epoch(newest.epoch)?;
+        }
+        let archived = compare::compare(&mut tail, self.archived.get(), Arc::clone(&self.source)).await?;
+        if let Some(fence) = fence {
+            fence.verify().await?;
+        }
+        Ok(archived.end)
     }
 
     /// Returns the timeline's document, and creates it if it does not exist.
@@ -515,7 +553,7 @@ impl Archiver {
         let Some(origin) = origin else { return Ok(None) };
         // After a forced promotion, nobody archives the last records of the parent.
         if origin.parent != TimelineId(0) {
-            match archived_lsn(&self.repository, writer.cluster, origin.parent, Lsn::ZERO).await {
+            match archived_lsn(&self.repository, writer.cluster, origin.parent, origin.fork_lsn).await {
                 Ok(Some(end)) if end < origin.fork_lsn => {
                     self.record_gap(access, origin.parent, end.next(), origin.fork_lsn).await?;
                 }

@@ -24,14 +24,16 @@ impl Recovery {
     /// # Errors
     /// An error of the store, or a document is damaged.
     pub async fn read_old_archive(&mut self, repository: &Repository, is_write: fn(&Record<'_>) -> bool) -> Result<()> {
-        let timelines = match repository.timelines_by_age().await {
+        let mut catalog = match Catalog::load(repository).await {
             Err(Error::NoRepository(_)) => return Ok(()),
-            timelines => timelines?,
+            catalog => catalog?,
         };
-        let Some(old) = timelines.into_iter().take_while(|timeline| *timeline != self.timeline).last() else {
+        let Some(old) =
+            catalog.ordered_timelines().into_iter().take_while(|timeline| *timeline != self.timeline).last()
+        else {
             return Ok(());
         };
-        let (access, mut catalog) = (repository.access().await?, Catalog::load(repository).await?);
+        let access = repository.access().await?;
         if let Ok(Some((end, written_us))) = apart(last_upload(&access, self.cluster, old).await)? {
             self.last_sign_us = self.last_sign_us.max(end.ts.0);
             let ahead_us = end.ts.0.saturating_sub(written_us);

@@ -4,7 +4,7 @@ use mainstay_engine::TimelineId;
 use mainstay_engine::store::Identity;
 
 use super::{Decision, Facts, LastWrite, Seen, Succession, judge};
-use crate::catalog::activity::current_timeline;
+use crate::catalog::latest::current_timeline;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::remembered::Remembered;

@@ -9,7 +9,7 @@ use super::change::{Change, Search, What};
 use super::planner::{History, Landing, Path, Planner};
 use super::target::answered;
 use crate::catalog::Piece;
-use crate::catalog::activity::choices;
+use crate::catalog::inference::choices;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::repository::wal_object::WalObject;

@@ -5,8 +5,8 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
 use super::Planner;
-use crate::catalog::activity::choose_timeline;
 use crate::catalog::base::BaseInfo;
+use crate::catalog::latest::choose_timeline;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::spelling::number;

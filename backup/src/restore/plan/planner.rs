@@ -177,6 +177,7 @@ impl Planner {
                 problems.push(problem);
             }
         }
+        let owner = self.catalog.last_writer();
         Ok(RestorePlan {
             url: self.catalog.url.clone(),
             cluster: self.catalog.repo.cluster,
@@ -195,6 +196,8 @@ impl Planner {
             problems,
             unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
             time_offset_us: None,
+            closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
+            settings: owner.and_then(|owner| serde_json::from_str(owner.settings.as_ref()?).ok()),
         })
     }
 

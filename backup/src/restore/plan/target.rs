@@ -7,8 +7,9 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::planner::{History, Landing, Planner};
 use super::{RestorePlan, Target};
-use crate::catalog::activity::{choices, choose_timeline, rank};
 use crate::catalog::history::TimelineRange;
+use crate::catalog::inference::{choices, rank};
+use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::restore_point::bases_named;
 use crate::error::{Error, Result};
@@ -50,6 +51,11 @@ impl Planner {
         };
         if landing.target.is_empty() {
             landing.target = target.to_string();
+        }
+        if let Some(owner) = self.catalog.owner.as_ref().filter(|_| target == Target::Latest && wanted.is_none()) {
+            let now = self.repository.env().clock.wall();
+            let left = owner.left_behind.iter().filter(|left| left.is_recent(now) && left.timeline != landing.timeline);
+            landing.warnings.extend(left.map(|left| left.describe(&self.repository)));
         }
         let mut plan = self.route(&landing).await?;
         if matches!(target, Target::Time(_)) {
@@ -131,7 +137,7 @@ impl Planner {
         };
         let mut spans = Vec::new();
         // Clocks that are late can give two timelines the same last timestamp. The newer one then counts.
-        for (_, timeline) in rank(self.catalog.beginnings()) {
+        for timeline in self.catalog.ordered_timelines() {
             spans.extend(self.span(timeline, is_time).await?.filter(|span| span.first <= at));
         }
         let written: Vec<_> = spans.iter().filter(|span| at <= span.last).map(|span| span.timeline).collect();

@@ -1,6 +1,6 @@
-//! Orders the timelines of a repository, and finds out which one continues the cluster.
+//! Infers the order of timelines that no fence orders: those of releases before 0.6.0, and those in a copy.
 //!
-//! Usually it is the newest one. But a standby that was promoted as a trial, and a test restore of production, also begin
+//! Usually the newest one counts. But a standby that was promoted as a trial, and a test restore of production, also begin
 //! timelines. And the nodes of a lost region may return. So nothing here chooses between two timelines that were written at
 //! the same time. The clock of a node orders nothing, because it may be wrong.
 
@@ -97,7 +97,7 @@ impl Catalog {
     }
 
     /// Returns the newest timeline, or several if their order is not known.
-    pub(crate) fn newest_timelines(&self) -> Vec<TimelineId> {
+    pub(crate) fn inferred_newest(&self) -> Vec<TimelineId> {
         let ranked = rank(self.beginnings());
         let top = ranked.last().map(|(rank, _)| *rank);
         ranked.into_iter().filter(|(rank, _)| Some(*rank) == top).map(|(_, timeline)| timeline).collect()
@@ -142,54 +142,6 @@ fn unless_transient<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Returns the timeline that a restore would choose.
-///
-/// # Errors
-/// `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it began; `NoBase` if
-/// there is none; or one of [`Catalog::load`].
-pub fn current_timeline<'a>(
-    repository: &'a Repository,
-    documents: &'a Remembered,
-) -> BoxFuture<'a, Result<TimelineId>> {
-    Box::pin(async move {
-        let catalog = Catalog::load_with(repository, documents).await?;
-        choose_timeline(&repository.access().await?, &catalog, None).await
-    })
-}
-
-/// Returns the wanted timeline if it exists, or the newest one.
-///
-/// # Errors
-/// `UnknownTimeline`; `Ambiguous` if it is not known which one is the newest, or if an older one was still written after it
-/// began; or an error of the store.
-pub(crate) async fn choose_timeline(
-    access: &Access,
-    catalog: &Catalog,
-    wanted: Option<TimelineId>,
-) -> Result<TimelineId> {
-    let known = catalog.known_timelines();
-    if let Some(timeline) = wanted {
-        if known.contains(&timeline) {
-            return Ok(timeline);
-        }
-        let known = known.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        return Err(Error::UnknownTimeline {
-            timeline,
-            known: if known.is_empty() { "none".to_owned() } else { known },
-        });
-    }
-    let newest = catalog.newest_timelines();
-    let &chosen = newest.last().ok_or(Error::NoBase { timeline: TimelineId(0) })?;
-    for older in known.into_iter().filter(|t| *t != chosen) {
-        check_ended(access, catalog, older, chosen).await?;
-    }
-    if newest.len() > 1 {
-        let what = "several began without knowing of each other, such as two restores that were prepared together";
-        return Err(Error::Ambiguous(format!("{what}. Name the one to continue: {}", choices(&newest))));
-    }
-    Ok(chosen)
-}
-
 /// Returns the flags that choose one of these timelines.
 pub(crate) fn choices(timelines: &[TimelineId]) -> String {
     timelines.iter().map(|timeline| format!("--timeline {timeline}")).collect::<Vec<_>>().join(" or ")
@@ -199,7 +151,7 @@ pub(crate) fn choices(timelines: &[TimelineId]) -> String {
 ///
 /// # Errors
 /// `Ambiguous`, or an error of the store.
-pub(crate) async fn check_ended(
+pub(super) async fn check_ended(
     access: &Access,
     catalog: &Catalog,
     older: TimelineId,

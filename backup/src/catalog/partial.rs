@@ -1,0 +1,60 @@
+//! Reads only a part of a catalog. Each start of a writer adds an epoch, so regular work must not read all of them.
+
+use std::collections::BTreeSet;
+
+use futures::try_join;
+use mainstay_engine::{Epoch, TimelineId};
+
+use super::{Catalog, Listings, read_epochs};
+use crate::catalog::owners::{BaseRef, Owners};
+use crate::error::Result;
+use crate::names::{Listing, ObjectName};
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::documents::RepoDoc;
+use crate::repository::remembered::Remembered;
+
+impl Catalog {
+    /// Reads what a restore of a timeline needs from a base backup on.
+    pub(crate) async fn load_since(repository: &Repository, timeline: TimelineId, base: BaseRef) -> Result<Self> {
+        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
+        let ((mut timelines, unknown), epochs, bases) = try_join!(
+            access.list(Listing::Timelines),
+            access.list_epochs_from(timeline, base.epoch),
+            access.list_bases_from(base.id)
+        )?;
+        timelines.retain(|listed| listed.name == ObjectName::Timeline(timeline));
+        let mut catalog = Self::load_listed(&access, repo, Listings { timelines, epochs, bases, unknown }).await?;
+        catalog.bases.retain(|base| base.timeline == timeline);
+        Ok(catalog)
+    }
+
+    /// Reads all timelines and base backups, but only the epochs that decide about them: the first two and the last one of each
+    /// timeline, and those in and after which a base backup was taken. `written` has all epochs.
+    pub(crate) async fn load_outline(repository: &Repository) -> Result<Self> {
+        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
+        let (cluster, documents) = (repo.cluster, Remembered::default());
+        let mut listings = Listings::all(&access).await?;
+        let epochs = std::mem::take(&mut listings.epochs);
+        let mut catalog = Self::load_listed(&access, repo, listings).await?;
+        catalog.written.extend(epochs.iter().map(|listed| (listed.name, listed.written_us)));
+        let place = |timeline, epoch| epochs.partition_point(|listed| listed.name < ObjectName::Epoch(timeline, epoch));
+        let ends = catalog
+            .known_timelines()
+            .into_iter()
+            .flat_map(|t| [place(t, Epoch(0)), place(t, Epoch(u64::MAX)).saturating_sub(1)]);
+        let places = ends.chain(catalog.bases.iter().map(|base| place(base.timeline, base.at.epoch)));
+        let wanted: BTreeSet<_> = places.flat_map(|place| epochs.iter().skip(place).take(2)).copied().collect();
+        for epoch in read_epochs(&access, cluster, Vec::from_iter(wanted), &documents).await? {
+            let epoch = epoch?;
+            catalog.archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
+        }
+        catalog.set_owner(Owners::read(&access, cluster, &documents).await?);
+        Ok(catalog)
+    }
+
+    async fn load_listed(access: &Access, repo: RepoDoc, listings: Listings) -> Result<Self> {
+        let (catalog, unusable) = Self::from_listings(access, repo, listings, &Remembered::default()).await?;
+        unusable.into_iter().next().map_or(Ok(catalog), Err)
+    }
+}

@@ -1,0 +1,473 @@
+//! Reads what the state machine must know about a repository, and sends the requests that it asks for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use mainstay_engine::record::Record;
+use mainstay_engine::{Epoch, Lsn, TimelineId};
+use ulid::Ulid;
+
+use super::compare::{Archived, compare};
+use super::fence::{Fence, is_newest};
+use super::log_source::{RecordSource, position_at};
+use super::machine::{Action, Event, Facts, Machine, Pending, Place, Verdict};
+use super::silence::{Silence, last_sign};
+use super::succession::{self, Decision, LastWrite, Seen};
+use super::takeover::{Fork, Keeps, Takeover};
+use crate::blocking::blocking;
+use crate::catalog::end::Tail;
+use crate::catalog::latest::{check_splits, current_timeline};
+use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, LeftBehind, OwnerDoc, Owners};
+use crate::catalog::{apart, timeline_ids};
+use crate::error::{Error, Result};
+use crate::names::{Listing, ObjectName};
+use crate::repository::access::Access;
+use crate::repository::documents::{EpochDoc, FORMAT};
+use crate::repository::remembered::Remembered;
+use crate::repository::wal_object::WriterId;
+use crate::repository::{Repository, create_document};
+
+/// Maximum number of earlier timelines that a record names, and the same for those with writes that were left behind.
+const EARLIER_MAX: usize = 16;
+/// Maximum number of actions in one attempt. It takes five, unless other writers interfere.
+const ACTIONS_MAX: usize = 20;
+
+/// What a writer wants from the repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It leads its epoch, whose first record is committed, and wants to become the owner.
+    Leader,
+    /// It wants to know whether it may lead.
+    Starting,
+    /// It has seen a primary, so it is no news if the archive is ahead of its log.
+    Follower,
+}
+
+/// How the timeline of a writer began.
+#[derive(Clone, Debug, Default)]
+pub struct Lineage {
+    /// The timeline that it continues.
+    pub parent: TimelineId,
+    /// When it began, in microseconds since the Unix epoch by the clock of this machine.
+    pub began_us: u64,
+    /// The fence of the database that had closed when the restore looked.
+    pub closed_fence: Option<u64>,
+    /// Its fork, and then those of its ancestors. The first one whose parent is in the repository counts.
+    pub forks: Vec<Fork>,
+}
+
+/// A node or a database at one moment.
+#[derive(Clone)]
+pub struct Writer {
+    /// Its identity. The epoch matters only for a leader.
+    pub id: WriterId,
+    /// What it wants.
+    pub role: Role,
+    /// Its log.
+    pub log: Arc<dyn RecordSource>,
+    /// `None` until the first record of its timeline is applied.
+    pub lineage: Option<Lineage>,
+    /// What the operator has said about the writer before it.
+    pub decision: Decision,
+    /// The last write of another timeline to the second repository.
+    pub copy: Option<LastWrite>,
+    /// Whether it is a database. Its incarnation is then the timestamp at which its epoch began.
+    pub is_embedded: bool,
+    /// Whether a client has written a record.
+    pub is_client_write: fn(&Record<'_>) -> bool,
+}
+
+impl std::fmt::Debug for Writer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Writer").field("id", &self.id).field("role", &self.role).finish_non_exhaustive()
+    }
+}
+
+/// What the last look has read.
+#[derive(Debug, Default)]
+struct Look {
+    /// When it began, in monotonic time.
+    began: Duration,
+    /// The timelines that have a document.
+    timelines: Vec<TimelineId>,
+    /// The last timelines, oldest first.
+    order: Vec<TimelineId>,
+    owners: Owners,
+    archived: Archived,
+    /// The log could not be compared with the archive.
+    is_damaged: bool,
+}
+
+/// The claim of one process to one repository.
+#[derive(Debug)]
+pub struct Claimant {
+    repository: Repository,
+    process: Ulid,
+    machine: Machine,
+    silence: Silence,
+    documents: Remembered,
+    /// The last fence that this process has created.
+    created: FenceDoc,
+    fence: Option<Arc<Fence>>,
+    is_latest: bool,
+}
+
+impl Claimant {
+    /// Creates a claimant. `process` is random, and the same for all claimants of a process. It must never be stored.
+    #[must_use]
+    pub fn new(repository: Repository, process: u128) -> Self {
+        let (machine, silence, documents, created) = Default::default();
+        Self { repository, process: Ulid(process), machine, silence, documents, created, fence: None, is_latest: false }
+    }
+
+    /// The fence, if the writer is the owner as far as it knows.
+    #[must_use]
+    pub fn fence(&self) -> Option<Arc<Fence>> {
+        self.fence.clone().filter(|fence| self.machine.owned().is_some() && !fence.is_lost())
+    }
+
+    /// Whether the data of this process has been in use since it started.
+    #[must_use]
+    pub const fn was_current(&self) -> bool {
+        self.machine.was_current()
+    }
+
+    /// Whether the last attempt found nothing newer than the writer's data, even if it then failed to create a fence.
+    #[must_use]
+    pub const fn is_latest(&self) -> bool {
+        self.is_latest
+    }
+
+    /// Returns the verdict if something other than this repository shows that the timeline `newer` has taken over.
+    pub fn yield_to(&mut self, newer: TimelineId) -> Verdict {
+        self.machine.lose();
+        self.drop_lost_fence();
+        if self.was_current() { Verdict::Fenced(newer, None) } else { Verdict::Replaced(newer) }
+    }
+
+    fn drop_lost_fence(&mut self) {
+        if let Some(fence) = self.fence.take_if(|fence| fence.is_lost() || self.machine.owned().is_none()) {
+            fence.lose();
+            self.machine.lose();
+        }
+    }
+
+    /// Finds out what the writer is to the repository. A leader becomes the owner if it may, and creates the repository if it is
+    /// new. The future may be dropped at any point.
+    ///
+    /// # Errors
+    /// An error of the store, or one of [`Repository::prepare_for`]. An owner stays the owner then.
+    pub fn claim<'a>(&'a mut self, writer: &'a Writer) -> BoxFuture<'a, Result<Verdict>> {
+        Box::pin(async move {
+            let mut action =
+                self.machine.start(writer.id.timeline, (writer.role == Role::Leader).then_some(writer.id.epoch));
+            self.drop_lost_fence();
+            self.is_latest = false;
+            if let Some(verdict) = self.open(writer).await? {
+                return Ok(verdict);
+            }
+            let (mut look, mut recorded) = (Look::default(), None);
+            for _ in 0..ACTIONS_MAX {
+                let event = match action {
+                    Action::Look => Event::Looked(self.look(writer, &mut look).await?),
+                    Action::Fence(number) => Event::Fenced(number, self.create_fence(writer, number).await?),
+                    Action::Record(number) => {
+                        recorded = Some(Arc::new(self.record(writer, &look).await?));
+                        Event::Recorded(number)
+                    }
+                    Action::Check(number) => {
+                        Event::Checked(number, is_newest(&self.repository.access().await?, number).await?)
+                    }
+                    Action::Withdraw(number, verdict) => {
+                        // If this fails, the fenced owner waits for the timeout.
+                        let _ = self
+                            .repository
+                            .access()
+                            .await?
+                            .create(&ObjectName::Withdrawal(number), "withdrawn".into())
+                            .await;
+                        return Ok(verdict);
+                    }
+                    Action::Report(verdict) => return Ok(verdict),
+                };
+                action = self.machine.step(event);
+                self.drop_lost_fence();
+                if self.machine.owned().is_some() && recorded.is_some() {
+                    self.fence = recorded.take();
+                }
+            }
+            Err(Error::Fenced(self.repository.url().to_owned()))
+        })
+    }
+
+    /// Returns the verdict if the repository cannot be used.
+    async fn open(&mut self, writer: &Writer) -> Result<Option<Verdict>> {
+        let opened = async {
+            self.repository.verify_owner(Some(writer.id.cluster)).await?;
+            self.repository.access().await
+        };
+        let why = match opened.await {
+            // Its disk may only be unmounted, so that says nothing about other writers.
+            Err(Error::NoRepository(_)) if self.repository.exists() => return Ok(Some(Verdict::Gone)),
+            Ok(_) | Err(Error::NoRepository(_)) => return Ok(None),
+            Err(e @ Error::ForeignCluster { .. }) => return Ok(Some(Verdict::Foreign(e.to_string()))),
+            Err(e @ Error::Store { .. }) => return Err(e),
+            Err(e) => e.to_string(),
+        };
+        // The cluster that took over may have changed the key. The names of the objects can still be read.
+        let timelines = self.repository.timelines_by_age().await?;
+        Ok(Some(match timelines.split_last() {
+            Some((&newest, older)) if older.contains(&writer.id.timeline) => self.yield_to(newest),
+            _ => Verdict::Unreadable(why),
+        }))
+    }
+
+    async fn look(&mut self, writer: &Writer, look: &mut Look) -> Result<Facts> {
+        let WriterId { cluster, timeline, .. } = writer.id;
+        *look = Look { began: self.repository.env().clock.monotonic(), ..Look::default() };
+        let access = match self.repository.access().await {
+            Err(Error::NoRepository(_)) => {
+                self.is_latest = writer.copy.is_none();
+                return Ok(Facts { place: place_of_new(writer, look, None), ..Facts::default() });
+            }
+            access => access?,
+        };
+        // In this order, each timeline of an owner comes with its record.
+        look.timelines = timeline_ids(access.list(Listing::Timelines).await?.0.iter().map(|listed| listed.name));
+        look.owners = Owners::read(&access, cluster, &self.documents).await?;
+        look.order = match &look.owners.owner {
+            Some(owner) if owner.covers(&look.timelines) => owner.order().collect(),
+            _ if look.timelines.len() < 2 => look.timelines.clone(),
+            _ => self.repository.timelines_by_age().await?,
+        };
+        let unrecorded = self.unrecorded(&access, look).await?;
+        let is_own = look.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
+        let mut facts = Facts { newest: look.owners.newest, is_own, ..Facts::default() };
+        if let Some((fence, written_us)) =
+            unrecorded.filter(|_| writer.role == Role::Leader && !look.owners.is_withdrawn)
+        {
+            let age = self.silence.age(&self.repository, written_us, look.began).await?;
+            facts.pending = Some(Pending { timeline: fence.timeline, epoch: fence.epoch, age });
+        }
+        if look.order.contains(&timeline) || look.timelines.contains(&timeline) {
+            facts.place =
+                look.order.last().filter(|last| **last != timeline).map_or(Place::Latest, |last| Place::Before(*last));
+            facts.dispute = self.dispute(&access, timeline, look).await?;
+            let is_owner = is_own && self.machine.owned() == Some(facts.newest);
+            if writer.role != Role::Follower && !is_owner {
+                facts.lacks = self.compare(&access, writer, look).await?;
+            }
+        } else {
+            let fenced = unrecorded.map(|(fence, us)| (us, fence.timeline)).filter(|(_, other)| *other != timeline);
+            facts.place = place_of_new(writer, look, self.last_write(&access, writer, look, fenced).await?);
+        }
+        self.is_latest = matches!(facts, Facts { place: Place::Latest, lacks: None, dispute: None, .. });
+        Ok(facts)
+    }
+
+    /// Returns the newest fence and its time, if another process has created it and has not recorded it.
+    async fn unrecorded(&self, access: &Access, look: &Look) -> Result<Option<(FenceDoc, u64)>> {
+        let Some(listed) = look.owners.unrecorded.filter(|_| look.owners.newest != self.created.number) else {
+            return Ok(None);
+        };
+        let fence: FenceDoc = apart(self.documents.read(access, listed).await)?.unwrap_or_default();
+        Ok((fence.process != self.process).then_some((fence, listed.written_us)))
+    }
+
+    /// Says why a restore has to ask for the timeline, if that concerns the timeline `own`.
+    async fn dispute(&self, access: &Access, own: TimelineId, look: &Look) -> Result<Option<String>> {
+        let mut checked = Ok(());
+        let mut must_infer = look.timelines.len() > 1;
+        if let Some(owner) = look.owners.owner.as_ref().filter(|owner| owner.covers(&look.timelines)) {
+            let mut splits = owner.splits(access).await?;
+            splits.retain(|split| [*split, owner.fence.timeline].contains(&own));
+            checked = check_splits(&splits, owner.fence.timeline);
+            // That reads the whole catalog, so an owner leaves it until after its start.
+            let matters = |earlier: &Earlier| earlier.timeline == own || self.machine.owned().is_some();
+            must_infer =
+                checked.is_ok() && owner.earlier.iter().any(|earlier| earlier.epoch == Epoch(0) && matters(earlier));
+        }
+        if must_infer {
+            checked = current_timeline(&self.repository, &self.documents).await.map(drop);
+        }
+        match checked {
+            Err(Error::Ambiguous(which)) => Ok(Some(which)),
+            Err(e @ Error::Store { .. }) => Err(e),
+            _ => Ok(None),
+        }
+    }
+
+    /// Compares the log with the archive of its timeline. Returns the last record that it lacks.
+    async fn compare(&self, access: &Access, writer: &Writer, look: &mut Look) -> Result<Option<(Epoch, Lsn)>> {
+        let WriterId { cluster, timeline, epoch, .. } = writer.id;
+        let owner = look.owners.on(timeline);
+        // Two copies of a directory can begin an epoch with the very same record.
+        let is_twin =
+            |fence: &FenceDoc| writer.role == Role::Leader && fence.epoch >= epoch && fence.process != self.process;
+        if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
+            return Ok(Some((twin.epoch, twin.start_lsn)));
+        }
+        let compared = async {
+            let mut tail = Tail::open(access, cluster, timeline, owner, &self.documents).await?;
+            let unfenced = tail.newest_epoch().filter(|doc| owner.is_none_or(|owner| owner.fence.epoch < doc.epoch));
+            if let Some(doc) = unfenced.filter(|doc| writer.is_embedded && !has_written(&*writer.log, doc)) {
+                return Err(Error::LogBehind { timeline, epoch: doc.epoch, archived: doc.start_lsn });
+            }
+            compare(&mut tail, Lsn::ZERO, Arc::clone(&writer.log)).await
+        };
+        match compared.await {
+            Ok(archived) => look.archived = archived,
+            Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some((epoch, archived))),
+            Err(e @ Error::Store { .. }) => return Err(e),
+            // The archiver compares again, and reports what is damaged.
+            Err(_) => look.is_damaged = true,
+        }
+        Ok(None)
+    }
+
+    /// Returns the last write of those that a new timeline would take over from. A fence counts as one, because its time is lost
+    /// to the owner.
+    async fn last_write(
+        &mut self,
+        access: &Access,
+        writer: &Writer,
+        look: &Look,
+        fenced: Option<(u64, TimelineId)>,
+    ) -> Result<Option<LastWrite>> {
+        let Some(lineage) = &writer.lineage else { return Ok(None) };
+        let parent =
+            Some(&lineage.parent).filter(|parent| look.timelines.contains(parent) && look.order.last() != Some(parent));
+        let mut last = fenced;
+        for &timeline in [look.order.last(), parent].iter().flatten().copied() {
+            let sign = last_sign(access, writer.id.cluster, timeline, &look.owners, &self.documents).await?;
+            let Some((written_us, epoch)) = sign else { continue };
+            let has_left = |owner: &OwnerDoc| {
+                lineage.closed_fence == Some(owner.fence.number) && owner.is_closed && epoch <= owner.fence.epoch
+            };
+            if look.owners.on(timeline).is_some_and(has_left) {
+                break;
+            }
+            last = last.max(Some((written_us, timeline)));
+        }
+        self.silence.last_write(&self.repository, last, lineage, look.began).await
+    }
+
+    /// Returns false if another writer has this number.
+    async fn create_fence(&mut self, writer: &Writer, number: u64) -> Result<bool> {
+        let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
+        let log = Arc::clone(&writer.log);
+        let (start_lsn, start_ts, start_chain) = blocking(move || {
+            let (_, lsn, ts) =
+                log.epoch_start(epoch).ok_or_else(|| Error::Task(format!("epoch {epoch} has not begun")))?;
+            Ok((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
+        })
+        .await?;
+        let doc = FenceDoc {
+            format: FORMAT,
+            cluster,
+            number,
+            process: self.process,
+            node,
+            timeline,
+            epoch,
+            start_lsn,
+            start_ts,
+            start_chain,
+        };
+        self.repository.prepare_for(cluster).await?;
+        let is_own =
+            create_document(&self.repository.access().await?, &ObjectName::Fence(number), &doc).await?.is_none();
+        if is_own {
+            self.created = doc;
+        }
+        Ok(is_own)
+    }
+
+    /// Writes the first version of the record.
+    async fn record(&self, writer: &Writer, look: &Look) -> Result<Fence> {
+        let (access, own) = (self.repository.access().await?, writer.id.timeline);
+        let old = look.owners.owner.clone().unwrap_or_default();
+        let describe = |&timeline: &TimelineId| {
+            let epoch = if timeline == old.fence.timeline { old.fence.epoch } else { Epoch(0) };
+            old.earlier.iter().find(|known| known.timeline == timeline).copied().unwrap_or(Earlier {
+                timeline,
+                epoch,
+                end: None,
+            })
+        };
+        let mut doc = OwnerDoc {
+            format: FORMAT,
+            fence: self.created,
+            end: look.archived.end.map(Into::into),
+            earlier: look.order.iter().filter(|timeline| **timeline != own).map(describe).collect(),
+            base: look.archived.base.as_ref().map(BaseRef::from),
+            is_compared: !look.is_damaged,
+            is_closed: false,
+            ..old.clone()
+        };
+        doc.left_behind.retain(|left| left.is_recent(self.repository.env().clock.wall()));
+        if !look.order.contains(&own) {
+            self.take_over(&access, writer, look, &mut doc).await?;
+        }
+        doc.earlier.drain(..doc.earlier.len().saturating_sub(EARLIER_MAX));
+        doc.left_behind.drain(..doc.left_behind.len().saturating_sub(EARLIER_MAX));
+        doc.older = doc.count_others(&look.timelines);
+        // An earlier attempt may have arrived meanwhile. It has read after the fence, too.
+        let found = create_document(&access, &ObjectName::Owner(doc.fence.number, 1), &doc).await?;
+        Ok(Fence::new(access, found.unwrap_or(doc), look.archived.base.clone()))
+    }
+
+    /// Notes where the previous timeline ends, and whether the new one lacks any of its writes.
+    async fn take_over(&self, access: &Access, writer: &Writer, look: &Look, doc: &mut OwnerDoc) -> Result<()> {
+        let Some(previous) = doc.earlier.iter_mut().rfind(|earlier| look.timelines.contains(&earlier.timeline)) else {
+            return Ok(());
+        };
+        let (timeline, documents) = (previous.timeline, &self.documents);
+        let end = async {
+            Tail::open(access, writer.id.cluster, timeline, look.owners.on(timeline), documents)
+                .await?
+                .end(Lsn::ZERO)
+                .await
+        };
+        // The restore has reported the damage.
+        let end = apart(end.await)?.ok().flatten();
+        previous.end = end.map(Into::into);
+        if end.is_some_and(|end| end.epoch > previous.epoch) {
+            previous.epoch = Epoch(0);
+        }
+        let forks = writer.lineage.as_ref().map_or(&[][..], |lineage| &lineage.forks);
+        let Some(&fork) = forks.iter().find(|fork| look.timelines.contains(&fork.parent)).or(forks.first()) else {
+            return Ok(());
+        };
+        // An operator has gone back to the writes that were left behind.
+        doc.left_behind.retain(|left| {
+            left.timeline != fork.parent
+                || left.last_lsn > fork.lsn
+                || fork.keeps == Keeps::All && timeline != fork.parent
+        });
+        if (Takeover { access, documents, writer, fork }).leaves_writes(timeline, end).await? {
+            let (last_lsn, at_us) = (end.unwrap_or_default().lsn, self.repository.env().clock.wall().0);
+            doc.left_behind.retain(|left| left.timeline != timeline);
+            doc.left_behind.push(LeftBehind { timeline, last_lsn, successor: writer.id.timeline, at_us });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the place of a timeline that the repository does not have.
+fn place_of_new(writer: &Writer, look: &Look, write: Option<LastWrite>) -> Place {
+    if look.order.is_empty() && write.is_none() && writer.copy.is_none() {
+        return Place::Latest;
+    }
+    let repository =
+        if writer.lineage.is_none() && writer.role != Role::Leader { Seen::Unanswered } else { Seen::Answered(write) };
+    Place::New(succession::Facts { repository, copy: writer.copy, decision: writer.decision })
+}
+
+/// Whether a run of this database has written the document of an epoch, for a release without fences. A later run documents the
+/// epochs that were not archived before.
+fn has_written(log: &dyn RecordSource, doc: &EpochDoc) -> bool {
+    let mut runs = std::iter::successors(log.epoch_start(doc.epoch), |(epoch, ..)| log.epoch_start(epoch.next()));
+    runs.any(|(_, _, began)| began.0 == doc.incarnation)
+}

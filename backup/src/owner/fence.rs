@@ -1,0 +1,120 @@
+//! What an owner holds: its fence, and the record in which it tells the next owner where to continue.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mainstay_engine::{CommitTs, Position};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::catalog::base::BaseInfo;
+use crate::catalog::owners::{LeftBehind, OwnerDoc};
+use crate::error::{Error, Result};
+use crate::names::ObjectName;
+use crate::repository::access::Access;
+use crate::repository::{Repository, create_document};
+
+/// The right to write to a repository, until another writer creates the next fence.
+#[derive(Debug)]
+pub struct Fence {
+    access: Access,
+    /// The first version of the record.
+    first: OwnerDoc,
+    /// The newest base backup at that time.
+    base: Option<BaseInfo>,
+    record: Mutex<OwnerDoc>,
+    /// The highest version that may exist, and the last content that is known to.
+    saved: tokio::sync::Mutex<(u64, OwnerDoc)>,
+    is_end_taken: AtomicBool,
+    is_lost: AtomicBool,
+}
+
+impl PartialEq for Fence {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Fence {
+    pub(super) fn new(access: Access, first: OwnerDoc, base: Option<BaseInfo>) -> Self {
+        let (record, saved) = (first.clone().into(), (1, first.clone()).into());
+        Self { access, first, base, record, saved, is_end_taken: false.into(), is_lost: false.into() }
+    }
+
+    /// Fails with `Fenced` if the next fence exists. Otherwise, every later owner sees all that was uploaded before this call.
+    pub(crate) async fn check(&self) -> Result<()> {
+        if self.is_lost() || !is_newest(&self.access, self.first.fence.number).await? {
+            return Err(self.lose());
+        }
+        Ok(())
+    }
+
+    /// The same, and also fails if this fence has disappeared. The repository may have come back as an older copy.
+    pub(crate) async fn verify(&self) -> Result<()> {
+        self.access.size(&ObjectName::Fence(self.first.fence.number)).await?.ok_or_else(|| self.lose())?;
+        self.check().await
+    }
+
+    /// Ends the ownership. Only a new fence begins it again.
+    pub(crate) fn lose(&self) -> Error {
+        self.is_lost.store(true, Ordering::Relaxed);
+        Error::Fenced(self.access.url().to_owned())
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+
+    /// Returns the recorded end of the archive to the first archiver, which then need not look for it.
+    pub(crate) fn take_end(&self) -> Option<Position> {
+        self.first.end.filter(|_| !self.is_end_taken.swap(true, Ordering::Relaxed)).map(Into::into)
+    }
+
+    /// The newest base backup of the timeline when the ownership began.
+    #[must_use]
+    pub const fn base(&self) -> Option<&BaseInfo> {
+        self.base.as_ref()
+    }
+
+    /// Returns what the takeovers of the last day have left behind.
+    #[must_use]
+    pub fn left_behind(&self, now: CommitTs) -> Vec<LeftBehind> {
+        self.first.left_behind.iter().filter(|left| left.is_recent(now)).copied().collect()
+    }
+
+    /// Whether another timeline has had the owner before.
+    #[must_use]
+    pub const fn has_predecessor(&self) -> bool {
+        !self.first.earlier.is_empty()
+    }
+
+    /// The record in memory. [`Fence::save`] uploads changes.
+    pub(crate) fn record(&self) -> MutexGuard<'_, OwnerDoc> {
+        self.record.lock()
+    }
+
+    /// Adds a version of the record, if it has news for the next owner.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn save(&self, repository: &Repository) -> Result<()> {
+        let (version, saved) = &mut *self.saved.lock().await;
+        let record = self.record().clone();
+        // Versions are never deleted, so only the first audit and the first prune of a run are worth one.
+        let news = |doc: &OwnerDoc| {
+            let upkeep =
+                (doc.audited_us == 0, doc.audited_us == self.first.audited_us, doc.pruned_us == self.first.pruned_us);
+            (upkeep, OwnerDoc { audited_us: 0, pruned_us: 0, ..doc.clone() })
+        };
+        if news(&record) != news(saved) && !self.is_lost() {
+            repository.check_present(record.fence.cluster).await?;
+            *version += 1;
+            create_document(&self.access, &ObjectName::Owner(record.fence.number, *version), &record).await?;
+            *saved = record;
+        }
+        Ok(())
+    }
+}
+
+/// Whether no fence follows the one with this number.
+pub(super) async fn is_newest(access: &Access, number: u64) -> Result<bool> {
+    Ok(access.size(&ObjectName::Fence(number.saturating_add(1))).await?.is_none())
+}

@@ -1,0 +1,271 @@
+//! Decides whether a writer may own a repository, and which request comes next. It does no I/O.
+//!
+//! A writer looks, fences, looks again, records, and checks. The first look keeps a stale copy from disturbing the owner. Only the
+//! second one is complete, because the old owner can confirm nothing after the fence.
+
+use std::time::Duration;
+
+use mainstay_engine::{Epoch, Lsn, TimelineId};
+
+use super::succession::{self, Succession, Wait};
+use crate::sim::{Rule, omits};
+use crate::timers::scaled;
+
+/// How long other writers wait for the record of a fence. The fenced owner must be back well before its silence lets a trial in.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a writer is to a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Its timeline is the latest one. If it leads, it is the owner.
+    Current,
+    /// The same, but another timeline is written, too, as the text says.
+    Disputed(String),
+    /// Its timeline is the latest one, but another writer has just created a fence, and may become the owner.
+    Contested,
+    /// Its timeline is new, and has not taken over yet.
+    Waiting(Wait),
+    /// The repository has records of its timeline that its log lacks, up to this one.
+    Behind(Epoch, Lsn),
+    /// This timeline took over while the writer was running. There is a text if restores have to ask which one to use.
+    Fenced(TimelineId, Option<String>),
+    /// This timeline took over after the writer had stopped.
+    Replaced(TimelineId),
+    /// The repository has disappeared.
+    Gone,
+    /// The repository cannot be read, for this reason, and shows no newer timeline.
+    Unreadable(String),
+    /// The repository belongs to another cluster, as the text says.
+    Foreign(String),
+}
+
+/// Where the timeline of the writer is in the order of the repository.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Place {
+    /// It is the last one, or there is no other.
+    #[default]
+    Latest,
+    /// This one is the last.
+    Before(TimelineId),
+    /// It is not there yet.
+    New(succession::Facts),
+}
+
+/// The newest fence, if another process has created it, and has neither recorded nor withdrawn it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pending {
+    pub(super) timeline: TimelineId,
+    pub(super) epoch: Epoch,
+    /// By the clock of the store.
+    pub(super) age: Duration,
+}
+
+/// What one look at the repository has found.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Facts {
+    /// The number of the newest fence, or 0.
+    pub(super) newest: u64,
+    /// Whether this process has recorded that fence.
+    pub(super) is_own: bool,
+    pub(super) pending: Option<Pending>,
+    pub(super) place: Place,
+    /// The last record of the own timeline that the repository has and the log lacks.
+    pub(super) lacks: Option<(Epoch, Lsn)>,
+    /// Why a restore has to ask which timeline to use.
+    pub(super) dispute: Option<String>,
+}
+
+/// The result of an [`Action`]. After a request has failed, the caller starts again with [`Machine::start`].
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    Looked(Facts),
+    /// Whether the fence with this number is that of this process.
+    Fenced(u64, bool),
+    Recorded(u64),
+    /// Whether there is no fence after the one with this number.
+    Checked(u64, bool),
+}
+
+/// What to do next. The numbers are those of the own fence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Look,
+    Fence(u64),
+    /// Records what the last look has found.
+    Record(u64),
+    Check(u64),
+    /// Tells the fenced owner that it need not wait, and then reports.
+    Withdraw(u64, Verdict),
+    Report(Verdict),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Outside,
+    /// It has created this fence.
+    Fencing(u64),
+    Owner(u64),
+}
+
+/// What one process knows about its claim to one repository.
+#[derive(Debug, Default)]
+pub(super) struct Machine {
+    timeline: TimelineId,
+    /// The epoch that the writer leads. Others only want to know the verdict.
+    leads: Option<Epoch>,
+    phase: Phase,
+    /// The last timeline of this process that was in use.
+    was_current: Option<TimelineId>,
+    dispute: Option<String>,
+}
+
+impl Machine {
+    /// Begins an attempt. A fence is only good for one epoch.
+    pub(super) fn start(&mut self, timeline: TimelineId, leads: Option<Epoch>) -> Action {
+        if (self.timeline, self.leads) != (timeline, leads) {
+            (self.timeline, self.leads, self.phase) = (timeline, leads, Phase::Outside);
+        }
+        Action::Look
+    }
+
+    /// Notes that a check has found the next fence.
+    pub(super) const fn lose(&mut self) {
+        self.phase = Phase::Outside;
+    }
+
+    /// The number of the fence with which the writer owns the repository.
+    pub(super) const fn owned(&self) -> Option<u64> {
+        if let Phase::Owner(number) = self.phase { Some(number) } else { None }
+    }
+
+    pub(super) const fn was_current(&self) -> bool {
+        self.was_current.is_some()
+    }
+
+    pub(super) fn step(&mut self, event: Event) -> Action {
+        let expected = match event {
+            Event::Looked(_) => self.phase,
+            Event::Fenced(..) => Phase::Outside,
+            Event::Recorded(number) | Event::Checked(number, _) => Phase::Fencing(number),
+        };
+        assert_eq!(self.phase, expected, "{event:?} is out of turn");
+        let action;
+        (self.phase, action) = match event {
+            Event::Looked(facts) => self.after_look(facts),
+            Event::Fenced(number, true) if omits(Rule::ReadAfterFence) => {
+                (Phase::Fencing(number), Action::Record(number))
+            }
+            Event::Fenced(number, true) => (Phase::Fencing(number), Action::Look),
+            // A record that comes after the next fence may not have been seen.
+            Event::Recorded(number) => (self.phase, Action::Check(number)),
+            Event::Checked(number, true) => (Phase::Owner(number), Action::Report(self.current())),
+            Event::Fenced(_, false) | Event::Checked(_, false) => (Phase::Outside, Action::Look),
+        };
+        assert!(self.leads.is_some() || self.phase == Phase::Outside, "only a leader has a fence");
+        action
+    }
+
+    fn after_look(&mut self, facts: Facts) -> (Phase, Action) {
+        let phase = match self.phase {
+            Phase::Fencing(number) if number == facts.newest => self.phase,
+            Phase::Owner(number) if number == facts.newest && facts.is_own => self.phase,
+            _ => Phase::Outside,
+        };
+        self.dispute.clone_from(&facts.dispute);
+        let is_new = matches!(facts.place, Place::New(_)) && !self.has_forked();
+        let must_wait = self.leads.is_none() || facts.pending.is_some_and(|pending| self.yields_to(pending));
+        let action = match (self.refusal(&facts), phase) {
+            (Some(refusal), Phase::Fencing(number)) => return (Phase::Outside, Action::Withdraw(number, refusal)),
+            (Some(refusal), _) => return (Phase::Outside, Action::Report(refusal)),
+            (None, Phase::Fencing(number)) => Action::Record(number),
+            (None, Phase::Outside) if !must_wait => Action::Fence(facts.newest.saturating_add(1)),
+            (None, Phase::Outside) if is_new => Action::Report(Verdict::Waiting(Wait::Answer)),
+            (None, Phase::Outside) if self.leads.is_some() => Action::Report(Verdict::Contested),
+            (None, Phase::Outside) if matches!(facts.place, Place::New(_)) => Action::Report(Verdict::Current),
+            (None, Phase::Outside | Phase::Owner(_)) => Action::Report(self.current()),
+        };
+        (phase, action)
+    }
+
+    fn current(&mut self) -> Verdict {
+        self.was_current = Some(self.timeline);
+        self.dispute.clone().map_or(Verdict::Current, Verdict::Disputed)
+    }
+
+    /// Whether the running cluster has begun this timeline itself, after an operator accepted a loss. It need not wait for itself.
+    fn has_forked(&self) -> bool {
+        self.was_current.is_some_and(|timeline| timeline != self.timeline)
+    }
+
+    /// Returns why the writer must not become the owner.
+    fn refusal(&mut self, facts: &Facts) -> Option<Verdict> {
+        if facts.dispute.is_some() {
+            self.was_current = Some(self.timeline);
+        }
+        match (facts.place, facts.lacks) {
+            (Place::Before(newer), _) if !self.was_current() => Some(Verdict::Replaced(newer)),
+            (_, Some((epoch, lsn))) => Some(Verdict::Behind(epoch, lsn)),
+            (Place::Before(newer), None) => Some(Verdict::Fenced(newer, facts.dispute.clone())),
+            (Place::New(seen), None) if !self.has_forked() => match succession::judge(seen) {
+                Succession::Successor => None,
+                Succession::Undecided(wait) => Some(Verdict::Waiting(wait)),
+                Succession::Trial => Some(Verdict::Waiting(Wait::Answer)),
+            },
+            (Place::New(_) | Place::Latest, None) => None,
+        }
+    }
+
+    /// Whether another writer gets time to record its fence. Neither a restart nor a failover waits for an earlier epoch.
+    ///
+    /// The timeout also applies to a higher epoch. A copy of the directory has one, and may have died after its fence.
+    fn yields_to(&self, pending: Pending) -> bool {
+        let is_earlier = pending.timeline == self.timeline && Some(pending.epoch) < self.leads;
+        !is_earlier && (pending.age < scaled(RECORD_TIMEOUT) || omits(Rule::FenceTimeout))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: TimelineId = TimelineId(1);
+    const OTHER: TimelineId = TimelineId(2);
+
+    fn look(machine: &mut Machine, leads: Option<u64>, facts: Facts) -> Action {
+        machine.start(OWN, leads.map(Epoch));
+        machine.step(Event::Looked(facts))
+    }
+
+    #[test]
+    fn only_a_writer_that_had_stopped_is_replaced() {
+        let (mut machine, newer) = (Machine::default(), Facts { place: Place::Before(OTHER), ..Facts::default() });
+        assert_eq!(look(&mut machine, None, newer.clone()), Action::Report(Verdict::Replaced(OTHER)));
+        assert_eq!(look(&mut machine, None, Facts::default()), Action::Report(Verdict::Current));
+        assert_eq!(look(&mut machine, Some(1), newer), Action::Report(Verdict::Fenced(OTHER, None)));
+    }
+
+    #[test]
+    fn a_pending_fence_delays_all_but_a_later_epoch_until_its_timeout() {
+        for (timeline, epoch, age, waits) in
+            [(OWN, 4, 0, false), (OWN, 5, 0, true), (OWN, 6, 19, true), (OWN, 6, 20, false), (OTHER, 4, 0, true)]
+        {
+            let pending = Some(Pending { timeline, epoch: Epoch(epoch), age: Duration::from_secs(age) });
+            let action = look(&mut Machine::default(), Some(5), Facts { newest: 7, pending, ..Facts::default() });
+            assert_eq!(
+                action,
+                if waits { Action::Report(Verdict::Contested) } else { Action::Fence(8) },
+                "{pending:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_copy_that_falls_behind_before_its_fence_withdraws() {
+        let mut machine = Machine::default();
+        assert_eq!(look(&mut machine, Some(2), Facts::default()), Action::Fence(1));
+        assert_eq!(machine.step(Event::Fenced(1, true)), Action::Look);
+        let behind = Facts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..Facts::default() };
+        assert_eq!(machine.step(Event::Looked(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
+    }
+}

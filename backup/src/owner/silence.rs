@@ -1,0 +1,130 @@
+//! Measures for how long other writers have been silent. It uses the clock of the store, so the time adds up across short runs.
+//!
+//! The newest timeline counts, because restored data may come from before an earlier takeover. Its parent counts, too, because
+//! the newest one may be an abandoned trial.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mainstay_engine::store::Identity;
+use mainstay_engine::{ClusterId, Epoch, TimelineId};
+
+use super::Lineage;
+use super::succession::LastWrite;
+use crate::catalog::apart;
+use crate::catalog::end::Tail;
+use crate::catalog::owners::Owners;
+use crate::error::Result;
+use crate::names::{Listing, ObjectName};
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::remembered::Remembered;
+
+/// A smaller difference to the clock of the object store may only be its rounding and its delay.
+const CLOCK_NOISE_US: i64 = 5_000_000;
+
+/// One reading of the store's clock, and of the clocks of this machine just after it.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    store: Duration,
+    monotonic: Duration,
+    /// By how much the store was ahead of the wall clock.
+    ahead_us: i64,
+}
+
+/// Measures silence in one repository.
+#[derive(Debug, Default)]
+pub struct Silence {
+    reading: Option<Reading>,
+    /// The store's times of the last few objects, each with the monotonic time at which it was first seen.
+    seen: VecDeque<(u64, Duration)>,
+}
+
+impl Silence {
+    /// Returns the last write of another timeline to a repository without fences, unless that has the timeline of `own` already.
+    ///
+    /// # Errors
+    /// An error of the store, or the repository cannot be read.
+    pub async fn last_write_to_copy(
+        &mut self,
+        copy: &Repository,
+        own: Identity,
+        lineage: &Lineage,
+    ) -> Result<Option<LastWrite>> {
+        let looked_at = copy.env().clock.monotonic();
+        copy.verify_owner(Some(own.cluster)).await?;
+        let timelines = copy.timelines_by_age().await?;
+        let Some(&newest) = timelines.last().filter(|_| !timelines.contains(&own.timeline)) else { return Ok(None) };
+        let (access, documents, mut last) = (copy.access().await?, Remembered::default(), None);
+        for timeline in timelines.into_iter().filter(|t| [newest, lineage.parent].contains(t)) {
+            let sign = last_sign(&access, own.cluster, timeline, &Owners::default(), &documents).await?;
+            last = last.max(sign.map(|(us, _)| (us, timeline)));
+        }
+        self.last_write(copy, last, lineage, looked_at).await
+    }
+
+    /// Describes the last sign of life that a look has found, which began at the monotonic time `looked_at`.
+    pub(super) async fn last_write(
+        &mut self,
+        repository: &Repository,
+        sign: Option<(u64, TimelineId)>,
+        lineage: &Lineage,
+        looked_at: Duration,
+    ) -> Result<Option<LastWrite>> {
+        let Some((written_us, timeline)) = sign else { return Ok(None) };
+        let is_after_restore =
+            written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
+        Ok(Some(LastWrite { timeline, is_after_restore, quiet: self.age(repository, written_us, looked_at).await? }))
+    }
+
+    /// Returns how old an object was at least when a look began. Later objects may have appeared since then.
+    pub(super) async fn age(
+        &mut self,
+        repository: &Repository,
+        written_us: u64,
+        looked_at: Duration,
+    ) -> Result<Duration> {
+        let Reading { store, monotonic, .. } = self.read(repository).await?;
+        let age = (store + looked_at).saturating_sub(monotonic + Duration::from_micros(written_us));
+        // An object from the future must not block a recovery until then.
+        let Some((_, since)) = self.seen.iter().find(|(us, _)| *us == written_us) else {
+            self.seen.push_front((written_us, repository.env().clock.monotonic()));
+            self.seen.truncate(4);
+            return Ok(age);
+        };
+        Ok(age.max(looked_at.saturating_sub(*since)))
+    }
+
+    async fn read(&mut self, repository: &Repository) -> Result<Reading> {
+        if let Some(known) = self.reading {
+            return Ok(known);
+        }
+        let (store_us, clock) = (repository.store_time_us().await?, &repository.env().clock);
+        let ahead_us = store_us.cast_signed() - clock.wall().0.cast_signed();
+        let ahead_us = if ahead_us.abs() > CLOCK_NOISE_US { ahead_us } else { 0 };
+        Ok(*self.reading.insert(Reading {
+            store: Duration::from_micros(store_us),
+            monotonic: clock.monotonic(),
+            ahead_us,
+        }))
+    }
+}
+
+/// Returns when the store last received log of a timeline, and the epoch of its writer. For a writer without usable log, returns
+/// when it began: it may be about to archive, and an abandoned one must not block a recovery forever.
+pub(super) async fn last_sign(
+    access: &Access,
+    cluster: ClusterId,
+    timeline: TimelineId,
+    owners: &Owners,
+    documents: &Remembered,
+) -> Result<Option<(u64, Epoch)>> {
+    let owner = owners.on(timeline);
+    let uploaded = async { Tail::open(access, cluster, timeline, owner, documents).await?.last_upload().await };
+    let uploaded = apart(uploaded.await)?.ok().flatten().map(|(end, written_us)| (written_us, end.epoch));
+    if let Some(sign) = uploaded.max(owner.map(|owner| (owners.recorded_us, owner.fence.epoch))) {
+        return Ok(Some(sign));
+    }
+    let (listed, _) = access.list(Listing::Timelines).await?;
+    Ok(listed.iter().find(|l| l.name == ObjectName::Timeline(timeline)).map(|l| (l.written_us, Epoch(0))))
+}

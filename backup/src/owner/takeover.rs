@@ -1,0 +1,125 @@
+//! Finds out whether a new timeline leaves archived writes of clients behind. This is complete only after its fence.
+
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use mainstay_engine::{Lsn, Position, TimelineId};
+
+use super::Writer;
+use super::compare::has;
+use crate::blocking::blocking;
+use crate::catalog::apart;
+use crate::catalog::end::Tail;
+use crate::catalog::history::TimelineRange;
+use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::timeline::read_timeline;
+use crate::error::{Error, Result};
+use crate::repository::access::Access;
+use crate::repository::remembered::Remembered;
+use crate::sim::{Rule, omits};
+
+/// Maximum number of timelines and of log objects to search. If that does not settle it, writes count as left behind \[I16\].
+const TIMELINES_MAX: usize = 16;
+const OBJECTS_MAX: usize = 10_000;
+
+/// Which archived writes a restore or a promotion was meant to keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keeps {
+    /// All: it was a restore to the latest state.
+    All,
+    /// Those of its own cluster: it was a promotion, with which an operator may also decide against another cluster.
+    Parent,
+    /// None after its target: it was a rollback.
+    Target,
+}
+
+/// Where a timeline has left its parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fork {
+    /// The parent.
+    pub parent: TimelineId,
+    /// Its last record that the new timeline has.
+    pub lsn: Lsn,
+    /// What it was meant to have.
+    pub keeps: Keeps,
+}
+
+/// Compares a new timeline with the one that it takes over from.
+pub(super) struct Takeover<'a> {
+    pub(super) access: &'a Access,
+    pub(super) documents: &'a Remembered,
+    pub(super) writer: &'a Writer,
+    pub(super) fork: Fork,
+}
+
+impl Takeover<'_> {
+    /// Whether the history of `previous`, whose own archive ends at `end`, has writes that the new timeline should have and lacks.
+    pub(super) async fn leaves_writes(&self, previous: TimelineId, end: Option<Position>) -> Result<bool> {
+        let Fork { parent, lsn, keeps } = self.fork;
+        if keeps == Keeps::Target || keeps == Keeps::Parent && previous != parent || omits(Rule::ReportLeftBehind) {
+            return Ok(false);
+        }
+        let last = end.map_or(Lsn::ZERO, |end| end.lsn);
+        let search = async {
+            if previous == parent && last <= lsn {
+                let log = Arc::clone(&self.writer.log);
+                return blocking(move || end.map_or(Ok(false), |end| Ok(!has(&*log, end.into())?))).await;
+            }
+            let depth = if previous == parent { 1 } else { TIMELINES_MAX };
+            let own = self.history(parent, lsn, depth).await?;
+            for range in self.history(previous, last, depth).await? {
+                let shared = own.iter().find(|own| own.timeline == range.timeline);
+                if self.has_write(range, shared.map(|shared| shared.to)).await? {
+                    return Ok(true);
+                }
+                if shared.is_some() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        };
+        match search.await {
+            Err(e @ Error::Store { .. }) if !e.is_unusable() => Err(e),
+            found => Ok(found.unwrap_or(true)),
+        }
+    }
+
+    /// Returns up to `depth` ranges of the history that ends with a record, newest first.
+    async fn history(&self, mut timeline: TimelineId, mut to: Lsn, depth: usize) -> Result<Vec<TimelineRange>> {
+        let mut ranges = Vec::new();
+        while timeline != TimelineId(0) && ranges.len() < depth {
+            let Ok(doc) = apart(read_timeline(self.access, self.writer.id.cluster, timeline).await)? else { break };
+            ranges.push(TimelineRange { timeline, from: doc.start_lsn, to });
+            (timeline, to) = (doc.parent, doc.fork_lsn);
+        }
+        Ok(ranges)
+    }
+
+    /// Whether a range has a write of a client that the new timeline lacks. That has the records up to `shared`, unless their hashes
+    /// differ \[I14\].
+    async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
+        let mut tail = Tail::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
+        let (mut pieces, _) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
+        let has_more = pieces.len() > OBJECTS_MAX;
+        pieces.truncate(OBJECTS_MAX);
+        let mut objects = fetch_ahead(self.access.clone(), pieces);
+        while let Some((piece, object)) = objects.try_next().await? {
+            let (log, is_write, mut is_found) = (Arc::clone(&self.writer.log), self.writer.is_client_write, false);
+            let search = move || {
+                object.each::<Error>(|record| {
+                    is_found |= match record.header.lsn {
+                        lsn if !(piece.from..=piece.to).contains(&lsn) => false,
+                        lsn if Some(lsn) <= shared => !has(&*log, record.position().into())?,
+                        _ => is_write(record),
+                    };
+                    Ok(())
+                })?;
+                Ok(is_found)
+            };
+            if blocking(search).await? {
+                return Ok(true);
+            }
+        }
+        Ok(has_more)
+    }
+}

@@ -1,0 +1,29 @@
+//! Switches for the models of this crate. They apply to one thread, and exist only in tests.
+
+/// A rule that a model can leave out, to show that it would notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    ReadAfterFence,
+    CheckAfterUpload,
+    OrderByFences,
+    ReportLeftBehind,
+    FenceTimeout,
+    UploadInterval,
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static OMITTED: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
+    /// Whether blocking work stays on this thread, so that a seed decides the order of all events.
+    pub(crate) static IS_SERIAL: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+#[cfg(test)]
+pub(crate) fn omits(rule: Rule) -> bool {
+    OMITTED.get() == Some(rule)
+}
+
+#[cfg(not(test))]
+pub(crate) const fn omits(_: Rule) -> bool {
+    false
+}

@@ -1,0 +1,314 @@
+//! A model of who owns a repository. Up to three writers at a time are restored, copied, paused, killed and closed.
+//!
+//! It checks that no confirmed write goes missing unreported, that no restore is ambiguous, that a trial never ousts an owner that
+//! writes, and that a lone healthy writer ends up archiving.
+
+mod network;
+mod process;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mainstay_engine::clock::Clock;
+use mainstay_engine::limits::first_lsn_of_timeline;
+use mainstay_engine::rng::{Rng, SeededRng};
+use mainstay_engine::{Env, Lsn, TimelineId};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::catalog::log_transfer::fetch_object;
+use crate::catalog::owners::{OwnerDoc, Owners};
+use crate::error::{Error, Result};
+use crate::owner::succession::{Decision, QUIET_TIME};
+use crate::owner::{Fork, Keeps, Lineage};
+use crate::repository::Repository;
+use crate::repository::remembered::Remembered;
+use crate::restore::plan::{RestorePlan, Target, plan};
+use crate::sim::{IS_SERIAL, OMITTED, Rule};
+use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, names};
+use network::{Network, Time};
+use process::{Disk, Ledger, Process, connect};
+
+/// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
+const HISTORIES: u64 = 100;
+const STEPS: usize = 40;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Says which promise is broken.
+type Checked<T = ()> = std::result::Result<T, String>;
+
+struct Run {
+    disk: usize,
+    process: Arc<Process>,
+    task: JoinHandle<()>,
+    pause: mpsc::Sender<Duration>,
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.process.tell("is gone");
+        self.task.abort();
+    }
+}
+
+struct World {
+    network: Network,
+    /// Reads the repository in no time.
+    direct: Repository,
+    ledger: Arc<Mutex<Ledger>>,
+    disks: Vec<Disk>,
+    runs: Vec<Run>,
+    /// The disk of each process.
+    started: BTreeMap<u128, usize>,
+}
+
+impl World {
+    async fn new(seed: u64) -> Self {
+        let (store, rng) = (FaultStore::new(seed), Arc::new(SeededRng::new(seed)));
+        let network =
+            Network { store: Arc::clone(&store), time: Time(Instant::now()), rng, has_faults: Arc::new(true.into()) };
+        let direct = connect(&network, store);
+        direct.prepare_for(CLUSTER).await.unwrap();
+        let disk = Disk {
+            log: MemoryLog::new(&History::new()),
+            timeline: T1,
+            lineage: Lineage::default(),
+            decision: Decision::None,
+        };
+        Self { network, direct, ledger: Arc::default(), disks: vec![disk], runs: Vec::new(), started: BTreeMap::new() }
+    }
+
+    fn below(&self, n: usize) -> usize {
+        self.network.rng.below(n.max(1) as u64) as usize
+    }
+
+    fn start_with(&mut self, disk: usize, network: Network, interval: Duration) {
+        self.runs.retain(|run| run.disk != disk);
+        if self.runs.len() == 3 {
+            self.runs.remove(1 + self.below(2));
+        }
+        let process = Arc::new(Process::new(self.disks[disk].clone(), network, Arc::clone(&self.ledger), interval));
+        process.tell(format!(
+            "starts on disk {disk} at {} with {:?}",
+            self.disks[disk].log.get().end().lsn,
+            self.disks[disk].lineage
+        ));
+        self.started.insert(process.id, disk);
+        let (pause, pauses) = mpsc::channel(1);
+        self.runs.push(Run { disk, task: tokio::spawn(Arc::clone(&process).run(pauses)), process, pause });
+    }
+
+    fn start(&mut self, disk: usize) {
+        self.start_with(disk, self.network.clone(), SECOND);
+    }
+
+    async fn owner(&self) -> OwnerDoc {
+        let access = self.direct.access().await.unwrap();
+        Owners::read(&access, CLUSTER, &Remembered::default()).await.unwrap().owner.unwrap_or_default()
+    }
+
+    /// Returns the records that a restore to the latest state gets.
+    async fn read(&self, timeline: Option<TimelineId>) -> Result<(RestorePlan, History)> {
+        let (plan, access) = (plan(&self.direct, Target::Latest, timeline).await?, self.direct.access().await?);
+        let mut history = self.ledger.lock().bases.get(&plan.base.id).cloned().unwrap_or_default();
+        for piece in &plan.pieces {
+            fetch_object(&access, &piece.name).await?.each(|record| {
+                let fits = !(piece.from..=piece.to).contains(&record.header.lsn) || history.replay(record);
+                fits.then_some(()).ok_or_else(|| Error::damaged(piece.name, "it belongs to another history"))
+            })?;
+        }
+        Ok((plan, history))
+    }
+
+    /// Restores to a new disk, and returns that.
+    async fn restore(&mut self, decision: Decision, keeps: Keeps) -> Option<usize> {
+        let (plan, mut history) = self.read(None).await.ok()?;
+        if keeps == Keeps::Target {
+            history = history.cut(plan.pieces.last()?.from.0);
+        }
+        let (parent, lsn, timeline) =
+            (plan.landing_timeline, history.end().lsn, TimelineId(self.network.rng.next_u64()));
+        let history =
+            history.timeline(plan.next_epoch.0, timeline, parent, first_lsn_of_timeline(lsn, plan.used_lsn).0);
+        let (began_us, forks) = (self.network.time.wall().0, vec![Fork { parent, lsn, keeps }]);
+        let lineage = Lineage { parent, began_us, closed_fence: plan.closed_fence, forks };
+        self.disks.push(Disk { log: MemoryLog::new(&history), timeline, lineage, decision });
+        Some(self.disks.len() - 1)
+    }
+
+    async fn step(&mut self) {
+        self.runs.retain(|run| !run.task.is_finished());
+        // Most of what matters happens to the owner.
+        let owner = self.started.get(&self.owner().await.fence.process.0).copied().unwrap_or(0);
+        let (run, disk) = (self.below(self.runs.len()), [owner, owner, self.below(self.disks.len())][self.below(3)]);
+        let new = match (self.below(16), self.runs.get(run)) {
+            (0 | 1, _) | (_, None) => return self.start(disk),
+            (2 | 3, _) => {
+                self.disks.push(Disk { log: MemoryLog::new(&self.disks[disk].log.get()), ..self.disks[disk].clone() });
+                Some(self.disks.len() - 1)
+            }
+            (4, _) => self.restore(Decision::None, Keeps::All).await,
+            (5 | 6, _) => {
+                self.restore(Decision::TakeOver, if self.below(5) == 0 { Keeps::Target } else { Keeps::All }).await
+            }
+            (7, Some(_)) => return drop(self.runs.remove(run)),
+            (8, Some(run)) => return run.process.closing.cancel(),
+            (9, Some(run)) => return drop(run.pause.try_send(SECOND * self.below(100) as u32)),
+            _ => return self.write(),
+        };
+        if let Some(disk) = new.filter(|_| self.below(4) > 0) {
+            self.start(disk);
+        }
+        if self.below(2) == 0 {
+            self.write();
+        }
+    }
+
+    fn write(&self) {
+        self.runs.iter().filter(|run| !run.process.closing.is_cancelled()).for_each(|run| _ = run.process.write());
+    }
+
+    /// Checks that each confirmed write is restored, or reported, or was dropped on purpose.
+    async fn check_writes(&self) -> Checked {
+        let (mut missing, owner) = (self.ledger.lock().confirmed.clone(), self.owner().await);
+        let is_rollback =
+            |t| self.disks.iter().any(|d| d.timeline == t && d.lineage.forks.iter().any(|f| f.keeps == Keeps::Target));
+        let dropped: Vec<_> = owner.order().rev().skip_while(|timeline| !is_rollback(*timeline)).skip(1).collect();
+        missing.retain(|_, timeline| !dropped.contains(timeline));
+        for timeline in [None].into_iter().chain(owner.left_behind.iter().map(|left| Some(left.timeline))) {
+            match self.read(timeline).await {
+                Ok((_, history)) => history.content(Lsn::MAX).keys().for_each(|key| _ = missing.remove(key)),
+                Err(e @ Error::Ambiguous(_)) => return Err(format!("a restore is ambiguous: {e}")),
+                Err(_) if missing.is_empty() => {}
+                Err(e) => return Err(format!("a restore of {timeline:?} fails: {e}")),
+            }
+        }
+        missing.is_empty().then_some(()).ok_or(format!("confirmed writes are missing: {missing:?}"))
+    }
+
+    /// Checks that each trial which has taken over found a minute of silence.
+    async fn check_trials(&self) -> Checked {
+        let order: Vec<_> = self.owner().await.order().collect();
+        let Ledger { confirmed, written, owned, .. } = &*self.ledger.lock();
+        for trial in
+            self.disks.iter().filter(|disk| disk.decision == Decision::None && disk.lineage.closed_fence.is_none())
+        {
+            let previous = order.iter().take_while(|timeline| **timeline != trial.timeline).last();
+            let last =
+                confirmed.iter().filter(|(_, timeline)| Some(*timeline) == previous).map(|(key, _)| written[key]).max();
+            if owned.get(&trial.timeline).zip(last).is_some_and(|(since, last)| *since < last + QUIET_TIME) {
+                return Err(format!("a trial has ousted an owner: {}", trial.timeline));
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all faults and all writers but one, and checks that it archives.
+    async fn check_progress(&mut self) -> Checked {
+        self.network.has_faults.store(false, Ordering::Relaxed);
+        let mut owner = 0;
+        // The record of a writer that is killed here may still arrive.
+        for _ in 0..2 {
+            owner = self.owner().await.fence.process.0;
+            self.runs.retain(|run| run.process.id == owner && !run.process.closing.is_cancelled());
+            sleep(31 * SECOND).await;
+        }
+        if self.runs.is_empty() {
+            let restored = if self.below(3) == 0 { self.restore(Decision::None, Keeps::All).await } else { None };
+            self.start(restored.or(self.started.get(&owner).copied()).unwrap_or(0));
+        }
+        let key = self.runs[0].process.write();
+        for _ in 0..300 {
+            if self.ledger.lock().confirmed.contains_key(&key) {
+                return Ok(());
+            }
+            sleep(SECOND).await;
+        }
+        Err("a lone healthy writer does not archive".to_owned())
+    }
+
+    async fn play_anything(&mut self) -> Checked {
+        for _ in 0..STEPS / 4 + self.below(STEPS) {
+            self.step().await;
+            sleep(Duration::from_millis(self.below([300, 3000, 3000, 10_000, 50_000][self.below(5)]) as u64)).await;
+            if self.below(4) == 0 {
+                tokio::task::unconstrained(self.check_writes()).await?;
+            }
+        }
+        self.check_progress().await?;
+        self.check_trials().await?;
+        tokio::task::unconstrained(self.check_writes()).await
+    }
+
+    /// Trials come and go beside a healthy owner with any interval.
+    async fn play_trials(&mut self) -> Checked {
+        self.start_with(
+            0,
+            Network { has_faults: Arc::default(), ..self.network.clone() },
+            SECOND * [1, 29, 300][self.below(3)],
+        );
+        for _ in 0..4 {
+            sleep(SECOND * self.below(100) as u32).await;
+            self.write();
+            if let Some(trial) = self.restore(Decision::None, Keeps::All).await {
+                self.start(trial);
+            }
+        }
+        (self.owner().await.fence.timeline == T1).then_some(()).ok_or("a trial has ousted an owner".to_owned())
+    }
+}
+
+/// Plays one history. Returns the number of its fences, its takeovers, and those that left writes behind.
+fn play(seed: u64) -> Checked<[usize; 3]> {
+    IS_SERIAL.set(true);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let mut world = World::new(seed).await;
+        let played = if seed.is_multiple_of(10) { world.play_trials().await } else { world.play_anything().await };
+        let owner = world.owner().await;
+        if let Err(what) = played {
+            let objects = names(&world.network.store, "").await.join("\n");
+            return Err(format!(
+                "{what}\nMAINSTAY_SEED={seed}\n{}\n{objects}\n{owner:?}",
+                world.ledger.lock().story.join("\n")
+            ));
+        }
+        Ok([owner.fence.number as usize, owner.earlier.len(), owner.left_behind.len()])
+    })
+}
+
+#[test]
+fn a_repository_has_one_owner() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
+    let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
+    let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
+    let seeds = one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none()));
+    let all: Vec<_> = seeds.map(|seed| play(seed).unwrap_or_else(|story| panic!("{story}"))).collect();
+    let [fences, takeovers, left] = [0, 1, 2].map(|n| all.iter().map(|counts| counts[n]).sum::<usize>());
+    println!(
+        "{} histories with {fences} fences and {takeovers} takeovers, of which {left} left writes behind",
+        all.len()
+    );
+    assert!(one.is_some() || (1..takeovers).contains(&left));
+}
+
+#[test]
+fn the_model_notices_each_rule_that_is_left_out() {
+    for (rule, says) in [
+        (Rule::ReadAfterFence, "confirmed writes are missing"),
+        (Rule::CheckAfterUpload, "confirmed writes are missing"),
+        (Rule::ReportLeftBehind, "confirmed writes are missing"),
+        (Rule::OrderByFences, "a restore is ambiguous"),
+        (Rule::FenceTimeout, "a lone healthy writer"),
+        (Rule::UploadInterval, "a trial has ousted"),
+    ] {
+        OMITTED.set(Some(rule));
+        let seed = (0..10 * HISTORIES).find(|seed| play(*seed).is_err_and(|what| what.starts_with(says)));
+        println!("without {rule:?}: MAINSTAY_SEED={}", seed.unwrap_or_else(|| panic!("{rule:?} is not missed")));
+    }
+}
