@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::BoxFuture;
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 
@@ -18,7 +17,6 @@ use crate::names::{Listing, ObjectName};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::listing::Listed;
-use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::is_possible_size;
 use crate::window::utc;
 

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use futures::try_join;
 use mainstay_engine::{Epoch, TimelineId};
 
-use super::{Catalog, Listings, read_epochs};
+use super::history::{bases, history};
+use super::{Catalog, Listings, read_bases, read_epochs};
 use crate::catalog::owners::{BaseRef, Owners};
 use crate::error::Result;
 use crate::names::{Listing, ObjectName};
@@ -50,6 +51,22 @@ impl Catalog {
             catalog.archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
         catalog.set_owner(Owners::read(&access, cluster, &documents).await?);
+        Ok(catalog)
+    }
+
+    /// Reads how the history of a timeline begins: its first epoch, and its oldest base backup.
+    pub(crate) async fn load_oldest(repository: &Repository, timeline: TimelineId) -> Result<Self> {
+        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
+        let (cluster, mut listings) = (repo.cluster, Listings::all(&access).await?);
+        listings
+            .epochs
+            .dedup_by_key(|l| if let ObjectName::Epoch(timeline, _) = l.name { Some(timeline) } else { None });
+        let mut unread = std::mem::take(&mut listings.bases).into_iter();
+        let mut catalog = Self::load_listed(&access, repo, listings).await?;
+        let history = history(&catalog, timeline)?;
+        while let Some(next) = unread.next().filter(|_| bases(&catalog, &history).is_empty()) {
+            catalog.bases = read_bases(&access, cluster, vec![next], &mut catalog.problems).await?;
+        }
         Ok(catalog)
     }
 

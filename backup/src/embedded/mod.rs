@@ -3,9 +3,7 @@
 //! They use the parts of a node, on a thread of their own. So `mainstay restore` and the other commands work on the
 //! repository, and a node that serves the directory continues it.
 
-mod admission;
 mod status;
-mod upkeep;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -26,7 +24,7 @@ use crate::upkeep::schedule::Schedule;
 use crate::{Error, Key, Repository, Result};
 use status::Shared;
 pub use status::Status;
-use writer::Writer;
+use writer::Worker;
 
 /// Maximum time for which closing the database uploads the rest.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,8 +101,8 @@ impl Backups {
 
     /// Blocks until all writes so far are archived, and there is a base backup.
     ///
-    /// That somebody has deleted objects of the repository is noticed only within 30 minutes, and that restored data
-    /// writes to it, too, within five. Until then, this and [`Status::rpo`] do not know of it.
+    /// Whoever takes over the repository later sees these writes. That somebody has deleted objects of the repository is noticed
+    /// only within 30 minutes. Until then, this and [`Status::rpo`] do not know of it.
     ///
     /// # Errors
     /// `Unprotected` with the reason, if that is not so after `timeout`.
@@ -130,7 +128,8 @@ impl Builder {
     }
 
     /// Says that the database from whose backup this one was restored is gone. Otherwise, backups begin when that one has
-    /// been silent for a minute. If it has written since the restore, they wait for that minute in any case.
+    /// been silent for a minute, or had closed before the restore. If it has written since the restore, they wait for that minute
+    /// in any case.
     pub fn take_over(self, is_gone: bool) -> Self {
         Self { decision: if is_gone { Decision::TakeOver } else { Decision::None }, ..self }
     }
@@ -140,10 +139,14 @@ impl Builder {
     /// # Errors
     /// An option is invalid, and as [`Backups::start`].
     pub fn start(self, db: &Db) -> Result<Backups> {
-        let checked = self.check(db.store().dir())?;
-        let shared = Arc::new(Shared::default());
-        db.start_archiver(|store| Running::start(store, checked, Arc::clone(&shared)))?;
-        Ok(Backups(shared))
+        self.check(db.store().dir())?.start(db)
+    }
+
+    /// As [`Builder::start`], with this repository in the place of the URL.
+    #[cfg(test)]
+    pub(crate) fn start_in(self, db: &Db, repository: Repository) -> Result<Backups> {
+        repository.follow_data_format(Arc::new(AtomicU32::new(NEWEST_DATA_FORMAT)));
+        Checked { repository, ..self.check(db.store().dir())? }.start(db)
     }
 
     fn check(self, data: &Path) -> Result<Checked> {
@@ -176,6 +179,14 @@ impl Builder {
     }
 }
 
+impl Checked {
+    fn start(self, db: &Db) -> Result<Backups> {
+        let shared = Arc::new(Shared::default());
+        db.start_archiver(|store| Running::start(store, self, Arc::clone(&shared)))?;
+        Ok(Backups(shared))
+    }
+}
+
 /// The thread of the backups. The database drops this when it closes.
 struct Running {
     closing: CancellationToken,
@@ -187,7 +198,7 @@ impl Running {
     fn start(store: &Arc<Store>, options: Checked, shared: Arc<Shared>) -> mainstay_engine::Result<Self> {
         let failed = |e| mainstay_engine::Error::io("start a thread for", store.dir(), e);
         let closing = CancellationToken::new();
-        let (writer, closed) = (Writer::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
+        let (writer, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
         // A runtime must not be dropped in async code, which the caller may be.
         let (report, started) = std::sync::mpsc::sync_channel(1);
         let run = move || {

@@ -11,9 +11,10 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
 
-use crate::upkeep::due::Bases;
+use crate::catalog::base::BaseInfo;
+use crate::supervisor::Supervisor;
 use crate::upload::archive::ArchiverState;
-use crate::{ArchiverHandle, Error, LogSource, RecordSource, Result};
+use crate::{Error, LogSource, RecordSource, Result};
 
 /// Bytes of the log in which the oldest write is looked for.
 const LOOK_BYTES: usize = 4096;
@@ -37,37 +38,55 @@ pub(super) enum Part {
     /// The local disk.
     Disk,
     /// Why nothing is archived.
-    Admission,
+    Ownership,
     /// Another timeline is written, so a restore would not choose this one by itself.
     Rival,
     /// What the repository has lost.
     Damage,
+    Archiver,
     Base,
+    LeftBehind,
     Audit,
     Prune,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Set while an archiver runs, and after the last one.
-    pub(super) archiver: Option<ArchiverHandle>,
-    pub(super) bases: Bases,
+    /// Set while the database owns the repository.
+    pub(super) supervisor: Option<Arc<Supervisor>>,
     problems: BTreeMap<Part, String>,
 }
 
 impl State {
+    /// The base backup from which a restore would start.
+    fn base(&self) -> Option<BaseInfo> {
+        self.supervisor.as_ref()?.bases().borrow().start().cloned()
+    }
+
     /// Whether a restore would return what is archived.
     fn can_restore(&self) -> bool {
-        let is_there = self.archiver.as_ref().is_some_and(|a| a.status().state != ArchiverState::NoRepository);
-        let is_sound = [Part::Rival, Part::Damage].iter().all(|part| !self.problems.contains_key(part));
-        is_there && is_sound && self.bases.start().is_some()
+        let is_sound =
+            |s: &Supervisor| s.status().state != ArchiverState::NoRepository && s.audits().checked().damage.is_none();
+        self.supervisor.as_deref().is_some_and(is_sound)
+            && !self.problems.contains_key(&Part::Rival)
+            && self.base().is_some()
     }
 
     fn problem(&self) -> Option<String> {
-        let of_archiver = self.archiver.as_ref().and_then(|archiver| archiver.status().last_error);
-        let first = self.problems.first_key_value();
-        let urgent = first.filter(|(part, _)| **part < Part::Base || of_archiver.is_none());
-        urgent.map(|(_, text)| text.clone()).or(of_archiver)
+        let of_supervisor = self.supervisor.iter().flat_map(|supervisor| {
+            let checked = supervisor.audits().checked();
+            [
+                (Part::Damage, checked.damage.map(|damage| damage.what)),
+                (Part::Archiver, supervisor.status().last_error),
+                (
+                    Part::LeftBehind,
+                    supervisor.left_behind().into_iter().map(|(_, text)| text).reduce(|a, b| format!("{a}; {b}")),
+                ),
+                (Part::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),
+            ]
+        });
+        let all = of_supervisor.filter_map(|(part, text)| Some((part, text?))).chain(self.problems.clone());
+        all.min().map(|(_, text)| text)
     }
 }
 
@@ -108,6 +127,7 @@ impl Shared {
             );
         }
         *self.source.lock() = Source::Closed(status);
+        self.state.lock().supervisor = None;
         self.restorable.close();
     }
 
@@ -140,8 +160,8 @@ impl Shared {
             Source::Closed(status) => return status.clone(),
         };
         let state = self.state.lock();
-        let last_base = state.bases.start().map(|base| SystemTime::UNIX_EPOCH + Duration::from_micros(base.created_us));
-        let archiver = state.archiver.as_ref().filter(|_| state.can_restore()).map(ArchiverHandle::status);
+        let last_base = state.base().map(|base| SystemTime::UNIX_EPOCH + Duration::from_micros(base.created_us));
+        let archiver = state.supervisor.as_deref().filter(|_| state.can_restore()).map(Supervisor::status);
         let problem = state.problem();
         drop(state);
         let archived = self.archived.get();

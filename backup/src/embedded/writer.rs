@@ -1,27 +1,32 @@
-//! Archives the log of a database whenever that is allowed, until the database closes.
+//! Makes a database the owner of its repository whenever that is allowed, until the database closes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::log::{Chunk, Slot};
+use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
+use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Epoch, Lsn, Position};
-use parking_lot::Mutex;
-use tokio::time::sleep;
+use mainstay_engine::{Epoch, Lsn};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Checked;
-use super::admission::{Admission, incarnation};
 use super::status::{Part, Shared};
 use crate::blocking::blocking;
+use crate::catalog::base::BaseInfo;
 use crate::catalog::settings::{KEY, Settings};
+use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::supervisor::known_repository::{Known, remember, show_life_when_idle};
-use crate::supervisor::of_store;
-use crate::upkeep::merge::merge_regularly;
-use crate::{Archiver, ArchiverOptions, Error, LogSource, RecordSource, Result, WriterId};
+use crate::owner::log_source::RecordSource;
+use crate::owner::succession::Wait;
+use crate::owner::{Claimant, Fence, Role, Verdict, Writer};
+use crate::repository::new_ulid;
+use crate::repository::wal_object::WriterId;
+use crate::supervisor::known_repository::{Known, recall, remember};
+use crate::supervisor::{Host, News, Retained, Source, StoreLog, Supervisor, Upkeep, of_store};
+use crate::upkeep::prune::Pruned;
+use crate::upload::archive::ArchiverOptions;
 
 /// Time between two syncs of writes that were not synced. Only durable records are archived: after a power loss, the archive
 /// would otherwise have more than the log.
@@ -32,41 +37,44 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Size to which objects grow while the archive is behind.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 
-/// The one writer of a database's repository.
+/// What the thread of the backups does.
 #[derive(Debug)]
-pub(super) struct Writer {
-    pub(super) store: Arc<Store>,
-    pub(super) log: Arc<OwnLog>,
-    pub(super) id: WriterId,
-    epoch_start: Lsn,
-    pub(super) options: Checked,
-    pub(super) shared: Arc<Shared>,
-    pub(super) closing: CancellationToken,
-    /// Held during a base backup.
-    pub(super) backing_up: tokio::sync::Mutex<()>,
-    /// Retains the log that is not archived.
-    slot: Mutex<Slot>,
+pub(super) struct Worker {
+    source: Source,
+    options: Checked,
+    shared: Arc<Shared>,
+    closing: CancellationToken,
 }
 
-impl Writer {
+impl Host for Shared {
+    fn base_taken(&self, result: std::result::Result<&BaseInfo, &Error>) {
+        self.report(Part::Base, result.err().map(|e| format!("cannot create a base backup: {e}")));
+    }
+
+    fn pruned(&self, result: Result<Pruned>) {
+        let problem = result.err().filter(|e| !matches!(e, Error::InUse { .. }));
+        self.report(Part::Prune, problem.map(|e| format!("cannot delete old backups: {e}")));
+    }
+}
+
+impl Worker {
     /// The store must have begun an epoch for it.
     pub(super) fn new(store: &Arc<Store>, options: Checked, shared: Arc<Shared>, closing: CancellationToken) -> Self {
-        let own = store.identity();
-        let (epoch, epoch_start) = store.tree().epoch_history().pop().unwrap_or_default();
-        let incarnation = incarnation(store, epoch_start);
+        let (own, log, retained) = (store.identity(), StoreLog::new(store, || true), Retained::default());
+        let (epoch, _, began) = log.epoch_start(store.log().last().epoch).unwrap_or_default();
+        retained.reset(store, Lsn::ZERO);
         shared.open(store);
-        Self {
-            log: Arc::new(OwnLog { source: LogSource::new(Arc::clone(store.log())), store: Arc::clone(store) }),
-            // Node 0 stands for a copy in a repository.
-            id: WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation },
-            epoch_start,
-            slot: Mutex::new(store.log().slot("archiver", Lsn::ZERO)),
+        let source = Source {
             store: Arc::clone(store),
-            backing_up: tokio::sync::Mutex::default(),
-            options,
-            shared,
-            closing,
-        }
+            log,
+            committed: store.durable().clone(),
+            retained,
+            repository: options.repository.clone(),
+            // Node 0 stands for a copy in a repository.
+            writer: WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 },
+            options: ArchiverOptions { object_bytes_max: OBJECT_BYTES_MAX, ..ArchiverOptions::default() },
+        };
+        Self { source, options, shared, closing }
     }
 
     /// Works until the database closes, and then makes a last attempt to upload everything.
@@ -74,100 +82,146 @@ impl Writer {
         tokio::select! {
             () = self.work() => {}
             () = self.sync_regularly() => {}
-            () = self.release_log() => {}
         }
         self.shared.publish();
     }
 
     async fn work(&self) {
-        let (mut admission, mut pause) = (Admission::default(), PAUSE_MIN);
+        let Source { store, repository, log, .. } = &self.source;
+        recall(store, Known::First(repository)).await;
+        let writer = Writer {
+            id: self.source.writer,
+            role: Role::Leader,
+            log: Arc::clone(log) as _,
+            lineage: of_store::lineage(store).await,
+            decision: self.options.decision,
+            copy: None,
+            is_embedded: true,
+            is_client_write,
+        };
+        let (mut claimant, mut pause) = (Claimant::new(repository.clone(), new_ulid(store.env()).0), PAUSE_MIN);
         loop {
             let is_last = self.closing.is_cancelled();
-            let obstacle = match admission.refusal(self).await {
-                Ok(None) => self.term(&admission).await.err().map(|e| e.to_string()),
-                Ok(refusal) => refusal,
-                Err(e) => Some(e.to_string()),
+            let verdict = claimant.claim(&writer).await;
+            let why = match (verdict, claimant.fence()) {
+                (Ok(verdict @ (Verdict::Current | Verdict::Disputed(_))), Some(fence)) => {
+                    let fenced = tokio::select! {
+                        ended = self.own(Arc::clone(&fence)) => ended.err(),
+                        () = self.watch(&mut claimant, &writer, verdict, &fence) => Some(fence.lose()),
+                    };
+                    let Some(fenced) = fenced else { return };
+                    self.shared.state.lock().supervisor = None;
+                    self.shared.report(Part::Ownership, Some(fenced.to_string()));
+                    // The other writer may withdraw, so this was not the last attempt.
+                    sleep(SYNC_INTERVAL).await;
+                    pause = PAUSE_MIN;
+                    continue;
+                }
+                (Ok(verdict), _) => verdict,
+                (Err(error), _) => Verdict::Unreadable(error.to_string()),
             };
-            if obstacle.is_some() {
-                self.shared.state.lock().archiver = None;
-                self.shared.report(Part::Admission, obstacle);
-            } else if self.closing.is_cancelled() {
+            self.shared.report(Part::Ownership, self.explain(&why).map(|why| format!("nothing is backed up: {why}")));
+            if why == Verdict::Contested {
+                sleep(PAUSE_MIN).await;
+            } else if is_last {
                 return;
+            } else {
+                self.closing.run_until_cancelled(sleep(pause)).await;
+                pause = PAUSE_MAX.min(pause * 2);
             }
-            if is_last {
-                return;
-            }
-            self.closing.run_until_cancelled(sleep(pause)).await;
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 
-    /// Does all that a primary does for its repository, until the database has closed or the archiver fails.
-    async fn term(&self, admission: &Admission) -> Result<()> {
-        let (repository, archived) = (&self.options.repository, &self.shared.archived);
-        repository.prepare_for(self.id.cluster).await?;
+    /// Does the work of the owner until the database has closed, or is fenced.
+    async fn own(&self, fence: Arc<Fence>) -> Result<()> {
+        let Source { store, repository, writer, .. } = &self.source;
+        let archived = &self.shared.archived;
         // The repository may have come back as an older copy.
         archived.reset_after_truncation(Lsn::ZERO);
-        self.shared.state.lock().bases = crate::upkeep::due::Bases::Unknown;
-        self.shared.report(Part::Admission, None);
-        let drain = CancellationToken::new();
+        let upkeep = Upkeep {
+            schedule: self.options.schedule.clone(),
+            keep: self.options.keep.clone(),
+            rto: None,
+            is_embedded: true,
+            tell: |(News::Damaged(text) | News::Repaired(text))| tracing::warn!("backups: {text}"),
+        };
+        let supervisor = Arc::new(Supervisor::new(self.source.clone(), fence, archived.clone(), upkeep));
+        supervisor.left_behind().iter().for_each(|(_, text)| tracing::warn!("backups: {text}"));
+        self.shared.state.lock().supervisor = Some(Arc::clone(&supervisor));
+        self.shared.report(Part::Ownership, None);
+        let stop = CancellationToken::new();
         let last_records = async {
-            remember(&self.store, self.id.epoch, Known::First(repository)).await;
+            remember(store, writer.epoch, Known::First(repository)).await;
             self.store_settings().await;
             self.closing.cancelled().await;
             self.sync().await;
-            drain.cancel();
+            stop.cancel();
             Ok(())
         };
-        let upkeep = async {
-            // Only then is it certain that no other writer has this epoch.
-            let _ = archived.reached(Lsn(1)).await;
-            self.keep_up().await;
-            Ok(())
+        let publishing = async {
+            let mut bases = supervisor.bases();
+            loop {
+                let next = archived.get().next();
+                self.shared.publish();
+                tokio::select! {
+                    _ = archived.reached(next) => {}
+                    _ = tokio::time::timeout(PAUSE_MIN, bases.changed()) => {}
+                }
+            }
         };
         tokio::select! {
-            ended = async { tokio::try_join!(self.archive(&drain), last_records, upkeep) } => ended.map(drop),
-            () = admission.watch(self) => Ok(()),
-            () = merge_regularly(repository.clone(), self.id) => Ok(()),
-            () = show_life_when_idle(Arc::clone(&self.store), self.id.epoch, repository.clone(), archived.clone()) => Ok(()),
+            ended = async { tokio::try_join!(supervisor.run(&*self.shared, &stop), last_records) } => ended.map(drop),
+            never = publishing => never,
         }
     }
 
-    /// Archives until `drain` is canceled. After a gap, it continues with a new base backup.
-    async fn archive(&self, drain: &CancellationToken) -> Result<()> {
-        let (origin, epoch_start) = of_store::beginnings(&self.store, self.epoch_start).await;
-        let mut options =
-            ArchiverOptions { origin, epoch_start, object_bytes_max: OBJECT_BYTES_MAX, ..ArchiverOptions::default() };
-        loop {
-            let archiver = Archiver::new(
-                self.options.repository.clone(),
-                self.id,
-                Arc::clone(&self.log) as _,
-                self.store.durable().clone(),
-                self.shared.archived.clone(),
-                options.clone(),
-            );
-            self.shared.state.lock().archiver = Some(archiver.handle());
-            let gap = match archiver.run(drain.clone()).await {
-                Err(gap @ Error::LogGap { .. }) => gap,
-                ended => return ended,
-            };
-            let (slot, after) = of_store::retain_after_gap(&self.store).await;
-            *self.slot.lock() = slot;
-            if after.map(|after| after.lsn) <= options.accept_gap.map(|before| before.lsn) {
-                return Err(gap);
+    /// Reports other timelines that are written, until `fence` no longer holds.
+    async fn watch(&self, claimant: &mut Claimant, writer: &Writer, mut verdict: Verdict, fence: &Fence) {
+        let began = Instant::now();
+        while claimant.fence().as_deref() == Some(fence) {
+            // Other answers say nothing about a timeline that was found before.
+            if matches!(verdict, Verdict::Current | Verdict::Disputed(_)) {
+                self.shared.report(Part::Rival, self.explain(&verdict));
             }
-            self.take_base().await?;
-            options.accept_gap = after;
+            sleep(claimant.pause_after(&verdict, began.elapsed())).await;
+            verdict = claimant.claim(writer).await.unwrap_or(verdict);
         }
+    }
+
+    /// Says what is wrong, and what to do.
+    fn explain(&self, verdict: &Verdict) -> Option<String> {
+        Some(match verdict {
+            Verdict::Current => return None,
+            Verdict::Unreadable(why) | Verdict::Foreign(why) => why.clone(),
+            Verdict::Gone => format!(
+                "the repository {} has disappeared. Bring it back, or use another URL if it is lost forever",
+                self.source.repository.url()
+            ),
+            Verdict::Contested | Verdict::Waiting(Wait::Answer) => "another writer is trying to take over the repository".to_owned(),
+            Verdict::Behind(..) => "the repository has records that this directory lacks. So it is a clone, a clone of it has taken \
+                 over, or its disk was set back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
+                .to_owned(),
+            Verdict::Fenced(newer, _) | Verdict::Replaced(newer) => format!(
+                "restored data has taken over the repository with timeline {newer}. Stop one of the two, and give this one another \
+                 URL if it is the right one"
+            ),
+            Verdict::Disputed(which) => format!("two writers continue the same data: {which}. Give the right one another URL"),
+            Verdict::Waiting(Wait::Stop(_)) => "the database from which this one was restored has written since. If this one is a \
+                 trial, give it no repository or another one. If not, restore again, or wait until the old one has been stopped for \
+                 a minute, which leaves its last writes behind"
+                .to_owned(),
+            Verdict::Waiting(Wait::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet. \
+                 If it is gone, `take_over` ends the wait"
+                .to_owned(),
+        })
     }
 
     /// Stores the settings for a node that serves this directory, and for the command that a restore prints.
     async fn store_settings(&self) {
-        let settings = Settings { timeline: self.id.timeline.0, ..self.options.stored.clone() };
+        let settings = Settings { timeline: self.source.writer.timeline.0, ..self.options.stored.clone() };
         let data = Arc::new(serde_json::to_vec(&settings).unwrap_or_default());
         loop {
-            let (store, data, epoch) = (Arc::clone(&self.store), Arc::clone(&data), self.id.epoch);
+            let (store, data, epoch) = (Arc::clone(&self.source.store), Arc::clone(&data), self.source.writer.epoch);
             if blocking(move || Ok(write_settings(&store, epoch, &data)?)).await.is_ok() {
                 return;
             }
@@ -176,8 +230,8 @@ impl Writer {
     }
 
     async fn sync(&self) {
-        if self.store.durable().get() < self.store.appended().get() {
-            let store = Arc::clone(&self.store);
+        if self.source.store.durable().get() < self.source.store.appended().get() {
+            let store = Arc::clone(&self.source.store);
             let synced = blocking(move || Ok(store.sync()?)).await;
             self.shared.report(Part::Disk, synced.err().map(|e| e.to_string()));
         }
@@ -187,26 +241,6 @@ impl Writer {
         loop {
             sleep(SYNC_INTERVAL).await;
             self.sync().await;
-        }
-    }
-
-    fn retain_after(&self, at: Lsn) {
-        let mut slot = self.slot.lock();
-        // A slot whose log was deleted stays lost.
-        if slot.lost() {
-            *slot = self.store.log().slot("archiver", at);
-        }
-        slot.advance(at);
-    }
-
-    /// Releases the log that is archived. Never returns.
-    async fn release_log(&self) {
-        loop {
-            let at = self.shared.archived.get();
-            self.retain_after(at);
-            self.shared.publish();
-            // Each term lowers the watermark.
-            let _ = tokio::time::timeout(PAUSE_MIN, self.shared.archived.reached(at.next())).await;
         }
     }
 }
@@ -221,23 +255,13 @@ fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::
     Ok(())
 }
 
-/// The log of the database, which no other node has.
-#[derive(Debug)]
-pub(super) struct OwnLog {
-    source: LogSource,
-    store: Arc<Store>,
-}
-
-impl RecordSource for OwnLog {
-    fn start(&self) -> mainstay_engine::Result<Position> {
-        self.source.start()
-    }
-
-    fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> mainstay_engine::Result<Option<Chunk>> {
-        self.source.read(from, upto, max_bytes)
-    }
-
-    fn is_beyond_repair(&self) -> bool {
-        !self.store.damaged_log().is_empty()
-    }
+/// Whether the program has written a record. The database itself deletes expired keys, together with their entries in the index.
+fn is_client_write(record: &Record<'_>) -> bool {
+    let all = || ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten();
+    let is_expiry =
+        |op| matches!(op, Op::Delete { keyspace: Keyspace::SYSTEM, key: [mainstay_engine::expiry::INDEX, ..] });
+    let changes_key = |(Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. })| {
+        keyspace == Keyspace::USER
+    };
+    all().any(changes_key) && !all().any(is_expiry)
 }

@@ -22,6 +22,8 @@ use crate::repository::{Repository, create_document, read_document};
 
 /// Name of the file in the data directory.
 pub(crate) const FILE: &str = "RECOVERY";
+/// The key in the system keyspace under which a cluster keeps its last records.
+pub const KEY: &[u8] = b"x";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;
@@ -116,6 +118,12 @@ pub struct Recovery {
     pub rpo_objective_ms: Option<u64>,
     /// The objective `recovery.rto` in milliseconds.
     pub rto_objective_ms: Option<u64>,
+    /// The fence of the database that had closed before the restore, and so had given the repository up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed_fence: Option<u64>,
+    /// Says that archived writes are missing although they were meant to be kept, and how to get them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_behind: Option<String>,
 }
 
 /// An achieved RPO or RTO in milliseconds.
@@ -209,6 +217,7 @@ impl Recovery {
         self.first_write_us = earliest(self.first_write_us, other.first_write_us);
         self.last_sign_us = self.last_sign_us.max(other.last_sign_us);
         self.ahead_us = self.ahead_us.max(other.ahead_us);
+        self.left_behind = self.left_behind.take().max(other.left_behind.clone());
         self.is_archive_read |= other.is_archive_read;
         // An archive and a node can have the same writes, so their numbers must not be added.
         self.lost = self.lost.max(other.lost);

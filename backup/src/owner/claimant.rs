@@ -27,11 +27,17 @@ use crate::repository::documents::{EpochDoc, FORMAT};
 use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document};
+use crate::timers::scaled;
 
 /// Maximum number of earlier timelines that a record names, and the same for those with writes that were left behind.
 const EARLIER_MAX: usize = 16;
 /// Maximum number of actions in one attempt. It takes five, unless other writers interfere.
 const ACTIONS_MAX: usize = 20;
+/// Time between two looks, for each kind of verdict.
+const INTERVAL: Duration = Duration::from_secs(300);
+const DISPUTED_INTERVAL: Duration = Duration::from_secs(30);
+const UNDECIDED_INTERVAL: Duration = Duration::from_secs(5);
+const CONTESTED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a writer wants from the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,6 +133,21 @@ impl Claimant {
         self.fence.clone().filter(|fence| self.machine.owned().is_some() && !fence.is_lost())
     }
 
+    /// Returns the time until the next look, given the last verdict and the time since the first one. An owner learns of a fence
+    /// from its uploads, so it looks only for other timelines.
+    #[must_use]
+    pub fn pause_after(&self, verdict: &Verdict, running: Duration) -> Duration {
+        let has_predecessor = self.fence().is_some_and(|fence| fence.has_predecessor());
+        match verdict {
+            // A cluster that was given up by mistake shows its life soon after the takeover.
+            Verdict::Current if has_predecessor => scaled((running / 4).clamp(DISPUTED_INTERVAL, INTERVAL)),
+            Verdict::Current => scaled(INTERVAL),
+            Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Replaced(_) => scaled(DISPUTED_INTERVAL),
+            Verdict::Contested => scaled(CONTESTED_INTERVAL),
+            _ => UNDECIDED_INTERVAL,
+        }
+    }
+
     /// Whether the data of this process has been in use since it started.
     #[must_use]
     pub const fn was_current(&self) -> bool {
@@ -137,13 +158,6 @@ impl Claimant {
     #[must_use]
     pub const fn is_latest(&self) -> bool {
         self.is_latest
-    }
-
-    /// Returns the verdict if something other than this repository shows that the timeline `newer` has taken over.
-    pub fn yield_to(&mut self, newer: TimelineId) -> Verdict {
-        self.machine.lose();
-        self.drop_lost_fence();
-        if self.was_current() { Verdict::Fenced(newer, None) } else { Verdict::Replaced(newer) }
     }
 
     fn drop_lost_fence(&mut self) {
@@ -218,7 +232,9 @@ impl Claimant {
         // The cluster that took over may have changed the key. The names of the objects can still be read.
         let timelines = self.repository.timelines_by_age().await?;
         Ok(Some(match timelines.split_last() {
-            Some((&newest, older)) if older.contains(&writer.id.timeline) => self.yield_to(newest),
+            Some((&newest, older)) if older.contains(&writer.id.timeline) && !self.was_current() => {
+                Verdict::Replaced(newest)
+            }
             _ => Verdict::Unreadable(why),
         }))
     }

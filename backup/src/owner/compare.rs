@@ -10,13 +10,11 @@ use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Timeline
 
 use super::log_source::RecordSource;
 use crate::blocking::blocking;
-use crate::catalog::TimelineArchive;
 use crate::catalog::base::BaseInfo;
-use crate::catalog::end::{Tail, archive_end};
+use crate::catalog::end::Tail;
 use crate::catalog::owners::Owners;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::repository::access::Access;
 use crate::repository::remembered::Remembered;
 
 /// A record that the repository knows. The document of an epoch and the name of a damaged object have no hash for it.

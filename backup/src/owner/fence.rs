@@ -69,8 +69,7 @@ impl Fence {
     }
 
     /// The newest base backup of the timeline when the ownership began.
-    #[must_use]
-    pub const fn base(&self) -> Option<&BaseInfo> {
+    pub(crate) const fn base(&self) -> Option<&BaseInfo> {
         self.base.as_ref()
     }
 
@@ -81,8 +80,7 @@ impl Fence {
     }
 
     /// Whether another timeline has had the owner before.
-    #[must_use]
-    pub const fn has_predecessor(&self) -> bool {
+    pub(super) const fn has_predecessor(&self) -> bool {
         !self.first.earlier.is_empty()
     }
 
@@ -92,10 +90,7 @@ impl Fence {
     }
 
     /// Adds a version of the record, if it has news for the next owner.
-    ///
-    /// # Errors
-    /// An error of the store.
-    pub async fn save(&self, repository: &Repository) -> Result<()> {
+    pub(crate) async fn save(&self, repository: &Repository) -> Result<()> {
         let (version, saved) = &mut *self.saved.lock().await;
         let record = self.record().clone();
         // Versions are never deleted, so only the first audit and the first prune of a run are worth one.

@@ -1,23 +1,20 @@
 //! Decides whether restored data succeeds the cluster that it was restored from, or is only a trial.
 //!
 //! Only the successor may write to the repository, or send clients to itself. [`judge`] is the one place that decides this, and it
-//! does no I/O. An [`Observer`] reads the facts from a repository.
-
-mod observer;
-mod relation;
+//! does no I/O. The [`Claimant`](super::Claimant) reads the facts from a repository.
 
 use std::time::Duration;
 
 use mainstay_engine::TimelineId;
 
 use crate::timers::scaled;
-pub use observer::Observer;
-pub use relation::Relation;
 
 /// A cluster that has not written for this long counts as stopped. A running one writes at least twice in that time.
 pub const QUIET_TIME: Duration = Duration::from_secs(60);
 
-/// An owner begins an upload at least this often. That leaves five seconds to complete one within half the quiet time.
+/// Maximum time between two uploads of a healthy owner.
+pub const IDLE_MAX: Duration = Duration::from_secs(30);
+/// Time after which an owner begins the next upload at the latest. That leaves five seconds to complete it.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 
 /// The last write of another timeline to a repository.

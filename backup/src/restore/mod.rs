@@ -34,6 +34,7 @@ use crate::catalog::Piece;
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
+use crate::evidence::recovery::Recovery;
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
@@ -151,10 +152,19 @@ pub fn restore<'a>(
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<(RestorePlan, Restored)>> {
     Box::pin(async move {
+        let env = repository.env();
+        let began_us = env.clock.wall().0;
         let (mut plan, mut unusable) = (plan.clone(), Vec::new());
         loop {
             let error = match execute(repository, &plan, dir, options).await {
-                Ok(restored) => return Ok((plan, restored)),
+                Ok(restored) => {
+                    if options.new_cluster.is_none() && !options.standby {
+                        let recovery =
+                            Recovery { began_us, ..Recovery::of_restore(&plan, &restored, env.clock.wall().0) };
+                        record::leave(env, dir, recovery).await;
+                    }
+                    return Ok((plan, restored));
+                }
                 Err(e) if options.stop.is_cancelled() => return Err(e),
                 Err(e) => remote::naming_table(e, &plan.base.tables),
             };

@@ -13,6 +13,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Epoch, Result};
 
+use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::repository::Repository;
 use crate::timers::scaled;
 
@@ -20,8 +21,6 @@ use crate::timers::scaled;
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after the repository could not be remembered.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// Maximum time without a record. A restored copy takes a cluster for dead that has archived nothing for twice as long.
-pub const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The parts of a URL that identify a repository. Other options, such as the region, only say how to reach it.
 #[derive(Debug, PartialEq, Eq)]
@@ -157,24 +156,19 @@ fn touch(store: &Store, epoch: Epoch, names: impl IntoIterator<Item = String>) -
     store.append(epoch, &batch, &[]).map(drop)
 }
 
-/// Writes a record, so that the archive shows that this cluster is running.
-pub async fn show_life(store: &Arc<Store>, epoch: Epoch, repository: &Repository) {
-    let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, name)).await {
-        tracing::debug!(%error, "cannot write a record for the archive");
-    }
-}
-
-/// Does that whenever clients have written nothing for a while, and everything is archived.
-pub async fn show_life_when_idle(store: Arc<Store>, epoch: Epoch, repository: Repository, archived: Watermark) {
-    let idle_max = scaled(IDLE_MAX);
+/// Writes a record whenever everything is archived, and nothing was uploaded for a while. Its upload shows that the owner is alive.
+pub(super) async fn send_heartbeats(store: &Arc<Store>, epoch: Epoch, repository: &Repository, archived: &Watermark) {
     loop {
-        let last = store.log().last();
-        let idle = store.time_since(last.ts);
-        if idle >= idle_max && archived.get() >= last.lsn && repository.exists() {
-            show_life(&store, epoch, &repository).await;
+        let at = archived.get();
+        match tokio::time::timeout(scaled(HEARTBEAT_INTERVAL), archived.reached(at.next())).await {
+            Ok(Err(_)) => return,
+            Err(_) if at >= store.log().last().lsn => {}
+            _ => continue,
         }
-        tokio::time::sleep(idle_max.saturating_sub(idle).max(idle_max / 6)).await;
+        let (store, name) = (Arc::clone(store), Known::First(repository).short_name());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || touch(&store, epoch, name)).await {
+            tracing::debug!(%error, "cannot write a record for the archive");
+        }
     }
 }
 

@@ -1,4 +1,339 @@
-//! Connects a running store to its repository.
+//! Does all that an owner does for its repository, for a node and for an embedded database alike.
+//!
+//! A [`Supervisor`] lives as long as one fence. It archives, sends heartbeats, takes base backups, audits, merges and prunes. The
+//! next owner continues from the repository, so nothing that a supervisor knows outlives it.
 
+mod audits;
+mod duties;
 pub mod known_repository;
+mod log;
 pub mod of_store;
+mod split;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use mainstay_engine::store::Store;
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::blocking;
+use crate::catalog::base::BaseInfo;
+use crate::catalog::owners::BaseRef;
+use crate::catalog::settings::{KEY, REPOSITORY, Settings};
+use crate::error::{Error, Result};
+use crate::owner::Fence;
+use crate::owner::log_source::RecordSource;
+use crate::repository::Repository;
+use crate::repository::wal_object::WriterId;
+use crate::timers::scaled;
+use crate::upkeep::due::Bases;
+use crate::upkeep::merge::merge_regularly;
+use crate::upkeep::prune::Pruned;
+use crate::upkeep::retention::Policy;
+use crate::upkeep::schedule::Schedule;
+use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
+pub use audits::{Audits, Checked, News};
+use duties::Duties;
+use known_repository::send_heartbeats;
+pub use log::{Retained, StoreLog};
+
+/// Pause after an error that has ended the archiver.
+const RESTART_PAUSE: Duration = Duration::from_secs(10);
+/// Maximum time for the last version of the owner's record.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What differs between a node and a database.
+pub trait Host: Sync {
+    /// Gets the result of each base backup that the supervisor takes itself.
+    fn base_taken(&self, result: std::result::Result<&BaseInfo, &Error>);
+
+    /// Gets the result of each prune.
+    fn pruned(&self, result: Result<Pruned>);
+
+    /// Returns the predicted time to download the newest base backup, and to replay the log after it.
+    fn prediction(&self) -> Option<(Duration, Duration)> {
+        None
+    }
+
+    /// Lets a replica take a base backup. Returns `None` if none has.
+    fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
+        Box::pin(async { None })
+    }
+}
+
+/// One epoch of a store, and the repository that it goes to.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// The store.
+    pub store: Arc<Store>,
+    /// Its log.
+    pub log: Arc<StoreLog>,
+    /// The last record that may be archived.
+    pub committed: Watermark,
+    /// Keeps the rest of the log until then.
+    pub retained: Retained,
+    /// The repository.
+    pub repository: Repository,
+    /// The identity under which it writes.
+    pub writer: WriterId,
+    /// The intervals and sizes of the archiver.
+    pub options: ArchiverOptions,
+}
+
+impl Source {
+    async fn archiver(
+        &self,
+        uploaded: &Watermark,
+        fence: Option<Arc<Fence>>,
+        accept_gap: Option<Position>,
+    ) -> Archiver {
+        let (_, first, _) = self.log.epoch_start(self.writer.epoch).unwrap_or_default();
+        let (origin, epoch_start) = of_store::beginnings(&self.store, first).await;
+        let options = ArchiverOptions { origin, epoch_start, accept_gap, fence, ..self.options.clone() };
+        Archiver::new(
+            self.repository.clone(),
+            self.writer,
+            Arc::clone(&self.log) as _,
+            self.committed.clone(),
+            uploaded.clone(),
+            options,
+        )
+    }
+}
+
+/// When base backups are taken and deleted.
+#[derive(Clone, Debug)]
+pub struct Upkeep {
+    /// The schedule of base backups.
+    pub schedule: Schedule,
+    /// The retention policy. Without one, nothing is deleted.
+    pub keep: Option<Policy>,
+    /// The objective `recovery.rto`.
+    pub rto: Option<Duration>,
+    /// A database may run for only a moment. So it relies on the audit of an earlier run, completes what is due when it
+    /// closes, and then gives the repository up. A node does none of that.
+    pub is_embedded: bool,
+    /// Gets what audits find.
+    pub tell: fn(News),
+}
+
+/// The work of one owner.
+#[derive(Debug)]
+pub struct Supervisor {
+    source: Source,
+    upkeep: Upkeep,
+    fence: Arc<Fence>,
+    archived: Watermark,
+    archiver: Mutex<ArchiverHandle>,
+    bases: watch::Sender<Bases>,
+    audits: Arc<Audits>,
+    /// Held during a base backup.
+    backing_up: tokio::sync::Mutex<()>,
+}
+
+impl Supervisor {
+    /// Creates a supervisor. It raises `archived`, which must be zero.
+    #[must_use]
+    pub fn new(source: Source, fence: Arc<Fence>, archived: Watermark, upkeep: Upkeep) -> Self {
+        let audits = Arc::new(Audits::new(
+            &source.repository,
+            source.writer,
+            Some(StoreLog::new(&source.store, || false)),
+            upkeep.tell,
+        ));
+        *audits.base.lock() = fence.base().map(BaseRef::from);
+        let bases = watch::Sender::new(Bases::of(fence.base().cloned(), source.store.env().clock.wall()));
+        Self {
+            source,
+            upkeep,
+            fence,
+            archived,
+            archiver: Mutex::default(),
+            bases,
+            audits,
+            backing_up: Default::default(),
+        }
+    }
+
+    /// The status of the archiver.
+    #[must_use]
+    pub fn status(&self) -> ArchiveStatus {
+        self.archiver.lock().status()
+    }
+
+    /// What is known about the base backups.
+    #[must_use]
+    pub fn bases(&self) -> watch::Receiver<Bases> {
+        self.bases.subscribe()
+    }
+
+    /// The audits of the repository.
+    #[must_use]
+    pub const fn audits(&self) -> &Arc<Audits> {
+        &self.audits
+    }
+
+    /// Returns what the takeovers of the last day have left behind: for each, the timeline that lacks writes, and a text for users.
+    #[must_use]
+    pub fn left_behind(&self) -> Vec<(TimelineId, String)> {
+        let all = self.fence.left_behind(self.now());
+        all.iter().map(|left| (left.successor, left.describe(&self.source.repository))).collect()
+    }
+
+    /// Notes a new base backup, if it is one of this timeline in this repository.
+    pub fn add_base(&self, repository: &Repository, base: BaseInfo) {
+        if (base.timeline, repository.address()) == (self.source.writer.timeline, self.source.repository.address()) {
+            *self.audits.base.lock() = Some(BaseRef::from(&base));
+            self.fence.record().base = Some(BaseRef::from(&base));
+            self.bases.send_replace(Bases::of(Some(base), self.now()));
+        }
+    }
+
+    /// Audits the repository now, unless this writer is fenced.
+    pub async fn audit(&self) {
+        let archived = self.archived.get();
+        if archived > Lsn::ZERO && !matches!(self.fence.check().await, Err(Error::Fenced(_))) {
+            self.audits.run(archived).await;
+            let Checked { at, damage, .. } = self.audits.checked();
+            self.fence.record().audited_us = at.filter(|_| damage.is_none()).unwrap_or_default().0;
+        }
+    }
+
+    fn now(&self) -> CommitTs {
+        self.source.store.env().clock.wall()
+    }
+
+    /// Works until `stop` is canceled, and then uploads the rest of the log.
+    ///
+    /// # Errors
+    /// `Fenced` if the writer is no longer the owner. All its work has ended then.
+    pub fn run<'a>(&'a self, host: &'a dyn Host, stop: &'a CancellationToken) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Source { store, repository, writer, retained, committed, .. } = &self.source;
+            let duties = Duties::new(self, host);
+            let archiving = async {
+                self.archive(host, stop).await?;
+                let is_complete = self.archived.get() >= committed.get();
+                self.fence.record().is_closed = is_complete && self.upkeep.is_embedded;
+                let _ = timeout(SAVE_TIMEOUT, self.save()).await;
+                Ok(is_complete)
+            };
+            let work = async {
+                let upkeep = async { Ok::<_, Error>(self.until_stopped(stop, duties.keep_up(stop)).await) };
+                let (is_complete, _) = tokio::try_join!(archiving, upkeep)?;
+                if is_complete && self.upkeep.is_embedded {
+                    duties.finish().await;
+                }
+                Ok(())
+            };
+            let ended = tokio::select! {
+                ended = work => ended,
+                () = self.save_regularly() => Ok(()),
+                () = retained.follow(store, &self.archived) => Ok(()),
+                () = send_heartbeats(store, writer.epoch, repository, &self.archived) => Ok(()),
+                () = merge_regularly(repository.clone(), *writer, Some(Arc::clone(&self.fence))) => Ok(()),
+            };
+            retained.advance(store, self.archived.get());
+            ended
+        })
+    }
+
+    /// Runs work that a node abandons when it stops, and that a database completes.
+    async fn until_stopped<T>(&self, stop: &CancellationToken, work: impl Future<Output = T>) -> Option<T> {
+        if self.upkeep.is_embedded { Some(work.await) } else { stop.run_until_cancelled(work).await }
+    }
+
+    /// Archives until `stop` is canceled. After a gap, it continues with a new base backup.
+    async fn archive(&self, host: &dyn Host, stop: &CancellationToken) -> Result<()> {
+        let mut gap_end = None;
+        loop {
+            let archiver = self.source.archiver(&self.archived, Some(Arc::clone(&self.fence)), gap_end).await;
+            let handle = self.archiver.lock().clone();
+            match archiver.with_handle(handle).run(stop.clone()).await {
+                Ok(()) => return Ok(()),
+                Err(Error::Fenced(_) | Error::NewerEpoch { .. } | Error::LogBehind { .. }) => {
+                    return Err(self.fence.lose());
+                }
+                Err(Error::LogGap { .. }) => {
+                    if let Some(Some(after)) = self.until_stopped(stop, self.bridge_gap(host, gap_end)).await {
+                        gap_end = Some(after);
+                        *self.archiver.lock() = ArchiverHandle::default();
+                        continue;
+                    }
+                }
+                Err(error) => tracing::error!(%error, "the archiver stopped, and starts again"),
+            }
+            if stop.run_until_cancelled(sleep(scaled(RESTART_PAUSE))).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes the base backup after a gap. Returns the position after which the archive continues, which is beyond `tried`.
+    async fn bridge_gap(&self, host: &dyn Host, tried: Option<Position>) -> Option<Position> {
+        // Continue with the last applied record, so that the archiver can upload an object immediately. A later writer
+        // continues after this object, so the gap need not be accepted again.
+        let (store, log) = (&self.source.store, Arc::clone(self.source.store.log()));
+        let after = Some(store.applied().get().prev()).filter(|after| tried.is_none_or(|tried| tried.lsn < *after))?;
+        self.source.retained.reset(store, after);
+        let after = blocking(move || Ok(log.position_at(after)?)).await.ok()??;
+        self.take_base(host).await.then_some(after)
+    }
+
+    /// Takes a base backup of this store. Returns false if that failed.
+    async fn take_base(&self, host: &dyn Host) -> bool {
+        let _one = self.backing_up.lock().await;
+        // A new base backup would hide what the repository has lost.
+        if self.bases.borrow().newest().is_some() {
+            self.audit().await;
+        }
+        let (Source { store, repository, writer, .. }, fence) = (self.source.clone(), Arc::clone(&self.fence));
+        let made = detach(async move {
+            fence.check().await?;
+            of_store::create_base(&repository, &writer, &store, |_, _| ()).await
+        })
+        .await;
+        host.base_taken(made.as_ref());
+        let Ok(base) = made else { return false };
+        self.add_base(&self.source.repository, base);
+        if self.audits.needs_base() {
+            self.audit().await;
+        }
+        true
+    }
+
+    /// Adds the stored settings to the owner's record, and uploads that if it has news.
+    async fn save(&self) {
+        let (store, timeline) = (Arc::clone(&self.source.store), self.source.writer.timeline);
+        let stored = blocking(move || Ok(of_store::system_value(&store, KEY))).await.ok().flatten();
+        // Restored data has those of the moment that was restored, until its writer stores its own.
+        let is_own = |s: Settings| s.timeline == timeline.0 && s.values.contains_key(REPOSITORY);
+        if let Some(json) = stored.filter(|json| serde_json::from_str(json).is_ok_and(is_own)) {
+            self.fence.record().settings = Some(json);
+        }
+        if let Err(error) = self.fence.save(&self.source.repository).await {
+            tracing::debug!(%error, "cannot update the record of the owner");
+        }
+    }
+
+    /// Does that after each upload.
+    async fn save_regularly(&self) {
+        let mut at = Lsn::ZERO;
+        while let Ok(reached) = self.archived.reached(at.next()).await {
+            at = reached;
+            let _ = self.source.store.applied().reached(at).await;
+            self.save().await;
+        }
+    }
+}
+
+/// Runs work that holds a pin. It goes on if the future is dropped, or its pin would block others until it expires.
+async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    tokio::spawn(work).await?
+}

@@ -3,29 +3,55 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use mainstay_engine::batch::Keyspace;
 use mainstay_engine::directory::SCRATCH_DIR;
-use mainstay_engine::log::Slot;
-use mainstay_engine::record::TimelineStart;
 use mainstay_engine::store::Store;
+use mainstay_engine::value::Value;
 use mainstay_engine::{Lsn, Position, TimelineId};
 use tokio::task::spawn_blocking;
 
+use super::StoreLog;
 use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::timeline::{Cause, Origin};
 use crate::error::{Error, Result};
+use crate::evidence::recovery;
+use crate::evidence::recovery::Recovery;
 use crate::owner::compare::compare_log;
-use crate::owner::log_source::LogSource;
+use crate::owner::{Fork, Keeps, Lineage};
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
 use crate::upload::base::BaseSource;
 
-/// Returns how the timeline of a store began, and when, in microseconds since the Unix epoch. Returns `None` until that is applied.
-pub async fn timeline_start(store: &Store) -> Option<(TimelineStart, u64)> {
+/// Returns how the timeline of a store began, or `None` until that is applied.
+pub async fn lineage(store: &Arc<Store>) -> Option<Lineage> {
     let start = store.tree().timeline().filter(|t| t.timeline == store.identity().timeline)?;
-    // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
-    let dir = store.dir().to_owned();
-    Some((start, spawn_blocking(move || identity_written_us(&dir)).await.unwrap_or(u64::MAX)))
+    let store = Arc::clone(store);
+    let read = move || {
+        // A node removes the file only after it has stored the record.
+        let left = Recovery::left_in(&*store.env().fs, store.dir()).filter(|left| left.parent == start.parent);
+        let stored = (start.parent != TimelineId(0)).then(|| system_value(&store, recovery::KEY)).flatten();
+        let stored: Vec<Recovery> = stored.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default();
+        let of = |timeline| stored.iter().find(|record| record.timeline == timeline);
+        let own = left.as_ref().or(of(start.timeline));
+        let first = Fork { parent: start.parent, lsn: start.fork, keeps: own.map_or(Keeps::All, Recovery::keeps) };
+        let before =
+            |fork: &Fork| of(fork.parent).map(|r| Fork { parent: r.parent, lsn: r.kept_lsn, keeps: r.keeps() });
+        Lineage {
+            parent: start.parent,
+            // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
+            began_us: identity_written_us(store.dir()),
+            closed_fence: own.and_then(|record| record.closed_fence),
+            forks: std::iter::successors(Some(first), before).take(stored.len() + 1).collect(),
+        }
+    };
+    spawn_blocking(read).await.ok()
+}
+
+/// Returns a value of the system keyspace, if it can be read. May read from the disk.
+pub(super) fn system_value(store: &Store, key: &[u8]) -> Option<String> {
+    let found = store.get(Keyspace::SYSTEM, key).ok()??;
+    String::from_utf8(Value::decode(&found.envelope).ok()?.data.to_vec()).ok()
 }
 
 /// Returns when a store got its cluster and its timeline, in microseconds since the Unix epoch, or the highest number if that
@@ -38,7 +64,7 @@ fn identity_written_us(dir: &Path) -> u64 {
 
 /// Returns what [`ArchiverOptions`](crate::ArchiverOptions) need to know about the beginnings of the timeline, and of the epoch
 /// whose first record is `epoch_start`.
-pub async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<Origin>, Option<Position>) {
+pub(super) async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<Origin>, Option<Position>) {
     let store = Arc::clone(store);
     let find = move || (origin(&store), store.log().position_at(epoch_start.prev()).ok().flatten());
     spawn_blocking(find).await.unwrap_or_default()
@@ -56,16 +82,6 @@ fn origin(store: &Store) -> Option<Origin> {
     })
 }
 
-/// Chooses the position after which an archive with a gap continues, if the log has one, and retains the log from there on.
-/// A base backup must be taken before the archive continues.
-pub async fn retain_after_gap(store: &Arc<Store>) -> (Slot, Option<Position>) {
-    // Continue with the last applied record, so that the archiver can upload an object immediately. A later writer
-    // continues after this object, so the gap need not be accepted again.
-    let after = store.applied().get().prev();
-    let (slot, log) = (store.log().slot("archiver", after), Arc::clone(store.log()));
-    (slot, spawn_blocking(move || log.position_at(after).ok().flatten()).await.unwrap_or_default())
-}
-
 /// Creates a base backup of everything that is applied. Calls `progress` with the bytes done and the total.
 ///
 /// # Errors
@@ -78,7 +94,7 @@ pub async fn create_base(
 ) -> Result<BaseInfo> {
     repository.prepare_for(writer.cluster).await?;
     // Restores would prefer this backup to the archived writes that it lacks. A damaged archive needs a new one, though.
-    let log = Arc::new(LogSource::new(Arc::clone(store.log())));
+    let log = StoreLog::new(store, || false);
     if let Err(e @ (Error::LogBehind { .. } | Error::Store { .. })) =
         compare_log(repository, writer.cluster, writer.timeline, log).await
     {

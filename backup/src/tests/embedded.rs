@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "the tests move real directories")]
 
+mod owners;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -150,25 +152,6 @@ fn the_rpo_counts_the_writes_of_the_program_and_is_unknown_without_the_repositor
 }
 
 #[test]
-fn a_database_that_takes_over_from_a_running_one_says_so() {
-    let place = Place::new();
-    let old = place.open("old");
-    let old_backups = place.backups().start(&old).unwrap();
-    old_backups.flush(PATIENCE).unwrap();
-    let new = place.restore("new");
-    let backups = place.backups().take_over(true).start(&new).unwrap();
-    // The old one may have written a record of its own since the restore, which is reported, too.
-    let has_problem = || {
-        old.put("old", "").unwrap();
-        let _ = old_backups.flush(Duration::from_secs(2));
-        backups.status().problem.is_some()
-    };
-    let _ = backups.flush(Duration::from_secs(3));
-    assert!((0..300).any(|_| has_problem()));
-    assert_eq!(backups.status().rpo, None);
-}
-
-#[test]
 fn a_repository_that_hangs_holds_back_neither_writes_nor_the_next_start() {
     let place = Place::new();
     std::fs::create_dir(place.join("bucket")).unwrap();
@@ -202,11 +185,14 @@ fn a_restored_database_waits_for_the_old_one_and_then_replaces_it() {
     let place = Place::new();
     place.run("old", "old");
     let trial = place.restore("trial");
+    // It runs again, so its earlier close has given nothing up.
+    let old = place.open("old");
+    place.backups().start(&old).unwrap().flush(PATIENCE).unwrap();
     let waiting = place.backups().start(&trial).unwrap();
     trial.put("trial", "").unwrap();
-    until_problem(&waiting, "take_over");
+    until_problem(&waiting, "has written since");
     assert_eq!(waiting.status().rpo, None);
-    drop(trial);
+    drop((trial, old));
 
     let new = place.restore("new");
     place.backups().take_over(true).start(&new).unwrap();

@@ -17,6 +17,7 @@ use mainstay_engine::{CommitTs, Lsn, Position};
 use crate::blocking::blocking;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
+use crate::catalog::owners::BaseRef;
 use crate::catalog::timeline::{ensure_epoch, record_gap};
 use crate::catalog::{Catalog, PARALLEL_READS, Piece};
 use crate::error::{Error, Result};
@@ -75,6 +76,8 @@ pub struct Auditor {
     /// The log of this node. `None` for a copy.
     log: Option<Arc<dyn RecordSource>>,
     documents: Documents,
+    /// Nothing before this base backup is read.
+    since: Option<BaseRef>,
     /// Position of the newest base backup that was seen.
     base_lsn: Lsn,
     /// The last record that has ever counted as restorable. The end of a copy goes back while it is repaired.
@@ -98,9 +101,17 @@ impl Auditor {
             writer,
             log,
             documents: Documents::default(),
+            since: None,
             base_lsn: Lsn::ZERO,
             reached: Lsn::ZERO,
             lost: Vec::new(),
+        }
+    }
+
+    /// Says that the repository has had this base backup, so that later runs need not read older ones.
+    pub(crate) fn begin_at(&mut self, base: BaseRef) {
+        if self.since.replace(base) != Some(base) {
+            self.base_lsn = base.lsn;
         }
     }
 
@@ -137,9 +148,14 @@ impl Auditor {
         repaired: &mut Vec<String>,
     ) -> Result<Option<Damage>> {
         let timeline = self.writer.timeline;
-        repaired.extend(self.documents.keep(&self.repository, &self.writer, archived).await?);
+        repaired.extend(
+            self.documents.keep(&self.repository, &self.writer, archived, self.since.map(|base| base.epoch)).await?,
+        );
         let access = self.repository.access().await?;
-        let mut catalog = Catalog::load(&self.repository).await?;
+        let mut catalog = match self.since {
+            Some(base) => Catalog::load_since(&self.repository, timeline, base).await?,
+            None => Catalog::load(&self.repository).await?,
+        };
         if let Some(newest) = catalog.archive(timeline).epochs.keys().next_back() {
             self.writer.check_epoch(*newest)?;
         }

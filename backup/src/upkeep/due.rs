@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
-use mainstay_engine::store::Identity;
-use mainstay_engine::{CommitTs, TimelineId};
+use mainstay_engine::CommitTs;
 
 use crate::catalog::base::BaseInfo;
-use crate::error::{Error, Result};
-use crate::repository::Repository;
-use crate::restore::plan::{Target, plan};
 use crate::upkeep::schedule::Schedule;
 
 /// Pause between two checks whether a base backup is needed.
@@ -17,6 +13,8 @@ pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Shortest time between two base backups that are taken because the log is long.
 const EARLY_INTERVAL: Duration = Duration::from_secs(300);
+/// Number of epochs after which a base backup is due. Each start of a database begins one.
+const EPOCHS_MAX: usize = 50;
 /// Time between two prunes. A new base backup starts one, too.
 pub const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Pause after a prune that failed, for example because a restore is running.
@@ -37,28 +35,14 @@ pub enum Bases {
 }
 
 impl Bases {
-    /// Looks for those of a timeline.
-    ///
-    /// # Errors
-    /// The repository cannot be read, or belongs to another cluster.
-    pub async fn find(repository: &Repository, own: Identity) -> Result<Self> {
-        let bases = async {
-            repository.verify_owner(Some(own.cluster)).await?;
-            repository.bases().await
-        };
-        let all = match bases.await {
-            // The first base backup creates the repository.
-            Err(Error::NoRepository(_)) if !repository.exists() => return Ok(Self::None),
-            all => all?,
-        };
-        if let Some(newest) = newest(all, own.timeline, repository.env().clock.wall().0) {
-            return Ok(Self::Newest(newest));
+    /// Returns what is known if this is the newest one of the writer's timeline.
+    pub(crate) fn of(newest: Option<BaseInfo>, now: CommitTs) -> Self {
+        match newest {
+            // The clock of the node that took it was ahead. The next one must not wait until that time.
+            Some(base) if base.created_us > now.0 => Self::Newest(BaseInfo { created_us: base.ts.0, ..base }),
+            Some(base) => Self::Newest(base),
+            None => Self::None,
         }
-        // After a restore, the plan starts from a base backup of the restored timeline. It finds any gap.
-        Ok(match plan(repository, Target::Latest, Some(own.timeline)).await {
-            Ok(plan) if !plan.base.is_empty() => Self::Inherited(BaseInfo::from(&plan.base)),
-            _ => Self::None,
-        })
     }
 
     /// Returns the newest one of the writer's timeline.
@@ -88,14 +72,14 @@ impl Bases {
 pub enum Due {
     /// There is none of the writer's timeline. Even if its parent has one, the log between the two may not be archived.
     First,
-    /// The archive has a gap. Without a new base backup, no later write can be restored.
-    Gap,
     /// The repository has lost something that a restore from the newest one needs.
     Damage,
     /// The schedule says so.
     Scheduled,
     /// Replaying the log since the last one would take too long for the objective `recovery.rto`.
     RecoveryTime,
+    /// Many epochs have begun since the last one. Each costs a restore and an audit some requests.
+    Epochs,
 }
 
 /// Everything that the decision depends on.
@@ -103,8 +87,8 @@ pub enum Due {
 pub struct Facts {
     /// What the repository has.
     pub bases: Bases,
-    /// The archiver has stopped at a gap.
-    pub is_at_gap: bool,
+    /// Number of epochs that have begun since the newest base backup.
+    pub epochs: usize,
     /// An audit asks for a base backup.
     pub is_damaged: bool,
     /// Microseconds since the Unix epoch.
@@ -124,34 +108,23 @@ impl Facts {
     }
 }
 
-/// Returns the newest base backup of `timeline`. `now_us` is the time in microseconds since the Unix epoch.
-fn newest(bases: Vec<BaseInfo>, timeline: TimelineId, now_us: u64) -> Option<BaseInfo> {
-    let own = bases.into_iter().filter(|base| base.timeline == timeline);
-    let mut newest = own.max_by_key(|base| (base.lsn, base.created_us))?;
-    if newest.created_us > now_us {
-        // The clock of the node that took it was ahead. The next one must not wait until that time.
-        newest.created_us = newest.ts.0;
-    }
-    Some(newest)
-}
-
 /// Returns why a base backup is due, or `None` if it is not.
 #[must_use]
 pub fn due(schedule: &Schedule, facts: &Facts) -> Option<Due> {
     let age = |base: &BaseInfo| Duration::from_micros(facts.now_us.saturating_sub(base.created_us));
     match &facts.bases {
-        _ if facts.is_at_gap => Some(Due::Gap),
         _ if facts.is_damaged => Some(Due::Damage),
         Bases::None | Bases::Inherited(_) => Some(Due::First),
         Bases::Newest(base) if schedule.is_due(base.created_us, facts.now_us) => Some(Due::Scheduled),
         Bases::Newest(base) if facts.is_log_long() && age(base) >= EARLY_INTERVAL => Some(Due::RecoveryTime),
+        Bases::Newest(_) if facts.epochs >= EPOCHS_MAX => Some(Due::Epochs),
         Bases::Unknown | Bases::Newest(_) => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstay_engine::Lsn;
+    use mainstay_engine::{Lsn, TimelineId};
 
     use super::*;
 
@@ -174,36 +147,34 @@ mod tests {
 
     #[test]
     fn a_node_whose_clock_is_ahead_does_not_stop_the_schedule() {
-        let ahead = base(5, 4, 1000);
-        let newest = |bases: &[BaseInfo]| newest(bases.to_vec(), TimelineId(1), 10 * HOUR).unwrap();
-        assert_eq!(newest(&[base(2, 2, 3), ahead.clone()]), base(5, 4, 4));
-        assert_eq!(newest(&[base(7, 7, 8), ahead]), base(7, 7, 8));
+        let newest = |base| Bases::of(Some(base), CommitTs(10 * HOUR)).newest().cloned().unwrap();
+        assert_eq!([newest(base(5, 4, 1000)), newest(base(7, 7, 8))], [base(5, 4, 4), base(7, 7, 8)]);
     }
 
     #[test]
     fn a_base_backup_is_due_for_a_reason() {
         let schedule = "every 6h".parse().unwrap();
-        let facts = |bases: &Bases, is_at_gap, hours: u64| Facts {
+        let facts = |bases: &Bases, epochs, hours: u64| Facts {
             bases: bases.clone(),
-            is_at_gap,
+            epochs,
             is_damaged: false,
             now_us: hours * HOUR,
             prediction: None,
             rto: Some(Duration::from_secs(100)),
         };
-        let is_due = |bases: &Bases, is_at_gap, hours| due(&schedule, &facts(bases, is_at_gap, hours));
+        let is_due = |bases: &Bases, epochs, hours| due(&schedule, &facts(bases, epochs, hours));
         let newest = Bases::Newest(base(1, 1, 1));
-        assert_eq!(is_due(&Bases::Unknown, false, 100), None);
-        assert_eq!(is_due(&Bases::None, false, 1), Some(Due::First));
-        assert_eq!(is_due(&newest, false, 6), None);
-        assert_eq!(is_due(&newest, false, 7), Some(Due::Scheduled));
-        assert_eq!(is_due(&newest, true, 1), Some(Due::Gap));
-        assert_eq!(due(&schedule, &Facts { is_damaged: true, ..facts(&newest, false, 1) }), Some(Due::Damage));
+        assert_eq!(is_due(&Bases::Unknown, 49, 100), None);
+        assert_eq!(is_due(&Bases::None, 49, 1), Some(Due::First));
+        assert_eq!(is_due(&newest, 49, 6), None);
+        assert_eq!(is_due(&newest, 49, 7), Some(Due::Scheduled));
+        assert_eq!(is_due(&newest, 50, 1), Some(Due::Epochs));
+        assert_eq!(due(&schedule, &Facts { is_damaged: true, ..facts(&newest, 49, 1) }), Some(Due::Damage));
         // The log may take half of the time that the download leaves. A new base backup does not shorten the download.
         for (download, replay, why) in [(60, 20, None), (60, 21, Some(Due::RecoveryTime)), (100, 500, None)] {
             let prediction = Some((Duration::from_secs(download), Duration::from_secs(replay)));
-            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, false, 2) }), why);
-            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, false, 1) }), None);
+            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, 49, 2) }), why);
+            assert_eq!(due(&schedule, &Facts { prediction, ..facts(&newest, 49, 1) }), None);
         }
     }
 }

@@ -8,6 +8,7 @@
 //! can merge the same objects.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -19,6 +20,7 @@ use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::{Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ObjectName, WalName};
+use crate::owner::Fence;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
@@ -163,12 +165,17 @@ impl Work {
     }
 }
 
-/// Merges the small log objects of a writer once an hour, until the future is dropped.
-pub fn merge_regularly(repository: Repository, writer: WriterId) -> BoxFuture<'static, ()> {
+/// Merges the small log objects of a writer once an hour, until the future is dropped. A copy has no fence.
+pub fn merge_regularly(repository: Repository, writer: WriterId, fence: Option<Arc<Fence>>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut merger = Merger::new(repository, writer);
         loop {
             tokio::time::sleep(scaled(Duration::from_secs(3600))).await;
+            if let Some(fence) = &fence
+                && fence.check().await.is_err()
+            {
+                continue;
+            }
             match merger.run().await {
                 Ok(Merged { created: 0, deleted: 0 }) => {}
                 Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),

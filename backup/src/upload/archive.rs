@@ -23,12 +23,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
-use crate::catalog::TimelineArchive;
-use crate::catalog::end::{Tail, archive_end, archived_lsn};
+use crate::catalog::end::{Tail, archived_lsn};
 use crate::catalog::log_transfer::upload;
 use crate::catalog::timeline::{Origin, ensure_epoch, ensure_timeline, read_timeline, record_gap};
 use crate::error::{Error, Result};
-use crate::names::{Listing, ObjectName};
+use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::owner::succession::HEARTBEAT_INTERVAL;
 use crate::owner::{Fence, compare};

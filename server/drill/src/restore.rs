@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use mainstay_backup::supervisor::known_repository::IDLE_MAX;
+use mainstay_backup::owner::succession::IDLE_MAX;
 use mainstay_backup::{Key, Repository};
 use mainstay_client::{Client, RecordDrillRequest, Scan};
 use mainstay_status::format::time::now_us;

@@ -5,6 +5,7 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
 use super::Planner;
+use crate::catalog::Catalog;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::latest::choose_timeline;
 use crate::error::Result;
@@ -44,7 +45,7 @@ pub struct Gap {
 /// # Errors
 /// `NoRepository`, `Damaged`, or an error of the store.
 pub async fn oldest_moment(repository: &Repository, timeline: TimelineId) -> Result<Option<CommitTs>> {
-    let mut planner = Planner::new(repository).await?;
+    let mut planner = Planner::with(repository, Catalog::load_oldest(repository, timeline).await?).await?;
     let history = planner.history(timeline)?;
     Ok(planner.first_usable(&history).await?.map(|(_, ts)| ts))
 }

@@ -65,7 +65,10 @@ pub(super) struct Planner {
 
 impl Planner {
     pub(super) async fn new(repository: &Repository) -> Result<Self> {
-        let catalog = Catalog::salvage(repository).await?;
+        Self::with(repository, Catalog::salvage(repository).await?).await
+    }
+
+    pub(super) async fn with(repository: &Repository, catalog: Catalog) -> Result<Self> {
         let access = repository.access().await?;
         Ok(Self { repository: repository.clone(), access, catalog, unusable: BTreeMap::new(), listed: Vec::new() })
     }

@@ -8,7 +8,7 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use super::planner::{History, Landing, Planner};
 use super::{RestorePlan, Target};
 use crate::catalog::history::TimelineRange;
-use crate::catalog::inference::{choices, rank};
+use crate::catalog::inference::choices;
 use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::restore_point::bases_named;

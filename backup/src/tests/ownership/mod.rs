@@ -157,7 +157,7 @@ impl World {
             }
             (7, Some(_)) => return drop(self.runs.remove(run)),
             (8, Some(run)) => return run.process.closing.cancel(),
-            (9, Some(run)) => return drop(run.pause.try_send(SECOND * self.below(100) as u32)),
+            (9, Some(run)) => return run.pause.try_send(SECOND * self.below(100) as u32).unwrap_or_default(),
             _ => return self.write(),
         };
         if let Some(disk) = new.filter(|_| self.below(4) > 0) {
@@ -174,7 +174,7 @@ impl World {
 
     /// Checks that each confirmed write is restored, or reported, or was dropped on purpose.
     async fn check_writes(&self) -> Checked {
-        let (mut missing, owner) = (self.ledger.lock().confirmed.clone(), self.owner().await);
+        let (owner, mut missing) = (self.owner().await, self.ledger.lock().confirmed.clone());
         let is_rollback =
             |t| self.disks.iter().any(|d| d.timeline == t && d.lineage.forks.iter().any(|f| f.keeps == Keeps::Target));
         let dropped: Vec<_> = owner.order().rev().skip_while(|timeline| !is_rollback(*timeline)).skip(1).collect();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_engine::Lsn;
+use mainstay_engine::{Epoch, Lsn};
 
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
@@ -15,17 +15,22 @@ use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::wal_object::WriterId;
 use crate::repository::{NEWEST_DATA_FORMAT, Repository};
 
+/// Number of documents that one run newly remembers, among those that a restore to the newest write does not need.
+const OLDER_PER_RUN: usize = 8;
+
 /// The documents as they are stored, so that encrypted ones stay encrypted.
 #[derive(Debug, Default)]
 pub(super) struct Documents(BTreeMap<ObjectName, Bytes>);
 
 impl Documents {
-    /// Writes the missing documents again, and remembers new ones. Returns the names of those that were written.
+    /// Writes the missing documents again, and remembers new ones. Returns the names of those that were written. The epochs
+    /// from `first_epoch` on are those after the newest base backup.
     pub(super) async fn keep(
         &mut self,
         repository: &Repository,
         writer: &WriterId,
         archived: Lsn,
+        first_epoch: Option<Epoch>,
     ) -> Result<Vec<String>> {
         let present = repository.check_present(writer.cluster).await;
         let is_gone = matches!(present, Err(Error::RepositoryGone(_)));
@@ -56,7 +61,14 @@ impl Documents {
                 .map_err(|e| Error::damaged(name, format!("it is missing, and {e}")))?;
             written.push(name.to_string());
         }
-        for name in found {
+        let is_needed = |name: &ObjectName| match *name {
+            ObjectName::Epoch(_, epoch) => Some(epoch) >= first_epoch,
+            ObjectName::Timeline(timeline) => timeline == writer.timeline,
+            _ => true,
+        };
+        let (needed, mut older): (Vec<_>, Vec<_>) = found.into_iter().partition(is_needed);
+        older.retain(|name| !self.0.contains_key(name));
+        for name in needed.into_iter().chain(older.into_iter().rev().take(OLDER_PER_RUN)) {
             // A catalog reads all others in each audit.
             if !self.0.contains_key(&name) || Some(name) == newest_keys {
                 let bytes = stored.get(&name, DOCUMENT_BYTES_MAX as u64).await?;

@@ -1,16 +1,14 @@
-//! Takes base backups when they are due, and deletes those that the retention policy does not keep.
-//!
-//! Only the primary does this.
+//! What a primary adds to the work of its supervisor: base backups on replicas, events, and the predicted time of a restore.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::BoxFuture;
 use mainstay_backup::restore::speed::measure;
-use mainstay_backup::timers::scaled;
-use mainstay_backup::upkeep::due::{CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
-use mainstay_backup::upkeep::prune::{Pruned, prune};
-use mainstay_backup::upload::archive::ArchiverState;
+use mainstay_backup::supervisor::{Host, News};
+use mainstay_backup::upkeep::due::CHECK_INTERVAL;
+use mainstay_backup::upkeep::prune::Pruned;
 use mainstay_backup::{BaseInfo, Error, Repository, oldest_moment};
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
@@ -19,6 +17,7 @@ use mainstay_proto::v1::CreateBackupRequest;
 use mainstay_replication::driver::{Driver, SCRATCH_DIR};
 use mainstay_replication::rule::Member;
 use mainstay_status::format::size::bytes;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{Archive, Bases, Term};
@@ -73,54 +72,28 @@ impl Archive {
         *self.term()?.oldest.lock()
     }
 
-    /// Takes base backups and deletes old ones, while this node is the primary.
-    pub(super) async fn back_up(self, term: Arc<Term>, driver: Arc<Driver>, store: Arc<Store>, repository: Repository) {
-        let mut measured = None;
-        let mut prune_fails = false;
-        let mut next_prune = Duration::ZERO;
-        let mut next_oldest = Duration::ZERO;
-        for note in self.notes() {
-            tracing::warn!("{note}");
-        }
+    /// Finds out regularly how fast and how far back the repository can be restored.
+    pub(super) async fn measure_regularly(self, term: Arc<Term>, store: Arc<Store>, repository: Repository) {
+        let (mut measured, mut next_oldest) = (None, Duration::ZERO);
+        let _ = term.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
+        let _ = self.archived().reached(Lsn(1)).await;
         loop {
-            let mut pause = CHECK_INTERVAL;
-            if let Some(due) = self.due(&repository, &store).await {
-                if self.take_base(&driver, &store, &repository, due).await {
-                    next_prune = Duration::ZERO;
-                } else if matches!(due, Due::Scheduled | Due::RecoveryTime) {
-                    pause = scaled(RETRY_PAUSE);
-                }
-                if due == Due::Damage {
-                    let _ = timeout(scaled(RETRY_PAUSE), self.until_damage_changes()).await;
-                }
-            }
             let now = store.env().clock.monotonic();
-            let has_base = matches!(self.bases(), Bases::Newest(_));
-            if self.settings().rto.is_some() && has_base {
-                let is_predicted = self.prediction(store.committed().get()).is_some();
-                let interval = if is_predicted { MEASURE_INTERVAL } else { MEASURE_RETRY_PAUSE };
-                if measured.is_none_or(|at| now >= interval + at) {
-                    measured = Some(now);
-                    self.measure(&repository, &store).await;
-                }
+            let is_predicted = self.prediction(store.committed().get()).is_some();
+            let interval = if is_predicted { MEASURE_INTERVAL } else { MEASURE_RETRY_PAUSE };
+            if self.settings().rto.is_some() && measured.is_none_or(|at| now >= interval + at) {
+                measured = Some(now);
+                self.measure(&repository, &store).await;
             }
-            if let Some(keep) = self.settings().keep.filter(|_| has_base && now >= next_prune) {
-                // A prune outlasts this term. If it were dropped, its pin would block base backups until it expires.
-                let (pruning, own) = (repository.clone(), store.identity());
-                let running = tokio::spawn(async move { prune(&pruning, Some(own), &keep, false).await });
-                let Ok(pruned) = running.await else { return };
-                next_prune = now + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
-                report_prune(pruned, &mut prune_fails);
-                next_oldest = Duration::ZERO;
-            }
-            if has_base
-                && now >= next_oldest
+            if now >= next_oldest
                 && let Ok(oldest) = oldest_moment(&repository, store.identity().timeline).await
             {
                 *term.oldest.lock() = oldest;
                 next_oldest = now + OLDEST_INTERVAL;
             }
-            tokio::time::sleep(pause).await;
+            if timeout(CHECK_INTERVAL, term.pruned.notified()).await.is_ok() {
+                next_oldest = Duration::ZERO;
+            }
         }
     }
 
@@ -139,122 +112,69 @@ impl Archive {
         }
         let _ = tokio::task::spawn_blocking(move || env.fs.remove_dir_all(&dir)).await;
     }
+}
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.audits().is_some_and(|audits| audits.needs_base())
-    }
+/// This node, as its supervisor sees it.
+pub(super) struct Primary<'a> {
+    pub(super) archive: &'a Archive,
+    pub(super) term: &'a Term,
+    pub(super) driver: &'a Driver,
+    pub(super) store: &'a Store,
+    pub(super) prune_fails: Mutex<bool>,
+}
 
-    /// Waits while the repository has the same damage. Another base backup would hardly help.
-    async fn until_damage_changes(&self) {
-        let damage = || self.checked()?.damage;
-        let before = damage();
-        while before.is_some() && damage() == before {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Returns why a base backup is due now.
-    async fn due(&self, repository: &Repository, store: &Store) -> Option<Due> {
-        self.look_for_bases(repository, store, false).await;
-        let due = || {
-            let is_at_gap = self.status().is_some_and(|(_, s)| s.state == ArchiverState::AtGap);
-            let facts = Facts {
-                bases: self.bases(),
-                is_at_gap,
-                is_damaged: self.is_damaged(),
-                now_us: store.env().clock.wall().0,
-                prediction: self.prediction(store.committed().get()),
-                rto: self.settings().rto,
-            };
-            due(&self.settings().schedule, &facts)
-        };
-        let first = due();
-        if !matches!(first, Some(Due::Scheduled | Due::RecoveryTime)) {
-            return first;
-        }
-        // Another node may have taken one.
-        self.look_for_bases(repository, store, true).await;
-        due()
-    }
-
-    /// Finds the newest base backup of this node's timeline. Does nothing if one is known, except with `again`.
-    async fn look_for_bases(&self, repository: &Repository, store: &Store, again: bool) {
-        let Some(term) = self.term().filter(|_| again || self.bases().newest().is_none()) else { return };
-        let Ok(found) = Bases::find(repository, store.identity()).await else { return };
-        term.bases.send_modify(|known| {
-            // A base backup may have been completed meanwhile.
-            if again || known.newest().is_none() {
-                *known = found;
-            }
-        });
-    }
-
-    /// Lets a replica take a base backup, so that the primary can serve its clients meanwhile. Returns false if that failed.
-    async fn take_base_on_replica(&self, driver: &Driver, store: &Store, repository: &Repository) -> bool {
-        let Some(addr) = current_replica(driver, store.committed().get()) else { return false };
-        self.audit().await;
-        if self.is_damaged() {
-            // Only this node knows what has to be replaced.
-            return false;
-        }
-        let taking = async {
-            let mut replica = self.inner.others.admin(&addr)?;
-            let request = replica.create_backup(CreateBackupRequest::default());
-            let mut progress = timeout(REPLICA_TIMEOUT, request).await??.into_inner();
-            while let Some(message) = timeout(REPLICA_TIMEOUT, progress.message()).await?? {
-                if !message.base_id.is_empty() {
-                    let found = repository.base(message.base_id.parse()?).await;
-                    return found.context("this node does not find that backup; do both use the same repository?");
-                }
-            }
-            anyhow::bail!("it did not confirm the backup")
-        };
-        match taking.await {
-            Ok(base) => {
-                // The schedule follows the clock of the primary, because that of the replica may be wrong.
-                let created_us = store.env().clock.wall().0;
-                if let Some(term) = self.term() {
-                    term.bases.send_replace(Bases::Newest(BaseInfo { created_us, ..base }));
-                }
-                true
-            }
-            Err(error) => {
-                let error = format!("{error:#}");
-                tracing::warn!(addr, error, "a replica cannot take a base backup, so the primary takes it");
-                false
+impl Primary<'_> {
+    async fn take_base_on(&self, addr: &str) -> anyhow::Result<BaseInfo> {
+        let mut replica = self.archive.inner.others.admin(addr)?;
+        let request = replica.create_backup(CreateBackupRequest::default());
+        let mut progress = timeout(REPLICA_TIMEOUT, request).await??.into_inner();
+        while let Some(message) = timeout(REPLICA_TIMEOUT, progress.message()).await?? {
+            if !message.base_id.is_empty() {
+                let found = self.term.supervisor.audits().repository.base(message.base_id.parse()?).await;
+                return found.context("this node does not find that backup; do both use the same repository?");
             }
         }
+        anyhow::bail!("it did not confirm the backup")
+    }
+}
+
+impl Host for Primary<'_> {
+    fn base_taken(&self, result: Result<&BaseInfo, &Error>) {
+        self.archive.report_backup(result);
     }
 
-    /// Takes a base backup. Returns false if that failed.
-    async fn take_base(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository, due: Due) -> bool {
-        let can_wait = matches!(due, Due::Scheduled | Due::RecoveryTime);
-        if can_wait && self.take_base_on_replica(driver, store, repository).await {
-            return true;
-        }
-        let request = CreateBackupRequest { accept_gap: due == Due::Gap, ..CreateBackupRequest::default() };
-        let Ok(mut progress) = self.create_base(driver, Arc::clone(store), request).await else { return false };
-        let mut is_done = false;
-        let mut look = tokio::time::interval(CHECK_INTERVAL);
-        loop {
-            let message = tokio::select! {
-                message = progress.recv() => message,
-                // The backup may take hours. Meanwhile, `status` must say what can be restored without it.
-                _ = look.tick(), if matches!(self.bases(), Bases::None) => {
-                    self.look_for_bases(repository, store, false).await;
-                    continue;
-                }
-            };
-            let Some(message) = message else { return is_done };
-            match message {
-                Ok(p) if p.base_id.is_empty() => {}
-                Ok(p) => {
-                    tracing::debug!(base = p.base_id, ?due, "the base backup was due");
-                    is_done = true;
-                }
-                Err(e) => tracing::debug!(error = %e, ?due, "the base backup failed"),
+    fn pruned(&self, result: Result<Pruned, Error>) {
+        report_prune(result, &mut self.prune_fails.lock());
+        self.term.pruned.notify_one();
+    }
+
+    fn prediction(&self) -> Option<(Duration, Duration)> {
+        self.archive.prediction(self.store.committed().get())
+    }
+
+    fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
+        Box::pin(async move {
+            let addr = current_replica(self.driver, self.store.committed().get())?;
+            self.term.supervisor.audit().await;
+            if self.term.supervisor.audits().needs_base() {
+                // Only this node knows what has to be replaced.
+                return None;
             }
-        }
+            let taken = self.take_base_on(&addr).await.map_err(|error| format!("{error:#}"));
+            taken
+                .inspect_err(|error| {
+                    tracing::warn!(addr, error, "a replica cannot take a base backup, so the primary takes it")
+                })
+                .ok()
+        })
+    }
+}
+
+/// Emits an event for what an audit has found.
+pub(super) fn report_audit(news: News) {
+    match news {
+        News::Damaged(text) => emit(Kind::RepositoryDamaged, text),
+        News::Repaired(text) => emit(Kind::RepositoryRepaired, text),
     }
 }
 

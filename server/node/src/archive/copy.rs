@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::supervisor::known_repository::{Known, recall, remember};
+use mainstay_backup::supervisor::{Audits, Checked};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
 use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL};
@@ -20,8 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Archive;
-use super::audit::{Audits, Checked};
-use super::backups::report_prune;
+use super::backups::{report_audit, report_prune};
 use super::test_restore::Tested;
 use crate::events::{Kind, emit};
 
@@ -61,6 +61,7 @@ pub(super) struct Copying {
     writer: WriterId,
     progress: CopyProgress,
     pub(super) audits: Arc<Audits>,
+    pub(super) tested: Mutex<Option<Tested>>,
     /// The last errors for the log and for base backups, each with whether the copy has disappeared.
     errors: Mutex<[Option<(String, bool)>; 2]>,
 }
@@ -82,9 +83,9 @@ struct Repair {
 }
 
 impl Copying {
-    pub(super) fn new(copy: &Repository, store: &Store, writer: WriterId) -> Self {
-        let audits = Arc::new(Audits::new(copy, store.env(), writer, None));
-        Self { writer, progress: CopyProgress::default(), audits, errors: Mutex::default() }
+    pub(super) fn new(copy: &Repository, writer: WriterId) -> Self {
+        let audits = Arc::new(Audits::new(copy, writer, None, report_audit));
+        Self { writer, progress: CopyProgress::default(), audits, tested: Mutex::default(), errors: Mutex::default() }
     }
 
     pub(super) fn end(&self) -> Lsn {
@@ -117,7 +118,7 @@ impl Archive {
         };
         let (error, is_gone) = copying.errors.lock().iter().flatten().next().cloned().unzip();
         let is_gone = is_gone == Some(true);
-        let tested = copying.audits.tested.lock().clone();
+        let tested = copying.tested.lock().clone();
         let end = copying.progress.end(copying.writer.timeline);
         Some(CopyStatus { url, end, error, is_gone, gap: copying.gap(), checked: copying.audits.checked(), tested })
     }
@@ -133,7 +134,7 @@ impl Archive {
         let (copy, writer) = (&copying.audits.repository, copying.writer);
         recall(&store, Known::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, Known::Copy(copy));
-        let merging = merge_regularly(copy.clone(), writer);
+        let merging = merge_regularly(copy.clone(), writer, None);
         tokio::join!(remembering, merging, self.copy_forever(&driver, &store, &first, &copying));
     }
 

@@ -2,32 +2,31 @@
 //!
 //! Every node, also a replica, retains the log that is not archived yet. So a new primary can continue the archive.
 //! By default, writes never wait for the repository: while it is unavailable, the log grows up to its size limit. The
-//! archive continues after a gap only if the operator accepts the gap.
+//! archive then continues after a gap and a new base backup.
 
-mod audit;
 mod backups;
 mod copy;
-mod own_log;
+mod ownership;
 mod retention;
 mod settings;
 mod standby;
 mod succession;
 mod term;
 pub mod test_restore;
-mod timelines;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mainstay_backup::owner::Verdict;
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
 use mainstay_backup::restore::remote::{Fetching, Remaining};
 use mainstay_backup::restore::speed::Speed;
-use mainstay_backup::supervisor::of_store;
+use mainstay_backup::supervisor::{Retained, of_store};
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId};
-use mainstay_engine::log::Slot;
+use mainstay_engine::rng::{OsRng, Rng};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{Env, Epoch, Lsn, TimelineId};
@@ -44,15 +43,15 @@ use crate::net::Channels;
 use crate::service::{Class, Code, Failure, Service};
 use copy::COPY_TIMEOUT;
 pub use mainstay_backup::upkeep::due::Bases;
+use ownership::Ownership;
 use settings::{Active, Own};
-use term::Term;
-use timelines::Standing;
+use term::{Permit, Term};
 
-pub use audit::Checked;
+pub use mainstay_backup::supervisor::Checked;
+pub(crate) use ownership::ANSWER_TIMEOUT;
 pub use settings::Stored as StoredSettings;
 pub use standby::Standby;
 pub(crate) use succession::{leave_record, unstored_record};
-pub(crate) use timelines::ANSWER_TIMEOUT;
 
 // A repository states the format of the cluster that writes it.
 const _: () = assert!(NEWEST_DATA_FORMAT == NEWEST_FORMAT);
@@ -87,7 +86,9 @@ struct Inner {
     term: Mutex<Option<Arc<Term>>>,
     node: u64,
     /// Retains the log that is not archived.
-    slot: Mutex<Option<Slot>>,
+    retained: Retained,
+    /// Identifies this process in its fences. Copies of its directory must not have it.
+    process: u128,
     /// Set if some tables of this node were in a repository when it started.
     remote: OnceLock<RemoteTables>,
     /// Set if this node is a standby.
@@ -102,10 +103,10 @@ struct Inner {
     speed: Mutex<Option<Speed>>,
     /// Connections to the replicas, which take base backups for the primary.
     others: Channels,
-    /// The timeline and the epoch in which this node may archive, once it has compared its log with the repository.
-    may_archive: watch::Sender<Option<(TimelineId, Epoch)>>,
+    /// What this node may upload, once it has compared its log with the repository.
+    permit: watch::Sender<Option<(Epoch, Permit)>>,
     /// What that comparison has found.
-    standing: watch::Sender<Standing>,
+    ownership: watch::Sender<Ownership>,
     /// The operator says that the cluster from which this node was restored is gone.
     takes_over: bool,
     /// Whether the hook holds back the event of a new primary.
@@ -142,7 +143,8 @@ impl Archive {
             archived: Watermark::default(),
             term: Mutex::default(),
             node: config.node_id,
-            slot: Mutex::default(),
+            retained: Retained::default(),
+            process: u128::from(OsRng.next_u64()) << 64 | u128::from(OsRng.next_u64()),
             remote: OnceLock::new(),
             standby: OnceLock::new(),
             test_interval: Duration::from_secs(config.test_restore_interval_s),
@@ -150,8 +152,8 @@ impl Archive {
             backup_fails: AtomicBool::new(false),
             speed: Mutex::default(),
             others,
-            may_archive: watch::Sender::default(),
-            standing: watch::Sender::default(),
+            permit: watch::Sender::default(),
+            ownership: watch::Sender::default(),
             takes_over: config.take_over,
             hook_is_held: AtomicBool::new(false),
             other_peer: Mutex::default(),
@@ -179,11 +181,15 @@ impl Archive {
     #[must_use]
     pub fn status(&self) -> Option<(String, ArchiveStatus)> {
         let url = self.repository()?.url().to_owned();
-        let term = self.term();
-        let handle = term.as_ref().and_then(|term| term.handle.lock().clone());
-        let mut status = handle.map(|h| h.status()).unwrap_or_default();
-        let obstacle = self.inner.standing.borrow().obstacle.clone();
-        status.last_error = obstacle.or(status.last_error).or_else(|| term?.ended.lock().clone());
+        let Ownership { verdict, obstacle, .. } = self.inner.ownership.borrow().clone();
+        let mut status = match self.term() {
+            Some(term) => term.supervisor.status(),
+            None if verdict == Some(Verdict::Gone) && obstacle.is_some() => {
+                ArchiveStatus { state: ArchiverState::NoRepository, ..Default::default() }
+            }
+            None => ArchiveStatus::default(),
+        };
+        status.last_error = obstacle.or(status.last_error);
         if let (ArchiverState::AtGap, Some(error)) = (status.state, &mut status.last_error) {
             error.push_str("; this node takes a new base backup by itself, and then continues the archive after them");
         }
@@ -193,7 +199,13 @@ impl Archive {
     /// What is known about the base backups. Only a node that archives knows anything.
     #[must_use]
     pub fn bases(&self) -> Bases {
-        self.term().map_or(Bases::Unknown, |term| term.bases.borrow().clone())
+        self.term().map_or(Bases::Unknown, |term| term.supervisor.bases().borrow().clone())
+    }
+
+    /// What the audits of the repository have found. `None` unless this node archives.
+    #[must_use]
+    pub fn checked(&self) -> Option<Checked> {
+        Some(self.term()?.supervisor.audits().checked())
     }
 
     /// Opens the tables that an instant restore left in its repository, and starts to fetch them. Returns the environment in
@@ -256,7 +268,7 @@ impl Archive {
             let patience = stop.run_until_cancelled(self.lead_without_answer(&driver));
             tokio::join!(settings, patience, self.work(&driver, store, &service, &stop));
         }
-        *self.inner.slot.lock() = None;
+        self.inner.retained.clear();
     }
 
     /// Works with the active settings, and starts again whenever they change.
@@ -271,19 +283,19 @@ impl Archive {
             };
             if let Some(repository) = &repository {
                 repository.follow_data_format(driver.format());
-                let comparing = end.run_until_cancelled(self.compare_timelines(driver, store, repository));
+                let comparing = end.run_until_cancelled(self.claim_repository(driver, store, repository));
                 let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
                 let listing = end.run_until_cancelled(self.list_copy_timelines());
                 let archiving = self.supervise(driver, store, service, repository, &end);
                 tokio::join!(changed, listing, comparing, releasing, archiving);
             } else {
-                *self.inner.slot.lock() = None;
+                self.inner.retained.clear();
                 self.lead_without_repository(driver);
                 changed.await;
             }
             if !stop.is_cancelled() {
                 self.end_term(service);
-                self.inner.may_archive.send_replace(None);
+                self.inner.permit.send_replace(None);
                 self.inner.copy_timelines.send_replace(None);
                 *self.inner.unreachable.lock() = None;
             }
@@ -304,8 +316,7 @@ impl Archive {
     /// Creates a base backup of everything that is applied. The receiver gets the progress, and the result as its last
     /// message.
     ///
-    /// If the request accepts a gap, an archive that stopped at one continues after it. The result then follows when the
-    /// first object after the gap is uploaded.
+    /// If the request accepts a gap, the result follows when the first object after the gap is uploaded.
     ///
     /// # Errors
     /// There is no repository. With `accept_gap` also if this node is not the primary, or if the archive has no gap.
@@ -325,7 +336,7 @@ impl Archive {
             present.map_err(|e| Failure::new(Code::Archive, Class::NotExecuted, e.to_string()))?;
             repository.expect_existing();
         }
-        let gap = if request.accept_gap { Some(self.retain_after_gap(driver, &store).await?) } else { None };
+        let gap = if request.accept_gap { Some(self.gap_end(driver)?) } else { None };
         let writer = self.writer(driver, &store, store.log().last().epoch);
         let (tx, rx) = mpsc::channel(16);
         let (this, driver) = (self.clone(), Arc::clone(driver));
@@ -335,22 +346,22 @@ impl Archive {
                 return drop(tx.send(Err(refusal)).await);
             }
             // A new base backup would hide what the repository has lost.
-            this.audit().await;
+            if let Some(term) = this.term() {
+                term.supervisor.audit().await;
+            }
             let made = run_base(&repository, &writer, store, &request.restore_point, &tx).await;
-            this.report_backup(&made);
+            this.report_backup(made.as_ref());
             let result = match made {
                 Ok(base) => {
                     let made = created(&base);
-                    // The node may have changed its repository or its timeline meanwhile.
-                    let is_current = |term: &Arc<Term>| term.is_for(&repository, base.timeline);
-                    if let Some(term) = this.term().filter(is_current) {
-                        term.bases.send_replace(Bases::Newest(base));
-                    }
-                    if this.is_damaged() {
-                        this.audit().await;
+                    if let Some(term) = this.term() {
+                        term.supervisor.add_base(&repository, base);
+                        if term.supervisor.audits().needs_base() {
+                            term.supervisor.audit().await;
+                        }
                     }
                     match gap {
-                        Some(gap) => this.continue_after(gap, made).await,
+                        Some(gap) => this.until_continued(gap, made).await,
                         None => Ok(made),
                     }
                 }
@@ -362,7 +373,7 @@ impl Archive {
     }
 
     /// Emits an event for a finished base backup. The node tries again and again, so only the first failure is an event.
-    fn report_backup(&self, result: &anyhow::Result<BaseInfo>) {
+    fn report_backup(&self, result: Result<&BaseInfo, impl std::fmt::Display>) {
         let was_failing = self.inner.backup_fails.swap(result.is_err(), Ordering::Relaxed);
         match result {
             Ok(base) => {

@@ -23,48 +23,40 @@ impl Archive {
     /// store's workers start, because they delete old log.
     pub fn retain_log(&self, store: &Store) {
         if self.standby().is_none() {
-            *self.inner.slot.lock() = Some(store.log().slot("archiver", Lsn::ZERO));
+            self.inner.retained.reset(store, Lsn::ZERO);
             self.inner.is_started.send_replace(true);
         }
     }
 
-    /// Releases log that has been archived. A primary knows what it has archived. A replica lists the repository.
+    /// Releases the log that the primary has archived, whenever this node is not the primary.
     pub(super) async fn release_log(&self, driver: &Driver, store: &Arc<Store>, repository: &Repository) {
-        let mut at = self.inner.archived.get();
-        let mut pause = Duration::ZERO;
-        let mut has_failed = false;
-        let documents = Remembered::default();
+        let (mut at, mut has_failed, documents) = (Lsn::ZERO, false, Remembered::default());
         // The slot may be at the end of another repository's archive.
-        *self.inner.slot.lock() = Some(store.log().slot("archiver", at));
+        self.inner.retained.reset(store, at);
         loop {
-            let archived = tokio::time::timeout(pause, self.inner.archived.reached(at.next())).await;
-            let mut error = None;
-            match archived {
-                Ok(Ok(now)) => at = now,
-                Ok(Err(_)) => return,
-                Err(_) if driver.role().borrow().role == RoleName::Primary => {}
-                Err(_) => {
-                    let identity = store.identity();
-                    let listed = async {
-                        repository.check_present(identity.cluster).await?;
-                        archived_lsn_with(repository, identity.cluster, identity.timeline, at, &documents).await
-                    };
-                    match listed.await {
-                        Ok(found) => at = at.max(found.unwrap_or_default()),
-                        Err(e) => error = Some(format!("it cannot use the repository: {e}")),
-                    }
+            let (own, leads) = (store.identity(), driver.role().borrow().role == RoleName::Primary);
+            at = at.max(self.inner.archived.get());
+            let listed = async {
+                if leads {
+                    return Ok(());
                 }
-            }
-            pause = if error.is_some() { RETRY_PAUSE } else { scaled(LIST_INTERVAL) };
+                repository.check_present(own.cluster).await?;
+                // A listing costs as much as twelve reads, and releases nothing before the log has begun another segment.
+                if at == Lsn::ZERO || has_failed || store.log().lag_bytes(at) > 0 {
+                    at = at.max(
+                        archived_lsn_with(repository, own.cluster, own.timeline, at, &documents)
+                            .await?
+                            .unwrap_or_default(),
+                    );
+                }
+                Ok::<_, mainstay_backup::Error>(())
+            };
+            let error = listed.await.err().map(|e| format!("it cannot use the repository: {e}"));
             // The primary of a new cluster may be about to create the repository.
             let has_failed_before = std::mem::replace(&mut has_failed, error.is_some());
             *self.inner.unreachable.lock() = error.filter(|_| has_failed_before);
-            let mut slot = self.inner.slot.lock();
-            match &*slot {
-                Some(held) if !held.lost() => held.advance(at),
-                // A slot whose log was deleted stays lost, so a new one replaces it.
-                _ => *slot = Some(store.log().slot("archiver", at)),
-            }
+            self.inner.retained.advance(store, at);
+            tokio::time::sleep(if has_failed { RETRY_PAUSE } else { scaled(LIST_INTERVAL) }).await;
         }
     }
 }

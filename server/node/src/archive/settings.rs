@@ -270,7 +270,7 @@ impl Archive {
 
     /// Follows the stored settings, and stores those of this node while it is the primary.
     pub(super) async fn follow_settings(&self, driver: &Driver, store: &Arc<Store>, service: &Service) {
-        let (mut role, mut standing) = (driver.role(), self.inner.standing.subscribe());
+        let (mut role, mut ownership) = (driver.role(), self.inner.ownership.subscribe());
         let mut has_told = false;
         loop {
             let view = role.borrow_and_update().clone();
@@ -282,7 +282,7 @@ impl Archive {
                     () = driver.until_role_ends(view.epoch) => continue,
                 }
             }
-            standing.mark_unchanged();
+            ownership.mark_unchanged();
             let storing = self.inner.storing.lock().await;
             if let Some((stored, is_own)) = self.load_settings(driver, store, service).await.filter(|_| is_primary) {
                 let url = stored.as_ref().and_then(|s| s.values.get(REPOSITORY)).filter(|_| !is_own);
@@ -305,7 +305,7 @@ impl Archive {
             self.inform(driver, service);
             tokio::select! {
                 _ = tokio::time::timeout(INTERVAL, role.changed()) => {}
-                _ = standing.changed() => {}
+                _ = ownership.changed() => {}
             }
         }
     }

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::owner::succession::QUIET_TIME;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::restore::destination::is_unfinished;
 use mainstay_backup::restore::follow::{ArchiveTail, NEW_STANDBY, STANDBY, plan_seed};
-use mainstay_backup::supervisor::known_repository::IDLE_MAX;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{Repository, RestoreOptions, Target, plan, restore};
 use mainstay_engine::batch::Keyspace;
@@ -35,12 +35,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::leave_record;
-use super::timelines::PROMOTION_TIMEOUT;
+use super::ownership::PROMOTION_TIMEOUT;
 use crate::config::Config;
-use crate::directory;
-use crate::events;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, Service, blocking};
+use crate::{directory, events};
 
 /// Time between two checks for new records in the archive.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -152,7 +151,7 @@ impl Standby {
             repository,
             marker,
             named,
-            silent_max: scaled(2 * IDLE_MAX) + Duration::from_millis(config.archive_interval_ms),
+            silent_max: scaled(QUIET_TIME) + Duration::from_millis(config.archive_interval_ms),
             appending,
             progress,
             promoted,

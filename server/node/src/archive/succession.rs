@@ -7,19 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mainstay_backup::evidence::recovery::Recovery;
-use mainstay_backup::owner::succession::{
-    Decision, Facts, LastWrite, Observer, QUIET_TIME, Seen, Succession, Wait, judge,
-};
+use mainstay_backup::owner::Verdict;
+use mainstay_backup::owner::succession::{Decision, Facts, QUIET_TIME, Seen, Succession, Wait, judge};
 use mainstay_backup::supervisor::known_repository::remembers_any;
-use mainstay_backup::supervisor::of_store::timeline_start;
 use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::time::timeout;
 
+use super::Archive;
+use super::ownership::{ANSWER_TIMEOUT, Ownership, PROMOTION_TIMEOUT};
 use super::settings::{Active, Stored};
-use super::timelines::{ANSWER_TIMEOUT, PROMOTION_TIMEOUT, SHORT_INTERVAL, Standing, Whose};
-use super::{Archive, COPY_TIMEOUT};
 use crate::service::{Archiving, Class, Code, Failure, Service};
 
 /// Where the data of this node comes from.
@@ -83,13 +81,13 @@ impl Archive {
     /// Notes where the data comes from. A failed read does not take back what is known.
     pub(super) fn set_origin(&self, origin: Origin) {
         let is_news =
-            |s: &mut Standing| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
-        self.inner.standing.send_if_modified(is_news);
+            |s: &mut Ownership| origin != Origin::Unknown && std::mem::replace(&mut s.origin, origin) != origin;
+        self.inner.ownership.send_if_modified(is_news);
     }
 
     /// What the operator has said about the cluster whose data this node continues.
     pub(super) fn decision(&self, driver: &Driver) -> Decision {
-        let before = self.inner.standing.borrow().decided_after;
+        let before = self.inner.ownership.borrow().decided_after;
         match before.zip(driver.store()) {
             Some((before, store)) if before != store.identity().timeline => Decision::Promoted,
             _ if self.inner.takes_over => Decision::TakeOver,
@@ -99,12 +97,19 @@ impl Archive {
 
     /// Returns what this node is, or `None` if it is not restored, or was the successor long enough to store its settings.
     pub(super) fn succession(&self, driver: &Driver) -> Option<Succession> {
-        let decision = self.decision(driver);
-        let standing = self.inner.standing.borrow();
-        let judged = judge(Facts { decision, ..standing.facts });
+        let (decision, has_repository) = (self.decision(driver), self.repository().is_some());
+        let ownership = self.inner.ownership.borrow();
+        let judge = |repository| judge(Facts { repository, copy: None, decision });
+        let judged = match ownership.verdict {
+            _ if !ownership.is_decided() => judge(Seen::Unanswered),
+            _ if !has_repository => judge(Seen::NotGiven),
+            Some(Verdict::Foreign(_)) => judge(Seen::Foreign),
+            Some(Verdict::Waiting(wait)) => Succession::Undecided(wait),
+            _ => Succession::Successor,
+        };
         // A promoted node stores its settings before the repository can show that the old cluster is still writing.
         let meets_other = matches!(judged, Succession::Undecided(Wait::Quiet(_) | Wait::Stop(_)));
-        (standing.origin == Origin::Restored || meets_other).then_some(judged)
+        (ownership.origin == Origin::Restored || meets_other).then_some(judged)
     }
 
     /// Whether this node may act for its cluster, as far as a restore is concerned.
@@ -112,26 +117,15 @@ impl Archive {
         self.succession(driver).is_none_or(|succession| succession == Succession::Successor)
     }
 
-    /// Returns the last write of another timeline to the copy, if that answers in time.
-    pub(super) async fn last_write_to_copy(&self, observer: &mut Observer, store: &Store) -> Option<LastWrite> {
-        // The node has waited for the copy once already.
-        let has_answered = self.inner.copy_timelines.borrow().as_ref().is_some_and(|all| !all.is_empty());
-        let copy = self.copy().filter(|_| has_answered)?;
-        let (start, began_us) = timeline_start(store).await?;
-        let looking = async {
-            copy.verify_owner(Some(start.cluster)).await?;
-            observer.last_write(&copy, &start, began_us).await
-        };
-        timeout(COPY_TIMEOUT, looking).await.ok()?.ok()?
-    }
-
     /// Tells the writes of this node what the archive can do for them.
     pub(crate) fn inform(&self, driver: &Driver, service: &Service) {
         let succession = self.succession(driver);
+        let is_fenced = matches!(self.inner.ownership.borrow().verdict, Some(Verdict::Fenced(..)));
         let Active { repository, backups, .. } = &**self.inner.active.borrow();
         let archiving = match (repository, succession) {
             (None, _) | (_, Some(Succession::Trial)) => Archiving::Off,
             (_, Some(Succession::Undecided(_))) => Archiving::Undecided,
+            _ if is_fenced => Archiving::Fenced,
             (_, Some(Succession::Successor) | None) => Archiving::On,
         };
         service.set_archive(archiving, backups.rpo.filter(|_| backups.enforce_rpo && archiving != Archiving::Off));
@@ -139,24 +133,29 @@ impl Archive {
 
     /// Fails if this node must not write a base backup. After a restore, it waits until that is known.
     pub(super) async fn check_own(&self, driver: &Driver) -> Result<(), Failure> {
-        let mut standing = self.inner.standing.subscribe();
-        let is_known =
-            |s: &Standing| !s.is_pending && (s.origin == Origin::Own || s.is_answered || s.obstacle.is_some());
-        let _ = timeout(QUIET_TIME + SHORT_INTERVAL * 3, standing.wait_for(is_known)).await;
-        let Standing { whose, obstacle, .. } = standing.borrow().clone();
-        let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
-        let class = match whose {
-            Whose::Other => Class::NeverRetry,
-            Whose::Unknown if !self.is_settled(driver) => Class::NotExecuted,
-            Whose::Own | Whose::Unknown => return Ok(()),
+        let mut ownership = self.inner.ownership.subscribe();
+        let is_known = |s: &Ownership| match s.verdict {
+            Some(Verdict::Waiting(Wait::Quiet(_))) => false,
+            Some(Verdict::Waiting(Wait::Answer)) => s.obstacle.is_some(),
+            Some(_) => true,
+            None => s.origin == Origin::Own || s.obstacle.is_some(),
         };
-        Err(Failure::new(Code::Archive, class, obstacle.unwrap_or_else(other)))
+        let _ = timeout(QUIET_TIME + QUIET_TIME / 4, ownership.wait_for(is_known)).await;
+        let ownership = ownership.borrow().clone();
+        let other = || "another cluster uses the repository; `mainstay status` says which".to_owned();
+        let class = match ownership.is_in_service() {
+            _ if matches!(ownership.verdict, Some(Verdict::Fenced(..))) => Class::NeverRetry,
+            Some(false) => Class::NeverRetry,
+            None if !self.is_settled(driver) => Class::NotExecuted,
+            Some(true) | None => return Ok(()),
+        };
+        Err(Failure::new(Code::Archive, class, ownership.obstacle.unwrap_or_else(other)))
     }
 
     /// Waits until it is known whether this node is restored. A node that cannot open its data must still report that.
     pub(crate) async fn until_origin_is_known(&self) {
-        let mut standing = self.inner.standing.subscribe();
-        let _ = timeout(ANSWER_TIMEOUT, standing.wait_for(|s| s.origin != Origin::Unknown)).await;
+        let mut ownership = self.inner.ownership.subscribe();
+        let _ = timeout(ANSWER_TIMEOUT, ownership.wait_for(|s| s.origin != Origin::Unknown)).await;
     }
 
     /// Whether this node is a trial of a restore, or a standby that is becoming an exercise.
@@ -166,17 +165,18 @@ impl Archive {
 
     /// Whether the hook may get any event. A restored node runs it only as the successor.
     pub(crate) fn may_run_hook(&self, driver: &Driver) -> bool {
-        let is_restored = self.inner.standing.borrow().origin == Origin::Restored;
+        let is_restored = self.inner.ownership.borrow().origin == Origin::Restored;
         !self.is_trial(driver) && (!is_restored || self.is_settled(driver))
     }
 
     /// Whether a hook may send clients to this cluster. After an ordinary failover or an operator's decision, that does not wait for
     /// the repository.
     pub(crate) fn may_announce(&self, driver: &Driver) -> bool {
-        let Standing { whose, origin, .. } = *self.inner.standing.borrow();
+        let ownership = self.inner.ownership.borrow().clone();
         let is_confirmed = || self.decision(driver) == Decision::Promoted || driver.followed_until().is_some();
-        let is_own = whose == Whose::Own || whose == Whose::Unknown && is_confirmed();
-        is_own && origin != Origin::Unknown && self.is_settled(driver)
+        ownership.is_in_service().unwrap_or_else(is_confirmed)
+            && ownership.origin != Origin::Unknown
+            && self.is_settled(driver)
     }
 
     /// Notes whether the hook holds back the event of a new primary.
@@ -189,7 +189,7 @@ impl Archive {
     pub fn hook_waits_for_repository(&self, driver: &Driver) -> bool {
         let is_held =
             self.inner.hook_is_held.load(Ordering::Relaxed) && driver.role().borrow().role == RoleName::Primary;
-        let standing = self.inner.standing.borrow();
-        is_held && standing.facts.repository == Seen::Unanswered && standing.obstacle.is_some()
+        let ownership = self.inner.ownership.borrow();
+        is_held && !ownership.is_decided() && ownership.obstacle.is_some()
     }
 }

@@ -1,4 +1,4 @@
-//! A term: the time for which this node archives one epoch to one repository.
+//! A term: the time for which this node owns its repository with one fence.
 //!
 //! Everything that holds only for that time is in one [`Term`], which is dropped at its end. The next primary continues the archive,
 //! so a node that leads again must not rely on what it knew before.
@@ -6,24 +6,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::supervisor::known_repository::{Known, recall, remember, show_life_when_idle};
-use mainstay_backup::supervisor::of_store;
-use mainstay_backup::upkeep::merge::merge_regularly;
+use mainstay_backup::owner::Fence;
+use mainstay_backup::supervisor::known_repository::{Known, remember};
+use mainstay_backup::supervisor::{Source, StoreLog, Supervisor, Upkeep};
 use mainstay_backup::upload::archive::ArchiverState;
-use mainstay_backup::{Archiver, ArchiverHandle, ArchiverOptions, LogSource, Repository};
+use mainstay_backup::{ArchiverOptions, Repository};
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::driver::{Driver, RoleName, RoleView};
+use mainstay_replication::driver::{Driver, RoleName};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::audit::Audits;
+use super::Archive;
+use super::backups::{Primary, report_audit};
 use super::copy::Copying;
-use super::{Archive, Bases};
-use crate::service::{Class, Code, Failure, RoleChecks, Service};
+use super::test_restore::Tested;
+use crate::service::{Class, Code, Failure, RoleChecks, Service, is_client_write};
 
 /// Maximum pause of the archiver if writes may be waiting for it.
 const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,35 +32,26 @@ const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time until the archiver has uploaded its first object after an accepted gap.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What exists only while this node archives.
+/// What a primary may upload.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Permit {
+    /// Everything.
+    Owner(Arc<Fence>),
+    /// Only the writes of its clients, because this timeline has fenced it.
+    Split(TimelineId),
+}
+
+/// What exists only while this node is the owner.
 #[derive(Debug)]
 pub(super) struct Term {
-    timeline: TimelineId,
-    pub(super) handle: Mutex<Option<ArchiverHandle>>,
-    /// The error that ended the last archiver.
-    pub(super) ended: Mutex<Option<String>>,
-    /// The position after which the archive continues, if a gap was accepted.
-    accepted: watch::Sender<Option<Position>>,
-    pub(super) bases: watch::Sender<Bases>,
+    pub(super) supervisor: Supervisor,
     /// The oldest moment that can be restored.
     pub(super) oldest: Mutex<Option<CommitTs>>,
-    pub(super) audits: Arc<Audits>,
+    pub(super) pruned: Notify,
+    /// The last test restore.
+    pub(super) tested: Mutex<Option<Tested>>,
     /// Set if there is a copy.
     pub(super) copying: Option<Arc<Copying>>,
-}
-
-impl Term {
-    /// Whether it archives this timeline to this repository.
-    pub(super) fn is_for(&self, repository: &Repository, timeline: TimelineId) -> bool {
-        self.timeline == timeline && self.audits.repository.address() == repository.address()
-    }
-}
-
-/// A gap that was accepted in a term. The archive continues after this position.
-#[derive(Debug)]
-pub(super) struct AcceptedGap {
-    term: Arc<Term>,
-    after: Position,
 }
 
 impl Archive {
@@ -77,76 +69,102 @@ impl Archive {
         repository: &Repository,
         stop: &CancellationToken,
     ) {
-        let mut role = driver.role();
-        let mut may_archive = self.inner.may_archive.subscribe();
+        let mut permits = self.inner.permit.subscribe();
         while !stop.is_cancelled() {
-            let view = role.borrow_and_update().clone();
-            let own = Some((store.identity().timeline, view.epoch));
-            if view.role != RoleName::Primary || *may_archive.borrow_and_update() != own {
-                tokio::select! {
-                    _ = role.changed() => {}
-                    _ = may_archive.changed(), if view.role == RoleName::Primary => {}
-                    () = stop.cancelled() => {}
+            let given = permits.borrow_and_update().clone();
+            if let Some((epoch, permit)) = given.clone() {
+                let (source, end) = (self.source(driver, store, repository, epoch), stop.child_token());
+                let is_allowed = async {
+                    tokio::select! {
+                        _ = permits.wait_for(|now| *now != given) => {}
+                        () = driver.until_role_ends(epoch) => {}
+                        () = end.cancelled() => {}
+                    }
+                    end.cancel();
+                };
+                let work = async {
+                    match permit {
+                        Permit::Owner(fence) => self.own(driver, service, source, fence, &end).await,
+                        Permit::Split(owned) => source.save_split(owned, is_client_write, &end).await,
+                    }
+                    end.cancel();
+                };
+                tokio::join!(is_allowed, work);
+                if !stop.is_cancelled() {
+                    self.end_term(service);
                 }
-                continue;
             }
-            recall(store, Known::First(repository)).await;
-            let (epoch, end) = (view.epoch, stop.child_token());
-            let (term, _tasks) = self.begin_term(driver, store, repository, epoch);
-            let is_allowed = async {
-                tokio::select! {
-                    _ = may_archive.wait_for(|allowed| *allowed != own) => {}
-                    () = driver.until_role_ends(epoch) => {}
-                    () = end.cancelled() => {}
-                }
-                end.cancel();
-            };
-            let first_base = end.run_until_cancelled(async {
-                let _ = term.bases.subscribe().wait_for(|bases| bases.start().is_some()).await;
-                service.set_has_base(true);
-            });
-            tokio::join!(is_allowed, first_base, self.archive_epoch(&term, repository, driver, store, &view, &end));
-            if !stop.is_cancelled() {
-                self.end_term(service);
+            if *permits.borrow_and_update() == given {
+                stop.run_until_cancelled(permits.changed()).await;
             }
         }
     }
 
-    /// Begins a term, and starts what a primary does besides archiving. Dropping the tasks ends that.
-    fn begin_term(
+    fn source(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository, epoch: Epoch) -> Source {
+        let interval_max = if self.settings().enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let members = Arc::clone(driver);
+        let is_only_copy = move || {
+            let cluster = members.cluster();
+            cluster.configuration.iter().flat_map(|c| c.everybody()).filter(|m| m.part.has_data()).count() == 1
+        };
+        Source {
+            store: Arc::clone(store),
+            log: StoreLog::new(store, is_only_copy),
+            committed: store.committed().clone(),
+            retained: self.inner.retained.clone(),
+            repository: repository.clone(),
+            writer: self.writer(driver, store, epoch),
+            options: ArchiverOptions {
+                interval: self.inner.options.interval.min(interval_max),
+                ..self.inner.options.clone()
+            },
+        }
+    }
+
+    /// Does the work of the owner until `end` is canceled, or this node is fenced.
+    async fn own(
         &self,
         driver: &Arc<Driver>,
-        store: &Arc<Store>,
-        repository: &Repository,
-        epoch: Epoch,
-    ) -> (Arc<Term>, JoinSet<()>) {
-        let writer = self.writer(driver, store, epoch);
-        let log = Arc::new(LogSource::new(Arc::clone(store.log())));
-        let audits = Arc::new(Audits::new(repository, store.env(), writer, Some(log)));
-        let copying = self.copy().map(|copy| Arc::new(Copying::new(&copy, store, writer)));
+        service: &Service,
+        source: Source,
+        fence: Arc<Fence>,
+        end: &CancellationToken,
+    ) {
+        let (Source { store, repository, writer, .. }, settings) = (source.clone(), self.settings());
+        let upkeep = Upkeep {
+            schedule: settings.schedule,
+            keep: settings.keep,
+            rto: settings.rto,
+            is_embedded: false,
+            tell: report_audit,
+        };
         let term = Arc::new(Term {
-            timeline: writer.timeline,
-            handle: Mutex::default(),
-            ended: Mutex::default(),
-            accepted: watch::Sender::default(),
-            bases: watch::Sender::default(),
+            supervisor: Supervisor::new(source, fence, self.archived().clone(), upkeep),
             oldest: Mutex::default(),
-            audits: Arc::clone(&audits),
-            copying: copying.clone(),
+            pruned: Notify::new(),
+            tested: Mutex::default(),
+            copying: self.copy().map(|copy| Arc::new(Copying::new(&copy, writer))),
         });
         *self.inner.term.lock() = Some(Arc::clone(&term));
+        self.notes().iter().for_each(|note| tracing::warn!("{note}"));
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.clone().back_up(Arc::clone(&term), Arc::clone(driver), Arc::clone(store), repository.clone()));
-        let (own, known) = (Arc::clone(store), repository.clone());
-        tasks.spawn(async move { remember(&own, epoch, Known::First(&known)).await });
-        tasks.spawn(self.clone().audit_regularly(Arc::clone(&audits)));
-        tasks.spawn(self.clone().test_restores(Arc::clone(store), epoch, audits, copying.clone()));
-        tasks.spawn(merge_regularly(repository.clone(), writer));
-        tasks.spawn(show_life_when_idle(Arc::clone(store), epoch, repository.clone(), self.archived().clone()));
-        if let Some(copying) = copying {
-            tasks.spawn(self.clone().keep_copy(Arc::clone(driver), Arc::clone(store), repository.clone(), copying));
+        tasks.spawn(self.clone().measure_regularly(Arc::clone(&term), Arc::clone(&store), repository.clone()));
+        tasks.spawn(self.clone().test_restores(Arc::clone(&store), writer.epoch, Arc::clone(&term)));
+        if let Some(copying) = term.copying.clone() {
+            tasks.spawn(self.clone().keep_copy(Arc::clone(driver), Arc::clone(&store), repository.clone(), copying));
         }
-        (term, tasks)
+        let own = Arc::clone(&store);
+        tasks.spawn(async move { remember(&own, writer.epoch, Known::First(&repository)).await });
+        let first_base = async {
+            let _ = term.supervisor.bases().wait_for(|bases| bases.start().is_some()).await;
+            service.set_has_base(true);
+            std::future::pending().await
+        };
+        let host = Primary { archive: self, term: &term, driver, store: &store, prune_fails: Mutex::default() };
+        tokio::select! {
+            ended = term.supervisor.run(&host, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
+            () = first_base => {}
+        }
     }
 
     /// Ends the term, and forgets where the archive ends. If this node leads again, it would otherwise report everything since as not
@@ -157,98 +175,24 @@ impl Archive {
         self.inner.archived.reset_after_truncation(Lsn::ZERO);
     }
 
-    /// Archives until `stop` is canceled. Starts a new archiver after each gap that the operator accepts.
-    async fn archive_epoch(
-        &self,
-        term: &Term,
-        repository: &Repository,
-        driver: &Arc<Driver>,
-        store: &Arc<Store>,
-        view: &RoleView,
-        stop: &CancellationToken,
-    ) {
-        let mut accepted = term.accepted.subscribe();
-        let mut gap_end: Option<Position> = None;
-        loop {
-            let end = CancellationToken::new();
-            let archiver = self.archiver(repository, driver, store, view, gap_end).await;
-            // In this order, `status` never shows the old error together with the state of the new archiver.
-            *term.ended.lock() = None;
-            *term.handle.lock() = Some(archiver.handle());
-            let running = tokio::spawn(archiver.run(end.clone()));
-            let ending = end.drop_guard();
-            let at = gap_end.map_or(Lsn::ZERO, |end| end.lsn);
-            let next = tokio::select! {
-                () = stop.cancelled() => None,
-                a = accepted.wait_for(|a| a.is_some_and(|a| a.lsn > at)) => {
-                    a.ok().and_then(|a| *a)
-                }
-            };
-            drop(ending);
-            let why = match running.await {
-                Ok(Ok(())) => None,
-                Ok(Err(e)) => Some(e.to_string()),
-                Err(e) => Some(e.to_string()),
-            };
-            if let Some(why) = &why {
-                tracing::error!(error = %why, "the archiver stopped");
-            }
-            *term.ended.lock() = why;
-            let Some(next) = next else { return };
-            gap_end = Some(next);
-        }
-    }
-
-    async fn archiver(
-        &self,
-        repository: &Repository,
-        driver: &Arc<Driver>,
-        store: &Arc<Store>,
-        view: &RoleView,
-        accept_gap: Option<Position>,
-    ) -> Archiver {
-        let (origin, epoch_start) = of_store::beginnings(store, view.epoch_start).await;
-        let interval_max = if self.settings().enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
-        let interval = self.inner.options.interval.min(interval_max);
-        let options = ArchiverOptions { interval, origin, epoch_start, accept_gap, ..self.inner.options.clone() };
-        Archiver::new(
-            repository.clone(),
-            self.writer(driver, store, view.epoch),
-            super::own_log::OwnLog::new(driver, store),
-            store.committed().clone(),
-            self.inner.archived.clone(),
-            options,
-        )
-    }
-
-    /// Chooses the position where the archive will continue, and retains the log from there on.
-    pub(super) async fn retain_after_gap(&self, driver: &Driver, store: &Arc<Store>) -> Result<AcceptedGap, Failure> {
+    /// Returns the last record of the gap at which the archive has stopped.
+    pub(super) fn gap_end(&self, driver: &Driver) -> Result<Lsn, Failure> {
         if driver.role().borrow().role != RoleName::Primary {
             let text = "only the primary can accept a gap in the archive, and this node is not the primary";
             return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, text));
         }
-        let is_at_gap = self.status().is_some_and(|(_, s)| s.state == ArchiverState::AtGap);
-        let Some(term) = self.term().filter(|_| is_at_gap) else {
-            let text = "the archive has no gap to accept; create the backup without --accept-gap";
-            return Err(Failure::new(Code::BadRequest, Class::NeverRetry, text));
-        };
-        let (slot, after) = of_store::retain_after_gap(store).await;
-        *self.inner.slot.lock() = Some(slot);
-        let Some(after) = after else {
-            let text = "this node's log has no record with which the archive could continue; write a key and try again";
-            return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
-        };
-        Ok(AcceptedGap { term, after })
+        let gap = self.status().and_then(|(_, s)| s.gap.filter(|_| s.state == ArchiverState::AtGap));
+        let text = "the archive has no gap to accept; create the backup without --accept-gap";
+        gap.map(|(_, last)| last).ok_or_else(|| Failure::new(Code::BadRequest, Class::NeverRetry, text))
     }
 
-    /// Makes the archiver continue after the gap. The base backup for what follows must exist by now.
-    pub(super) async fn continue_after(
+    /// Waits until the archive has continued after a gap, and adds the gap to the result of a base backup.
+    pub(super) async fn until_continued(
         &self,
-        gap: AcceptedGap,
+        gap_end: Lsn,
         made: v1::CreateBackupProgress,
     ) -> Result<v1::CreateBackupProgress, Failure> {
-        gap.term.accepted.send_replace(Some(gap.after));
-        let continued = self.inner.archived.reached(gap.after.lsn.next());
+        let continued = self.inner.archived.reached(gap_end.next());
         let status = match tokio::time::timeout(CONTINUE_TIMEOUT, continued).await {
             Ok(Ok(_)) => self.status().map(|(_, s)| s).unwrap_or_default(),
             _ => {

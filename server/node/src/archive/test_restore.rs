@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::copy_variables;
+use mainstay_backup::supervisor::Audits;
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{Target, plan};
@@ -21,13 +22,14 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::size::millis_up;
+use parking_lot::Mutex;
 use rustix::process::{Pid, setpriority_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use super::Archive;
-use super::audit::Audits;
 use super::copy::Copying;
+use super::term::Term;
 use crate::events::{Details, Kind, emit, emit_with};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
 
@@ -69,7 +71,7 @@ pub struct Tested {
 
 impl Tested {
     /// The objects that an audit should read completely.
-    pub(super) fn suspects(&self) -> Vec<ObjectName> {
+    fn suspects(&self) -> Vec<ObjectName> {
         self.objects.iter().filter_map(|name| ObjectName::parse(name)).collect()
     }
 
@@ -112,6 +114,7 @@ struct PrintedFinding {
 /// The tests of one repository.
 struct TestRestore {
     archive: Archive,
+    term: Arc<Term>,
     audits: Arc<Audits>,
     /// Set if it is the copy.
     copying: Option<Arc<Copying>>,
@@ -123,25 +126,26 @@ impl Archive {
     /// The last test restore from the first repository.
     #[must_use]
     pub fn tested(&self) -> Option<Tested> {
-        self.audits()?.tested.lock().clone()
+        self.term()?.tested.lock().clone()
     }
 
     /// Tests regularly whether the newest backup can be restored.
-    pub(super) async fn test_restores(
-        self,
-        store: Arc<Store>,
-        epoch: Epoch,
-        audits: Arc<Audits>,
-        copying: Option<Arc<Copying>>,
-    ) {
-        let new =
-            |audits, copying| TestRestore { archive: self.clone(), audits, copying, store: Arc::clone(&store), epoch };
+    pub(super) async fn test_restores(self, store: Arc<Store>, epoch: Epoch, term: Arc<Term>) {
+        let (audits, copying) = (Arc::clone(term.supervisor.audits()), term.copying.clone());
+        let new = |audits, copying| TestRestore {
+            archive: self.clone(),
+            term: Arc::clone(&term),
+            audits,
+            copying,
+            store: Arc::clone(&store),
+            epoch,
+        };
         let copy = copying.map(|copying| new(Arc::clone(&copying.audits), Some(copying)));
         let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
         for test in &tests {
             let last: Option<Tested> = read_json(&store, test.key()).await.ok().flatten();
             let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
-            *test.audits.tested.lock() = last.filter(|last| last.is_about(repository, timeline));
+            test.set_result(last.filter(|last| last.is_about(repository, timeline)));
         }
         let interval = self.inner.test_interval / tests.len() as u32;
         while !interval.is_zero() {
@@ -171,8 +175,17 @@ impl TestRestore {
         if self.copying.is_some() { COPY_KEY } else { KEY }
     }
 
+    fn result(&self) -> &Mutex<Option<Tested>> {
+        self.copying.as_ref().map_or(&self.term.tested, |copying| &copying.tested)
+    }
+
+    fn set_result(&self, tested: Option<Tested>) {
+        *self.audits.suspects.lock() = tested.as_ref().map(Tested::suspects).unwrap_or_default();
+        *self.result().lock() = tested;
+    }
+
     fn last_us(&self) -> Option<u64> {
-        self.audits.tested.lock().as_ref().map(|test| test.at_us)
+        self.result().lock().as_ref().map(|test| test.at_us)
     }
 
     /// The last record that the repository must have.
@@ -184,7 +197,7 @@ impl TestRestore {
     async fn until_repaired(&self) -> &Self {
         loop {
             self.audits.repaired.notified().await;
-            if self.audits.tested.lock().as_ref().is_some_and(|test| !test.error.is_empty()) {
+            if self.result().lock().as_ref().is_some_and(|test| !test.error.is_empty()) {
                 return self;
             }
         }
@@ -209,7 +222,7 @@ impl TestRestore {
         if let Err(e) = write_json(&self.store, self.epoch, self.key(), &tested).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
         }
-        *self.audits.tested.lock() = Some(tested.clone());
+        self.set_result(Some(tested.clone()));
         let from = if self.copying.is_some() { " from the copy" } else { "" };
         if tested.error.is_empty() {
             let part =

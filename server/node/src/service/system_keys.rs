@@ -58,7 +58,7 @@ pub enum SystemKey {
     /// The salt of a user's password.
     Salt = b'w',
     /// The records of the last recoveries.
-    Recoveries = b'x',
+    Recoveries = mainstay_backup::evidence::recovery::KEY[0],
     /// The history of the recovery objectives that is not in the repository yet.
     Objectives = b'y',
 }

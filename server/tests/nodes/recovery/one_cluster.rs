@@ -116,7 +116,8 @@ impl Regions {
     /// Returns the names of everything in the repository that a cluster writes about its history.
     fn written(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        let mut dirs = ["wal", "timeline", "fence", "base"].map(|d| self.scratch.join("bucket").join(d)).to_vec();
+        let mut dirs =
+            ["wal", "timeline", "fence", "base", "owner"].map(|d| self.scratch.join("bucket").join(d)).to_vec();
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir(dir).into_iter().flatten() {
                 let path = entry.unwrap().path();
@@ -170,7 +171,17 @@ async fn a_running_cluster_goes_on_and_reports_a_second_one() {
     standby.promote("--accept-loss");
     standby.archived("trial").await;
     main.signal(Signal::CONT);
-    main.archived("production").await;
+    main.attention(&["is fenced"]).await;
+    // So far, nothing is in doubt.
+    let restore = ["restore", "--repository", &scratch.bucket(), "--to-latest", "--prefix", ""];
+    assert!(succeed(&restore).contains("trial"));
+    let write = main.run(&["put", "production", "1", "--ack", "archived", "--timeout", "5s"]);
+    assert_eq!(write.status.code(), Some(7), "{write:?}");
+    let own = main.attention(&["is fenced"]).await["timeline"].as_str().unwrap().to_owned();
+    let saved = async || succeed(&[&restore[..], &["--timeline", &own]].concat());
+    until("the write on the old timeline", saved, |keys| keys.contains("production")).await;
+    assert!(String::from_utf8_lossy(&mainstay(&restore).stderr).contains(&format!("--timeline {own} or")));
+    check_refusal(&main.run(&["backup", "create"]), "a base backup of a fenced cluster", 1, &["another cluster"]);
     main.stop();
     main.start();
     // The node reports the other cluster before its election has ended.

@@ -14,7 +14,7 @@ use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
 use tokio::time::{Instant, Sleep};
 
-use super::admit::{Archiving, UNDECIDED};
+use super::admit::Archiving;
 use super::request::Results;
 use crate::service::{Ack, Appended, Class, Code, Failure, RoleChecks, Service};
 
@@ -198,8 +198,8 @@ impl Service {
 
     /// Says why a restore could not return a record, unless the archive is only behind.
     fn archive_obstacle(&self, lsn: Lsn) -> Option<&'static str> {
-        if self.limits.archiving() == Archiving::Undecided {
-            return Some(UNDECIDED);
+        if let Some(why) = self.limits.archiving().obstacle() {
+            return Some(why);
         }
         (self.archived.get() >= lsn).then_some("no restore is possible until the first base backup is complete")
     }

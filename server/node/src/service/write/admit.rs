@@ -33,10 +33,6 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// was written.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
-/// Why a restored node holds back writes for the archive, and what to do.
-pub(super) const UNDECIDED: &str = "this restored node archives nothing until it is the successor of the old cluster. If that \
-                                    cluster is gone, start this node with --take-over; `mainstay status` says what it waits for";
-
 /// What the archive can do for writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Archiving {
@@ -46,6 +42,22 @@ pub(crate) enum Archiving {
     Undecided,
     /// It archives them while this node is the primary.
     On,
+    /// Nothing: another cluster has taken over the repository.
+    Fenced,
+}
+
+impl Archiving {
+    /// Why writes wait for the archive in vain, and what to do.
+    pub(super) const fn obstacle(self) -> Option<&'static str> {
+        match self {
+            Self::Off | Self::On => None,
+            Self::Undecided => Some(
+                "this restored node archives nothing until it is the successor of the old cluster. If that cluster is gone, start \
+                 this node with --take-over; `mainstay status` says what it waits for",
+            ),
+            Self::Fenced => Some("another cluster has taken over the repository; `mainstay status` says what to do"),
+        }
+    }
 }
 
 /// Where a write comes from. This alone decides which checks apply to it.
@@ -287,8 +299,8 @@ impl Service {
                 }
             };
             if !matches!(progress, Ok(Ok(_))) {
-                if self.limits.archiving() == Archiving::Undecided {
-                    let text = format!("recovery.enforce_rpo holds back writes, and {UNDECIDED}");
+                if let Some(why) = self.limits.archiving().obstacle() {
+                    let text = format!("recovery.enforce_rpo holds back writes, and {why}");
                     return Err(Failure::new(Code::NotReady, Class::NotExecuted, text));
                 }
                 let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";

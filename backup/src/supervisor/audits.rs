@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::timers::scaled;
-use mainstay_backup::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
-use mainstay_backup::upkeep::due::CHECK_INTERVAL;
-use mainstay_backup::upload::archive::ArchiverState;
-use mainstay_backup::{Error, RecordSource, Repository, WriterId};
-use mainstay_engine::{CommitTs, Env, Lsn};
+use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::Archive;
-use super::test_restore::Tested;
-use crate::events::{Kind, emit};
+use crate::catalog::owners::BaseRef;
+use crate::error::Error;
+use crate::names::ObjectName;
+use crate::owner::log_source::RecordSource;
+use crate::repository::Repository;
+use crate::repository::wal_object::WriterId;
+use crate::timers::scaled;
+use crate::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
 
 /// An audit that could not be completed is repeated after this fraction of the time for which audits have failed. So `status`
 /// recovers soon after a short outage, and a long one costs few requests.
@@ -42,63 +42,86 @@ struct Schedule {
     failing_since: Option<Duration>,
 }
 
-/// The audits and test restores of one repository, while this node is the primary.
+/// What an audit has to tell the operator.
+#[derive(Clone, Debug)]
+pub enum News {
+    /// The repository has lost something.
+    Damaged(String),
+    /// It can restore the newest write again.
+    Repaired(String),
+}
+
+/// The audits of one repository.
 #[derive(Debug)]
-pub(super) struct Audits {
-    pub(super) repository: Repository,
-    env: Env,
+pub struct Audits {
+    /// The repository.
+    pub repository: Repository,
+    tell: fn(News),
     auditor: tokio::sync::Mutex<Auditor>,
     checked: Mutex<Checked>,
     schedule: Mutex<Schedule>,
-    pub(super) tested: Mutex<Option<Tested>>,
+    /// The newest base backup that is known.
+    pub(super) base: Mutex<Option<BaseRef>>,
+    /// Objects that a restore has found to be unusable. Audits read them completely.
+    pub suspects: Mutex<Vec<ObjectName>>,
     /// Notified when damage is repaired.
-    pub(super) repaired: Notify,
+    pub repaired: Notify,
 }
 
 impl Audits {
-    pub(super) fn new(
-        repository: &Repository,
-        env: &Env,
-        writer: WriterId,
-        log: Option<Arc<dyn RecordSource>>,
-    ) -> Self {
+    /// Without a `log`, lost records cannot be written again.
+    #[must_use]
+    pub fn new(repository: &Repository, writer: WriterId, log: Option<Arc<dyn RecordSource>>, tell: fn(News)) -> Self {
         Self {
             repository: repository.clone(),
-            env: env.clone(),
+            tell,
             auditor: Auditor::new(repository.clone(), writer, log).into(),
             checked: Mutex::default(),
             schedule: Mutex::default(),
-            tested: Mutex::default(),
+            base: Mutex::default(),
+            suspects: Mutex::default(),
             repaired: Notify::new(),
         }
     }
 
-    pub(super) fn checked(&self) -> Checked {
+    /// What they have found.
+    #[must_use]
+    pub fn checked(&self) -> Checked {
         self.checked.lock().clone()
     }
 
-    pub(super) fn needs_base(&self) -> bool {
+    /// Whether there is damage that a new base backup would repair.
+    #[must_use]
+    pub fn needs_base(&self) -> bool {
         self.checked.lock().damage.as_ref().is_some_and(|damage| damage.needs_base)
     }
 
-    pub(super) fn is_due(&self) -> bool {
-        self.env.clock.monotonic() >= self.schedule.lock().next
+    /// Whether it is time for the next one.
+    #[must_use]
+    pub fn is_due(&self) -> bool {
+        self.repository.env().clock.monotonic() >= self.schedule.lock().next
+    }
+
+    /// Lets the first audit wait for this time.
+    pub(super) fn defer(&self, time: Duration) {
+        self.schedule.lock().next = self.repository.env().clock.monotonic() + time;
     }
 
     /// Checks that everything up to `archived` can be restored. Does nothing while it is not known where the archive ends.
-    pub(super) async fn run(&self, archived: Lsn) {
+    pub async fn run(&self, archived: Lsn) {
         if archived == Lsn::ZERO {
             return;
         }
         let mut auditor = self.auditor.lock().await;
-        let suspects = self.tested.lock().as_ref().map(Tested::suspects).unwrap_or_default();
+        self.base.lock().iter().for_each(|base| auditor.begin_at(*base));
+        let suspects = self.suspects.lock().clone();
         match auditor.run(archived, &suspects).await {
             Ok(audit) => self.report(audit),
             // The archiver says that, and another node is the primary.
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
             Err(e) => self.checked.lock().error = Some(e.to_string()),
         }
-        let (Checked { error, damage, .. }, now) = (self.checked(), self.env.clock.monotonic());
+        let (Checked { error, damage, .. }, now) = (self.checked(), self.repository.env().clock.monotonic());
         let mut schedule = self.schedule.lock();
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
         schedule.next = now
@@ -110,7 +133,7 @@ impl Audits {
     }
 
     fn report(&self, Audit { repaired, damage }: Audit) {
-        let (url, now) = (self.repository.url(), self.env.clock.wall());
+        let (url, now) = (self.repository.url(), self.repository.env().clock.wall());
         let mut checked = self.checked.lock();
         let mut losses = Vec::new();
         if !repaired.is_empty() {
@@ -122,47 +145,13 @@ impl Audits {
         losses.extend(what(&damage).filter(|new| Some(new) != what(&checked.damage).as_ref()));
         if !losses.is_empty() {
             let text = losses.join("; ");
-            emit(Kind::RepositoryDamaged, format!("repository {url}: {text}"));
+            (self.tell)(News::Damaged(format!("repository {url}: {text}")));
             checked.last_loss = Some((now, text));
         }
         if damage.is_none() && (checked.damage.is_some() || !repaired.is_empty()) {
-            emit(Kind::RepositoryRepaired, format!("the data is protected again: {url} can restore the newest write"));
+            (self.tell)(News::Repaired(format!("the data is protected again: {url} can restore the newest write")));
             self.repaired.notify_one();
         }
         (checked.at, checked.error, checked.damage) = (Some(now), None, damage);
-    }
-}
-
-impl Archive {
-    pub(super) fn audits(&self) -> Option<Arc<Audits>> {
-        Some(Arc::clone(&self.term()?.audits))
-    }
-
-    /// What the audits of the repository have found. `None` unless this node archives.
-    #[must_use]
-    pub fn checked(&self) -> Option<Checked> {
-        Some(self.audits()?.checked())
-    }
-
-    /// Audits the repository now, if this node archives.
-    pub(super) async fn audit(&self) {
-        if let Some(audits) = self.audits() {
-            audits.run(self.archived().get()).await;
-        }
-    }
-
-    /// Audits the repository whenever that is due.
-    pub(super) async fn audit_regularly(self, audits: Arc<Audits>) {
-        let mut base = None;
-        loop {
-            let newest = self.bases().newest().map(|base| base.id);
-            // Perhaps only `repo.json` has disappeared.
-            let is_gone = self.status().is_some_and(|(_, s)| s.state == ArchiverState::NoRepository);
-            if audits.is_due() || is_gone || newest != base {
-                base = newest;
-                audits.run(self.archived().get()).await;
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
     }
 }

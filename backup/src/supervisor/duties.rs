@@ -1,0 +1,185 @@
+//! Takes base backups, audits and prunes whenever they are due. The record of the last owner says when they were last done.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::{Lsn, TimelineId};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{Host, Source, Supervisor, detach};
+use crate::catalog::base::BaseInfo;
+use crate::catalog::end::newest_bases;
+use crate::catalog::owners::BaseRef;
+use crate::restore::plan::{Target, plan};
+use crate::timers::scaled;
+use crate::upkeep::audit::AUDIT_INTERVAL;
+use crate::upkeep::due::{Bases, CHECK_INTERVAL, Due, Facts, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE, RETRY_PAUSE, due};
+use crate::upkeep::prune::prune;
+use crate::upload::archive::ArchiverState;
+
+pub(super) struct Duties<'a> {
+    owner: &'a Supervisor,
+    host: &'a dyn Host,
+    next_prune: Mutex<Instant>,
+    /// The newest base backup at the last audit.
+    audited: Mutex<Option<BaseInfo>>,
+}
+
+impl<'a> Duties<'a> {
+    pub(super) fn new(owner: &'a Supervisor, host: &'a dyn Host) -> Self {
+        let (record, newest) = (owner.fence.record().clone(), owner.bases.borrow().newest().cloned());
+        // Both are due after a base backup. A time in the future comes from a wrong clock.
+        let time_left = |last_us: u64, interval| match owner.now().0.checked_sub(last_us) {
+            Some(age_us) if newest.as_ref().is_some_and(|base| base.created_us <= last_us) => {
+                scaled(interval).saturating_sub(Duration::from_micros(age_us))
+            }
+            _ => Duration::ZERO,
+        };
+        if owner.upkeep.is_embedded {
+            owner.audits.defer(time_left(record.audited_us, AUDIT_INTERVAL));
+        }
+        let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.pruned_with);
+        let next_prune = Instant::now() + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL);
+        Self { owner, host, next_prune: next_prune.into(), audited: newest.into() }
+    }
+
+    fn newest(&self) -> Option<BaseInfo> {
+        self.owner.bases.borrow().newest().cloned()
+    }
+
+    /// Works until `stop` is canceled, and completes what has begun by then. No audit waits for a base backup, which can take hours.
+    pub(super) async fn keep_up(&self, stop: &CancellationToken) {
+        let backing_up = async {
+            while !stop.is_cancelled() {
+                let failed = self.back_up().await;
+                self.prune().await;
+                stop.run_until_cancelled(self.pause_after(failed)).await;
+            }
+        };
+        let auditing = async {
+            stop.run_until_cancelled(self.owner.archived.reached(Lsn(1))).await;
+            while !stop.is_cancelled() {
+                self.audit().await;
+                stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await;
+            }
+        };
+        tokio::join!(backing_up, auditing, stop.run_until_cancelled(self.find_inherited()));
+    }
+
+    /// Does what is due once, so that a program which runs briefly gets it done.
+    pub(super) async fn finish(&self) {
+        let failed = self.back_up().await;
+        self.audit().await;
+        if failed.is_none() && self.owner.audits.needs_base() {
+            self.back_up().await;
+        }
+        self.prune().await;
+        self.owner.save().await;
+    }
+
+    /// Until a new timeline has a base backup, finds out whether a restore can start from one of its parent.
+    async fn find_inherited(&self) {
+        let Source { repository, writer, store, .. } = &self.owner.source;
+        let _ = self.owner.archived.reached(Lsn(1)).await;
+        let has_parent = store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0));
+        while has_parent && matches!(*self.owner.bases.borrow(), Bases::None) {
+            // The plan finds any gap.
+            if let Ok(plan) = plan(repository, Target::Latest, Some(writer.timeline)).await {
+                self.owner.bases.send_modify(|bases| {
+                    if bases.newest().is_none() && !plan.base.is_empty() {
+                        *bases = Bases::Inherited(BaseInfo::from(&plan.base));
+                    }
+                });
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn due(&self) -> Option<Due> {
+        let Supervisor { source, upkeep, bases, audits, .. } = self.owner;
+        let bases = bases.borrow().clone();
+        let since = bases.newest().map_or(Lsn::MAX, |base| base.lsn);
+        let epochs = source.store.tree().epoch_history().iter().rev().take_while(|(_, start)| *start > since).count();
+        let (is_damaged, now_us) = (audits.needs_base(), self.owner.now().0);
+        due(
+            &upkeep.schedule,
+            &Facts { bases, epochs, is_damaged, now_us, prediction: self.host.prediction(), rto: upkeep.rto },
+        )
+    }
+
+    /// Takes a base backup if one is due. Returns the reason if one still is.
+    async fn back_up(&self) -> Option<Due> {
+        if !matches!(self.due()?, Due::First | Due::Damage) {
+            // A replica may have taken one for an operator.
+            self.find_newer().await;
+            self.due()?;
+            if let Some(base) = self.host.delegate_base().await {
+                // The schedule follows this clock, because that of the replica may be wrong.
+                self.owner.add_base(&self.owner.source.repository, BaseInfo { created_us: self.owner.now().0, ..base });
+                *self.next_prune.lock() = Instant::now();
+                return None;
+            }
+        }
+        if !self.owner.take_base(self.host).await {
+            return self.due();
+        }
+        *self.next_prune.lock() = Instant::now();
+        self.due().filter(|due| *due == Due::Damage)
+    }
+
+    async fn find_newer(&self) -> Option<()> {
+        let (Source { repository, writer, .. }, known) = (&self.owner.source, self.newest()?);
+        let found =
+            newest_bases(&repository.access().await.ok()?, writer.timeline, Some(BaseRef::from(&known))).await.ok()?;
+        // One of an earlier epoch may come from a fenced copy of the directory.
+        let newer = found
+            .iter()
+            .filter(|base| base.id != known.id && base.at.lsn >= known.lsn && base.at.epoch == writer.epoch);
+        newer.max_by_key(|base| (base.at.lsn, base.created_us)).map(|base| self.owner.add_base(repository, base.into()))
+    }
+
+    async fn pause_after(&self, failed: Option<Due>) {
+        let damage = || self.owner.audits.checked().damage;
+        let before = damage();
+        sleep(CHECK_INTERVAL).await;
+        // Another base backup hardly helps before the damage changes.
+        let same_damage = async {
+            while failed.is_some_and(|due| due != Due::First) && damage() == before {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let _ = timeout(scaled(RETRY_PAUSE), same_damage).await;
+    }
+
+    async fn audit(&self) {
+        let newest = self.newest();
+        let is_new = std::mem::replace(&mut *self.audited.lock(), newest.clone()) != newest;
+        // Perhaps only `repo.json` has disappeared.
+        let is_gone = self.owner.status().state == ArchiverState::NoRepository;
+        if is_new || is_gone || self.owner.audits.is_due() {
+            self.owner.audit().await;
+            self.owner.save().await;
+        }
+    }
+
+    async fn prune(&self) {
+        let is_due = self.newest().is_some() && Instant::now() >= *self.next_prune.lock();
+        let Some(keep) = self.owner.upkeep.keep.clone().filter(|_| is_due) else { return };
+        let (repository, fence) = (self.owner.source.repository.clone(), Arc::clone(&self.owner.fence));
+        let own = self.owner.source.store.identity();
+        let pruned = detach(async move {
+            fence.check().await?;
+            let pruned = prune(&repository, Some(own), &keep, false).await?;
+            let mut record = fence.record();
+            (record.pruned_us, record.pruned_with) = (repository.env().clock.wall().0, keep.to_string());
+            Ok(pruned)
+        })
+        .await;
+        *self.next_prune.lock() =
+            Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
+        self.host.pruned(pruned);
+        self.owner.save().await;
+    }
+}

@@ -1,0 +1,166 @@
+//! Several runs of a program meet in one repository.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mainstay_bucket::Bucket;
+use mainstay_engine::{Db, TimelineId};
+
+use super::{PATIENCE, Place, keys, until_problem};
+use crate::tests::in_bucket;
+use crate::{Backups, Repository, RestoreOptions, RestorePlan, Target, plan, restore};
+
+impl Place {
+    /// Starts the program, and waits until it has archived a key.
+    fn running(&self, name: &str, key: &str) -> (Db, Backups) {
+        let db = self.open(name);
+        let backups = self.backups().start(&db).unwrap();
+        for _ in 0..2 {
+            // By the second time, the backups have written their own records.
+            db.put(key, "").unwrap();
+            backups.flush(PATIENCE).unwrap();
+        }
+        (db, backups)
+    }
+
+    fn restore_to(&self, name: &str, target: Target<'_>, timeline: Option<TimelineId>) -> RestorePlan {
+        let repository = Repository::open(&self.url()).unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let plan = plan(&repository, target, timeline).await.unwrap();
+            restore(&repository, &plan, &self.join(name), &RestoreOptions::default()).await.unwrap().0
+        })
+    }
+
+    /// Makes all files two minutes older.
+    fn let_time_pass(&self) {
+        age(self.0.path());
+    }
+}
+
+fn age(path: &Path) {
+    std::fs::read_dir(path).into_iter().flatten().for_each(|entry| age(&entry.unwrap().path()));
+    let file = std::fs::File::open(path).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(120)).unwrap();
+}
+
+fn is_protected(backups: &Backups) -> bool {
+    backups.status().rpo == Some(Duration::ZERO)
+}
+
+#[test]
+fn a_rolling_deploy_says_which_writes_it_leaves_behind() {
+    let place = Place::new();
+    let (old, backups) = place.running("old", "early");
+    let timeline = place.restore_to("new", Target::Latest, None).timeline;
+    old.put("late", "").unwrap();
+    backups.flush(PATIENCE).unwrap();
+    drop(old);
+    assert!(!is_protected(&place.run("new", "new")));
+    place.let_time_pass();
+    let command = format!("--to-latest --timeline {timeline}");
+    for _ in 0..2 {
+        let status = place.run("new", "new").status();
+        assert!(
+            status.rpo.is_some() && status.problem.as_ref().is_some_and(|text| text.contains(&command)),
+            "{status:?}"
+        );
+    }
+    assert!(place.restore_to("latest", Target::Latest, None).problems.concat().contains(&command));
+    place.restore_to("left", Target::Latest, Some(timeline));
+    assert_eq!(keys(&place.open("left")), ["early", "late"]);
+    // To go back there is a decision, and ends the report.
+    assert_eq!(place.run("left", "back").status().problem, None);
+}
+
+#[test]
+fn closing_gives_the_repository_up_only_to_data_that_is_restored_afterward() {
+    let place = Place::new();
+    let (old, _) = place.running("old", "old");
+    drop(place.restore("before"));
+    drop(old);
+    assert!(place.run("before", "trial").status().problem.unwrap().contains("take_over"));
+    drop(place.restore("after"));
+    assert!(is_protected(&place.run("after", "new")));
+    assert_eq!(keys(&place.restore("check")), ["new", "old"]);
+}
+
+#[test]
+fn neither_a_rollback_nor_an_idle_run_leaves_anything_behind() {
+    let place = Place::new();
+    place.run("old", "good");
+    place.run("old", "bad");
+    place.restore_to("back", Target::Before("bad"), None);
+    assert_eq!(place.run("back", "again").status().problem, None);
+    drop(place.restore("new"));
+    assert!(place.backups().start(&place.open("back")).is_ok());
+    place.let_time_pass();
+    assert_eq!(place.run("new", "new").status().problem, None);
+    assert_eq!(keys(&place.restore("check")), ["again", "good", "new"]);
+}
+
+#[test]
+fn a_database_confirms_nothing_after_a_copy_of_it_has_run() {
+    let place = Place::new();
+    let (db, backups) = place.running("data", "both");
+    let copy_runs = |_| {
+        place.copy("data", "copy");
+        is_protected(&place.run("copy", "copy"))
+    };
+    // A heartbeat of the original makes the copy stale.
+    assert!((0..10).any(copy_runs));
+    db.put("original", "").unwrap();
+    assert!(backups.flush(Duration::from_secs(3)).is_err());
+    until_problem(&backups, "clone");
+    assert_eq!(backups.status().rpo, None);
+    drop(db);
+    assert_eq!(keys(&place.restore("check")), ["both", "copy"]);
+}
+
+#[test]
+fn a_database_that_was_taken_over_stops_uploading() {
+    let place = Place::new();
+    let (old, old_backups) = place.running("old", "old");
+    let new = place.restore("new");
+    let backups = place.backups().take_over(true).start(&new).unwrap();
+    new.put("new", "").unwrap();
+    backups.flush(PATIENCE).unwrap();
+    old.put("fenced", "").unwrap();
+    assert!(old_backups.flush(Duration::from_secs(3)).is_err());
+    until_problem(&old_backups, "has taken over");
+    drop(old);
+    assert_eq!((old_backups.status().rpo, backups.status().problem), (None, None));
+    assert_eq!(keys(&place.restore("check")), ["new", "old"]);
+}
+
+#[test]
+fn a_start_costs_the_same_after_hundreds() {
+    let (place, bucket) = (Place::new(), Bucket::start());
+    // More than one directory of fences.
+    for start in 0..270 {
+        let (db, bases, port) = (place.open("data"), bucket.names("p/base/").len(), bucket.another_port());
+        let backups = place.backups().keep("7d").start_in(&db, in_bucket(&port, "p")).unwrap();
+        db.put("start", start.to_string()).unwrap();
+        drop(db);
+        let (requests, has_upkeep) = (port.requests().len(), bucket.names("p/base/").len() > bases);
+        println!("start {start}: {requests} requests");
+        assert!(is_protected(&backups) && requests <= if has_upkeep { 400 } else { 60 }, "{:?}", backups.status());
+    }
+    assert_eq!(bucket.names("p/base/").len(), 6);
+}
+
+#[test]
+fn lost_or_damaged_fences_stop_neither_a_restore_nor_the_next_start() {
+    let place = Place::new();
+    place.run("data", "first");
+    for entry in std::fs::read_dir(place.join("bucket/owner/00000000000000")).unwrap() {
+        std::fs::write(entry.unwrap().path(), "damaged").unwrap();
+    }
+    assert_eq!(keys(&place.restore("damaged")), ["first"]);
+    assert!(is_protected(&place.run("data", "second")));
+    // Now it is the repository of an older release, whose writers know their own epochs.
+    place.copy("data", "copy");
+    place.run("data", "third");
+    std::fs::remove_dir_all(place.join("bucket/owner")).unwrap();
+    assert!(!is_protected(&place.run("copy", "copy")) && is_protected(&place.run("data", "fourth")));
+    assert_eq!(keys(&place.restore("check")), ["first", "fourth", "second", "third"]);
+}
