@@ -23,14 +23,13 @@ impl Catalog {
     /// # Errors
     /// `NoRepository`; `Damaged` for `repo.json` or the data keys, which nothing can replace; or an error of the store.
     pub(crate) async fn salvage(repository: &Repository) -> Result<Self> {
-        let stored = repository.stored(false).await?;
         match Self::salvage_owned(repository).await {
-            Err(Error::NoRepository(_))
-                if stored.list(Listing::Timelines).await.is_ok_and(|(all, _)| !all.is_empty()) =>
-            {
-                let what = "it is missing; bring it back from an older version in the bucket, or from a copy";
-                Err(Error::damaged(ObjectName::Repo, what))
-            }
+            Err(missing @ Error::NoRepository(_)) => Err(repository
+                .check_empty()
+                .await
+                .err()
+                .filter(|e| matches!(e, Error::Damaged { .. }))
+                .unwrap_or(missing)),
             salvaged => salvaged,
         }
     }

@@ -224,7 +224,8 @@ impl Claimant {
         let why = match opened.await {
             // Its disk may only be unmounted, so that says nothing about other writers.
             Err(Error::NoRepository(_)) if self.repository.exists() => return Ok(Some(Verdict::Gone)),
-            Ok(_) | Err(Error::NoRepository(_)) => return Ok(None),
+            Err(Error::NoRepository(_)) => return self.repository.check_empty().await.map(|()| None),
+            Ok(_) => return Ok(None),
             Err(e @ Error::ForeignCluster { .. }) => return Ok(Some(Verdict::Foreign(e.to_string()))),
             Err(e @ Error::Store { .. }) => return Err(e),
             Err(e) => e.to_string(),

@@ -44,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind};
-use crate::names::ObjectName;
+use crate::names::{Listing, ObjectName};
 use crate::repository::pace::Pace;
 use access::{Access, Created, RetryPolicy};
 pub use data_format::NEWEST_DATA_FORMAT;
@@ -139,6 +139,13 @@ impl Repository {
         let location = url::Location::Store(store);
         let address = url::Address { location, full: label.to_owned(), shown: label.to_owned() };
         Self::new(address, env, policy, key)
+    }
+
+    /// Replaces the environment. Call this before the repository is cloned.
+    #[cfg(test)]
+    pub(crate) fn with_env(mut self, env: Env) -> Self {
+        Arc::get_mut(&mut self.inner).unwrap().env = env;
+        self
     }
 
     fn new(address: url::Address, env: Env, policy: RetryPolicy, key: Option<Key>) -> Self {
@@ -293,8 +300,8 @@ impl Repository {
     /// `repo.json`. Every call checks that the repository belongs to `cluster`.
     ///
     /// # Errors
-    /// `Probe`, `ForeignCluster`, `NewerFormat`, `RepositoryGone`, `NoKey`, `WrongKey`, `NotEncrypted`, or an error of the
-    /// store.
+    /// `Probe`, `ForeignCluster`, `NewerFormat`, `RepositoryGone`, `NoKey`, `WrongKey`, `NotEncrypted`, or one of
+    /// [`Repository::check_empty`].
     pub async fn prepare_for(&self, cluster: ClusterId) -> Result<()> {
         if self.exists() {
             return self.check_present(cluster).await;
@@ -303,7 +310,7 @@ impl Repository {
         let exists = match self.verify_owner(Some(cluster)).await {
             // Write nothing into a repository that needs another key.
             Ok(_) => self.access().await.map(|_| true)?,
-            Err(Error::NoRepository(_)) => false,
+            Err(Error::NoRepository(_)) => self.check_empty().await.map(|()| false)?,
             Err(e) => return Err(e),
         };
         probe::probe(&stored, &self.inner.env).await?;
@@ -311,6 +318,32 @@ impl Repository {
             self.create(&stored, cluster).await?;
         }
         self.expect_existing();
+        Ok(())
+    }
+
+    /// Checks that a place without `repo.json` has no backups. A new repository there would make them unreadable.
+    ///
+    /// # Errors
+    /// `Damaged` if it has timelines, log or base backups; or an error of the store.
+    pub async fn check_empty(&self) -> Result<()> {
+        let stored = match self.stored(false).await {
+            Err(Error::NoRepository(_)) => return Ok(()),
+            stored => stored?,
+        };
+        // A directory stays when its files are deleted.
+        let logs = stored.list_logs().await?.0.into_iter().map(Listing::Log);
+        for what in [Listing::Timelines, Listing::Bases].into_iter().chain(logs).collect::<Vec<_>>() {
+            // Another writer may have created the repository meanwhile.
+            if !stored.find(what, listing::LIST_PAGE, |_| Some(true)).await?.is_empty()
+                && stored.size(&ObjectName::Repo).await?.is_none()
+            {
+                let what = format!(
+                    "it is missing, although {} has backups; bring it back from an older version in the bucket, or from a copy",
+                    self.url()
+                );
+                return Err(Error::damaged(ObjectName::Repo, what));
+            }
+        }
         Ok(())
     }
 

@@ -148,7 +148,7 @@ impl Supervisor {
             upkeep.tell,
         ));
         *audits.base.lock() = fence.base().map(BaseRef::from);
-        let bases = watch::Sender::new(Bases::of(fence.base().cloned(), source.store.env().clock.wall()));
+        let bases = watch::Sender::new(Bases::of(fence.base().cloned(), source.repository.env().clock.wall()));
         Self {
             source,
             upkeep,
@@ -206,7 +206,7 @@ impl Supervisor {
     }
 
     fn now(&self) -> CommitTs {
-        self.source.store.env().clock.wall()
+        self.source.repository.env().clock.wall()
     }
 
     /// Works until `stop` is canceled, and then uploads the rest of the log.

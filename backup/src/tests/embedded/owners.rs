@@ -1,10 +1,12 @@
 //! Several runs of a program meet in one repository.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_bucket::Bucket;
-use mainstay_engine::{Db, TimelineId};
+use mainstay_engine::clock::SimClock;
+use mainstay_engine::{Db, Env, TimelineId};
 
 use super::{PATIENCE, Place, keys, until_problem};
 use crate::tests::in_bucket;
@@ -163,4 +165,40 @@ fn lost_or_damaged_fences_stop_neither_a_restore_nor_the_next_start() {
     std::fs::remove_dir_all(place.join("bucket/owner")).unwrap();
     assert!(!is_protected(&place.run("copy", "copy")) && is_protected(&place.run("data", "fourth")));
     assert_eq!(keys(&place.restore("check")), ["first", "fourth", "second", "third"]);
+}
+
+#[test]
+fn no_repository_is_created_among_backups() {
+    for kept in ["timeline", "wal", "base"] {
+        let place = Place::new();
+        place.run("old", "old");
+        std::fs::rename(place.join("bucket"), place.join("lost")).unwrap();
+        std::fs::create_dir(place.join("bucket")).unwrap();
+        std::fs::rename(place.join("lost").join(kept), place.join("bucket").join(kept)).unwrap();
+        assert!(place.run("empty", "new").status().problem.unwrap().contains("repo.json"), "{kept}");
+        assert_eq!(std::fs::read_dir(place.join("bucket")).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn a_short_run_audits_and_prunes_when_that_is_due() {
+    let (place, bucket) = (Place::new(), Bucket::start());
+    let clock = SimClock::new(Env::real().clock.wall());
+    let run = |keep: &str| {
+        let (db, port) = (place.open("data"), bucket.another_port());
+        let env = Env { clock: Arc::clone(&clock) as _, ..Env::real() };
+        let backups = place.backups().keep(keep).start_in(&db, in_bucket(&port, "p").with_env(env)).unwrap();
+        drop(db);
+        assert!(is_protected(&backups), "{:?}", backups.status());
+        // Only an audit lists the keys of a repository that has none, and only a prune lists its tables.
+        ["p/keys/", "p/sst/"]
+            .map(|prefix| port.requests().iter().any(|r| r.parameter("prefix").as_deref() == Some(prefix)))
+    };
+    assert_eq!([run("7d"), run("7d"), run("9d")], [[true, true], [false, false], [false, true]]);
+    bucket.edit(|objects| objects.retain(|name, _| !name.contains("manifest/")));
+    clock.advance(Duration::from_secs(3600));
+    assert_eq!((run("9d")[0], bucket.names("p/base/").len()), (true, 2));
+    assert_eq!(run("9d"), [false, false]);
+    clock.advance(Duration::from_secs(7 * 3600));
+    assert_eq!(run("9d"), [true, true]);
 }

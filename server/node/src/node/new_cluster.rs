@@ -138,8 +138,12 @@ impl<'a> NewCluster<'a> {
 
 /// Whether a repository belongs to a cluster.
 async fn is_owned(repository: &Repository) -> Result<bool, Error> {
-    match repository.verify_owner(None).await {
-        Err(Error::NoRepository(_)) => Ok(false),
+    let found = match repository.verify_owner(None).await {
+        Err(Error::NoRepository(_)) => repository.check_empty().await.map(|()| false),
+        found => found.map(|_| true),
+    };
+    match found {
+        Ok(is_owned) => Ok(is_owned),
         // A bucket that does not exist is an answer, too.
         Err(error) if error.is_not_found() => Ok(false),
         Err(error @ Error::Store { .. }) => Err(error),

@@ -77,6 +77,10 @@ async fn an_empty_node_does_not_create_a_cluster_if_its_repository_belongs_to_on
     std::fs::remove_dir_all(&node.data).unwrap();
     let says = [&bucket[..], "--join", "mainstay restore", "another repository"];
     refused(&node, "an emptied node", &says);
+    let (document, away) = (scratch.join("bucket/repo.json"), scratch.join("repo.json"));
+    std::fs::rename(&document, &away).unwrap();
+    refused(&node, "an emptied node beside backups without repo.json", &says);
+    std::fs::rename(&away, &document).unwrap();
     node.args.extend(["--peers".to_owned(), format!("1={}", node.peer)]);
     refused(&node, "an emptied node with --peers", &says);
     let data = node.data.display().to_string();
