@@ -5,6 +5,7 @@ use mainstay_engine::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, Tim
 use mainstay_engine::record::{Header, Kind, Record, encode};
 use ulid::Ulid;
 
+use crate::catalog::owners::{BaseRef, Earlier, FenceDoc, LeftBehind, OwnerDoc};
 use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::documents::{
     BaseDoc, BlobRef, Cause, Document, EpochDoc, FORMAT, RepoDoc, TableId, TableRef, TimelineDoc,
@@ -23,7 +24,8 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("object_name", object_name, object_name_seeds),
         Decoder::new("repo_document", document::<RepoDoc>, || vec![encoded(&repo())]),
         Decoder::new("timeline_document", document::<TimelineDoc>, || vec![encoded(&timeline())]),
-        Decoder::new("fence_document", document::<EpochDoc>, || vec![encoded(&epoch())]),
+        Decoder::new("epoch_document", document::<EpochDoc>, || vec![encoded(&epoch())]),
+        Decoder::new("owner_document", document::<OwnerDoc>, || vec![encoded(&owner())]),
         Decoder::new("base_document", document::<BaseDoc>, || vec![encoded(&base())]),
     ]
 }
@@ -152,6 +154,20 @@ fn epoch() -> EpochDoc {
         node: 1,
         incarnation: 2,
         created_us: 1_000_000,
+    }
+}
+
+fn owner() -> OwnerDoc {
+    let Position { epoch, lsn, chain, .. } = position();
+    let (timeline, end) = (TimelineId(8), Some(position().into()));
+    OwnerDoc {
+        format: FORMAT,
+        fence: FenceDoc { format: FORMAT, cluster: CLUSTER, start_chain: Some(chain), ..FenceDoc::default() },
+        end,
+        earlier: vec![Earlier { timeline, epoch, end }],
+        left_behind: vec![LeftBehind { timeline, last_lsn: lsn, successor: TIMELINE, at_us: 1_000_000 }],
+        base: Some(BaseRef { id: Ulid(1 << 120), epoch, lsn }),
+        ..OwnerDoc::default()
     }
 }
 
