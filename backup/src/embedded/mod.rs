@@ -101,8 +101,8 @@ impl Backups {
 
     /// Blocks until all writes so far are archived, and there is a base backup.
     ///
-    /// Whoever takes over the repository later sees these writes. That somebody has deleted objects of the repository is noticed
-    /// only within 30 minutes. Until then, this and [`Status::rpo`] do not know of it.
+    /// Any later owner of the repository sees these writes. It can take 30 minutes to notice that objects of the repository were
+    /// deleted. Until then, this and [`Status::rpo`] do not know of it.
     ///
     /// # Errors
     /// `Unprotected` with the reason, if that is not so after `timeout`.

@@ -91,7 +91,7 @@ impl Worker {
         recall(store, Known::First(repository)).await;
         let writer = Writer {
             id: self.source.writer,
-            role: Role::Leader,
+            role: Role::Primary,
             log: Arc::clone(log) as _,
             lineage: of_store::lineage(store).await,
             decision: self.options.decision,

@@ -43,11 +43,11 @@ const CONTESTED_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It leads its epoch, whose first record is committed, and wants to become the owner.
-    Leader,
+    Primary,
     /// It wants to know whether it may lead.
     Starting,
     /// It has seen a primary, so it is no news if the archive is ahead of its log.
-    Follower,
+    Replica,
 }
 
 /// How the timeline of a writer began.
@@ -66,7 +66,7 @@ pub struct Lineage {
 /// A node or a database at one moment.
 #[derive(Clone)]
 pub struct Writer {
-    /// Its identity. The epoch matters only for a leader.
+    /// Its identity. The epoch matters only for a primary.
     pub id: WriterId,
     /// What it wants.
     pub role: Role,
@@ -167,7 +167,7 @@ impl Claimant {
         }
     }
 
-    /// Finds out what the writer is to the repository. A leader becomes the owner if it may, and creates the repository if it is
+    /// Finds out what the writer is to the repository. A primary becomes the owner if it may, and creates the repository if it is
     /// new. The future may be dropped at any point.
     ///
     /// # Errors
@@ -175,7 +175,7 @@ impl Claimant {
     pub fn claim<'a>(&'a mut self, writer: &'a Writer) -> BoxFuture<'a, Result<Verdict>> {
         Box::pin(async move {
             let mut action =
-                self.machine.start(writer.id.timeline, (writer.role == Role::Leader).then_some(writer.id.epoch));
+                self.machine.start(writer.id.timeline, (writer.role == Role::Primary).then_some(writer.id.epoch));
             self.drop_lost_fence();
             self.is_latest = false;
             if let Some(verdict) = self.open(writer).await? {
@@ -262,7 +262,7 @@ impl Claimant {
         let is_own = look.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
         let mut facts = Facts { newest: look.owners.newest, is_own, ..Facts::default() };
         if let Some((fence, written_us)) =
-            unrecorded.filter(|_| writer.role == Role::Leader && !look.owners.is_withdrawn)
+            unrecorded.filter(|_| writer.role == Role::Primary && !look.owners.is_withdrawn)
         {
             let age = self.silence.age(&self.repository, written_us, look.began).await?;
             facts.pending = Some(Pending { timeline: fence.timeline, epoch: fence.epoch, age });
@@ -272,7 +272,7 @@ impl Claimant {
                 look.order.last().filter(|last| **last != timeline).map_or(Place::Latest, |last| Place::Before(*last));
             facts.dispute = self.dispute(&access, timeline, look).await?;
             let is_owner = is_own && self.machine.owned() == Some(facts.newest);
-            if writer.role != Role::Follower && !is_owner {
+            if writer.role != Role::Replica && !is_owner {
                 facts.lacks = self.compare(&access, writer, look).await?;
             }
         } else {
@@ -321,7 +321,7 @@ impl Claimant {
         let owner = look.owners.on(timeline);
         // Two copies of a directory can begin an epoch with the very same record.
         let is_twin =
-            |fence: &FenceDoc| writer.role == Role::Leader && fence.epoch >= epoch && fence.process != self.process;
+            |fence: &FenceDoc| writer.role == Role::Primary && fence.epoch >= epoch && fence.process != self.process;
         if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
             return Ok(Some((twin.epoch, twin.start_lsn)));
         }
@@ -478,7 +478,7 @@ fn place_of_new(writer: &Writer, look: &Look, write: Option<LastWrite>) -> Place
         return Place::Latest;
     }
     let repository =
-        if writer.lineage.is_none() && writer.role != Role::Leader { Seen::Unanswered } else { Seen::Answered(write) };
+        if writer.lineage.is_none() && writer.role != Role::Primary { Seen::Unanswered } else { Seen::Answered(write) };
     Place::New(succession::Facts { repository, copy: writer.copy, decision: writer.decision })
 }
 

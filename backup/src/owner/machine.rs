@@ -162,7 +162,7 @@ impl Machine {
             Event::Checked(number, true) => (Phase::Owner(number), Action::Report(self.current())),
             Event::Fenced(_, false) | Event::Checked(_, false) => (Phase::Outside, Action::Look),
         };
-        assert!(self.leads.is_some() || self.phase == Phase::Outside, "only a leader has a fence");
+        assert!(self.leads.is_some() || self.phase == Phase::Outside, "only a primary has a fence");
         action
     }
 

@@ -80,7 +80,7 @@ impl Process {
         let Position { epoch, lsn, ts, .. } = history.end();
         let writer = Writer {
             id: WriterId { timeline: disk.timeline, epoch, incarnation: ts.0, ..WRITER },
-            role: Role::Leader,
+            role: Role::Primary,
             log: Arc::clone(&disk.log) as _,
             lineage: Some(disk.lineage.clone()),
             decision: disk.decision,

@@ -123,8 +123,8 @@ impl Claiming<'_> {
         // A new primary must have applied what the old one remembered.
         let _ = store.applied().reached(view.epoch_start).await;
         let role = match view.role {
-            RoleName::Primary => Role::Leader,
-            _ if driver.has_seen_primary() => Role::Follower,
+            RoleName::Primary => Role::Primary,
+            _ if driver.has_seen_primary() => Role::Replica,
             _ => Role::Starting,
         };
         // This node may be the first one of a returning cluster.
