@@ -3319,6 +3319,9 @@ pub struct ArchiveStatus {
     /// On a primary: the repository is a directory on the file system of its data.
     #[prost(bool, tag = "24")]
     pub on_own_disk: bool,
+    /// On a primary: archived writes that a takeover of the last day has left behind, with the command that gets them.
+    #[prost(string, repeated, tag = "25")]
+    pub left_behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Whether a repository still has everything that a restore to the newest write needs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3420,13 +3423,16 @@ pub struct PromoteRequest {
     #[prost(uint64, tag = "4")]
     pub failed_at_us: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Whether acknowledged writes may be lost. If so, a new timeline has started.
     #[prost(bool, tag = "2")]
     pub lossy: bool,
+    /// What else the operator should know, such as the settings of the old cluster that the node lacks.
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchOverRequest {

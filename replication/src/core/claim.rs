@@ -44,6 +44,11 @@ impl Core {
         self.has_seen_primary
     }
 
+    /// Whether this node neither leads, nor tries to, nor hears a primary.
+    pub(crate) fn is_without_primary(&self) -> bool {
+        matches!(self.role, Role::Following) && !self.primary_is_alive()
+    }
+
     /// Notes that there is a primary. From now on, no failover waits for the archive.
     pub(super) fn note_primary(&mut self) {
         self.has_seen_primary = true;

@@ -39,6 +39,29 @@ impl Driver {
         }
     }
 
+    /// Appends records from the archive, before an operator promotes this node (R5). Returns false if there is a primary.
+    ///
+    /// They were committed, and their chain hashes continue the log. So this is what the lost primary would have sent.
+    ///
+    /// # Errors
+    /// They do not continue the log, or cannot be written.
+    pub async fn append_archived(self: &Arc<Self>, records: Vec<u8>) -> mainstay_engine::Result<bool> {
+        let times = self.times();
+        let end = tokio::time::Instant::now() + 2 * times.timeout;
+        // The node may not have noticed yet that the primary is gone.
+        while !self.inner().core.is_without_primary() && tokio::time::Instant::now() < end {
+            tokio::time::sleep(times.heartbeat).await;
+        }
+        let this = Arc::clone(self);
+        super::blocking(move || {
+            let _append_lock = this.append_lock();
+            let Some(store) = this.store().filter(|_| this.inner().core.is_without_primary()) else { return Ok(false) };
+            store.set_committed(store.append_replicated(&records)?.lsn);
+            Ok(true)
+        })
+        .await
+    }
+
     /// Whether this node has led or followed since its start.
     #[must_use]
     pub fn has_seen_primary(&self) -> bool {

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::{ArgGroup, Args};
 use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
-use mainstay_backup::catalog::end::is_wrong_time;
-use mainstay_backup::catalog::end::time_offset;
+use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::restore::Phase;
+use mainstay_backup::restore::plan::Answer;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan};
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
 use mainstay_node::archive::StoredSettings;
@@ -339,7 +339,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
         return Ok(exit);
     }
-    let settings = settings.lock().take();
+    let (settings, doubt) = newest_settings(&plan, settings.lock().take());
     if !args.new_cluster {
         leave_record(
             data,
@@ -347,7 +347,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
             settings.as_ref(),
         );
     }
-    let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref());
+    let restored = summarize(&args, data, &repository, locate, &restored, settings.as_ref(), doubt);
     let time_offset_us =
         if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
     let text = text(&restored, args.new_cluster);
@@ -359,7 +359,23 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
     Ok(exit)
 }
 
-/// Leaves the record of the recovery for the node. A restore must not fail because of it.
+/// Returns the newest settings of the old cluster, and a note if only those in the restored data are known.
+fn newest_settings(
+    plan: &RestorePlan,
+    in_data: Option<StoredSettings>,
+) -> (Option<StoredSettings>, Option<&'static str>) {
+    let recorded = plan.settings.clone().map(StoredSettings::from);
+    if plan.answer == Answer::EndOfArchive && plan.newer_timeline.is_none() {
+        // A successor that has failed at once may still have had those of the moment to which it was restored.
+        let is_own = in_data.as_ref().is_some_and(|settings| settings.timeline == plan.timeline.0);
+        return (if is_own { in_data } else { recorded.or(in_data) }, None);
+    }
+    let doubt = "the command has the settings of the restored moment, because this repository records no newer ones; check them, \
+                 above all backup.keep";
+    recorded.map_or((in_data, Some(doubt)), |newest| (Some(newest), None))
+}
+
+/// Completes the record of the recovery for the node. A restore must not fail because of it.
 fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
     // A cluster still archives while its clients are cut off, so such a time may be right.
     if let Some(us) = recovery.failed_us.filter(|us| us.saturating_add(1_000_000) < recovery.kept_until_us) {
@@ -449,11 +465,13 @@ fn summarize(
     locate: Duration,
     r: &Restored,
     settings: Option<&StoredSettings>,
+    doubt: Option<&str>,
 ) -> Summary {
+    let notes = [settings.and_then(|s| s.omissions(repository.address())), doubt.map(str::to_owned)];
     let objective = |path| Some(settings?.duration(path)?.as_secs_f64());
     Summary {
         start_command: start_command(args, data, repository, settings),
-        start_note: settings.filter(|_| !args.new_cluster).and_then(|s| s.omissions(repository.address())),
+        start_note: notes.into_iter().flatten().reduce(|a, b| format!("{a}; {b}")).filter(|_| !args.new_cluster),
         mode: settings.and_then(StoredSettings::mode).map(str::to_owned),
         is_embedded: !args.instant && settings.is_some_and(StoredSettings::is_embedded),
         rpo_objective_s: objective("recovery.rpo"),

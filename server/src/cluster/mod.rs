@@ -224,6 +224,7 @@ struct Promoted {
     addr: String,
     epoch: u64,
     lossy: bool,
+    notes: Vec<String>,
 }
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> anyhow::Result<Exit> {
@@ -347,7 +348,7 @@ async fn exercise(global: &Global, addr: String, yes: bool) -> anyhow::Result<Ex
         return Ok(Exit::Failed);
     }
     let epoch = connect::client(global)?.promote_as_exercise(&addr).await?.epoch;
-    let promoted = Promoted { addr, epoch, lossy: false };
+    let promoted = Promoted { addr, epoch, lossy: false, notes: Vec::new() };
     print(global, &promoted, || {
         format!("{} is primary of a separate cluster. Delete its data when you are done", promoted.addr)
     })
@@ -410,7 +411,7 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
         };
         match promoted {
             Ok(p) => {
-                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy };
+                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy, notes: p.notes };
                 let loss = match p.lossy {
                     true => {
                         "; a new timeline started, and acknowledged writes may be missing\n\
@@ -419,7 +420,8 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
                     false => "",
                 };
                 return print(global, &promoted, || {
-                    format!("{} is primary of epoch {}{loss}", promoted.addr, promoted.epoch)
+                    let first = format!("{} is primary of epoch {}{loss}", promoted.addr, promoted.epoch);
+                    [&[first], &promoted.notes[..]].concat().join("\n")
                 });
             }
             Err(e) => first_error = first_error.or(Some(e)),

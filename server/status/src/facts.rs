@@ -221,6 +221,8 @@ pub struct Archive {
     pub predicted_restore_ms: Option<u64>,
     /// Describes the stored retention policies that do not apply.
     pub(crate) unapplied: Vec<String>,
+    /// Describes the archived writes that recent takeovers have left behind.
+    pub(crate) left_behind: Vec<String>,
     pub(crate) copy: Option<Repository>,
 }
 
@@ -545,6 +547,7 @@ impl Archive {
             rto_ms: number(a.rto_ms),
             predicted_restore_ms: number(a.predicted_rto_ms),
             unapplied: a.notes.clone(),
+            left_behind: a.left_behind.clone(),
             copy: a.copy.as_ref().map(copy),
         }
     }

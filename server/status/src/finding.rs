@@ -102,6 +102,8 @@ kinds! {
     ArchiveBehind = "archive_behind", Warning, Some("archive-behind");
     /// The archive has writes that the primary lacks.
     ArchiveDiverged = "archive_diverged", Warning, Some("archive-diverged");
+    /// A takeover has left archived writes behind.
+    WritesLeftBehind = "writes_left_behind", Warning, None;
     /// The lag of the archive is close to `recovery.rpo`, or above it.
     RpoAtRisk = "rpo_at_risk", Warning, Some("archive-behind");
     /// The predicted time of a restore is close to `recovery.rto`, or above it.

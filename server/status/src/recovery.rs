@@ -74,6 +74,7 @@ impl Described {
             judged(this.rpo),
             judged(this.rto),
         );
+        this.text.extend(this.record.left_behind.iter().map(|left| format!(". Some {left}")));
         this
     }
 
@@ -100,7 +101,7 @@ impl Described {
     pub fn lines(&self) -> Vec<(&'static str, String)> {
         let r = &self.record;
         let time = |us: Option<u64>, otherwise: &str| us.map_or_else(|| otherwise.to_owned(), utc_seconds);
-        vec![
+        let mut lines = vec![
             ("RPO", judged(self.rpo)),
             ("RTO", judged(self.rto)),
             ("lost writes of clients", self.lost_writes()),
@@ -115,7 +116,9 @@ impl Described {
             ("writes accepted since", utc_seconds(r.serving_us)),
             ("first acknowledged write", time(r.first_write_us, "none yet")),
             ("timeline", format!("{}, after {}", r.timeline, r.parent)),
-        ]
+        ];
+        lines.extend(r.left_behind.clone().map(|text| ("left behind", text)));
+        lines
     }
 
     /// Whether the time from the failure until the first write overlaps a period.

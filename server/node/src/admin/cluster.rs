@@ -18,12 +18,14 @@ use crate::service::{Class, Code, Failure};
 pub struct Cluster(pub(super) Arc<Driver>);
 
 /// The result of a forced promotion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forced {
     /// The new epoch.
     pub epoch: Epoch,
     /// Whether acknowledged writes may be missing.
     pub lossy: bool,
+    /// What else the operator should know.
+    pub notes: Vec<String>,
 }
 
 fn failure(why: RequestError) -> Failure {
@@ -50,7 +52,7 @@ impl Cluster {
             events::emit(events::Kind::PromotedWithLoss, text);
         }
         done.map_err(|why| Failure { code: Code::Refused, ..failure(why) })?;
-        Ok(Forced { epoch: self.0.role().borrow().epoch, lossy })
+        Ok(Forced { epoch: self.0.role().borrow().epoch, lossy, notes: Vec::new() })
     }
 
     /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary.

@@ -210,7 +210,12 @@ impl Node {
         let failed_us = Some(failed_at_us).filter(|us| *us > 0);
         match self.archive.standby() {
             Some(standby) => {
-                Ok(Forced { epoch: standby.promote(&self.driver, exercise, failed_us).await?, lossy: true })
+                let epoch = standby.promote(&self.driver, exercise, failed_us).await?;
+                Ok(Forced {
+                    epoch,
+                    lossy: true,
+                    notes: if exercise { Vec::new() } else { self.archive.lacking_settings() },
+                })
             }
             None if exercise => Err(Failure::bad("only a standby can be promoted as an exercise")),
             None => {
@@ -218,7 +223,9 @@ impl Node {
                 let store = self.driver.store();
                 // If the data opens only later, the promotion would leave no record. So it must not accept a loss then.
                 let recorded = store.filter(|_| accept_loss);
+                let mut notes = Vec::new();
                 if let Some(store) = recorded {
+                    notes.extend(self.archive.catch_up(&self.driver, store).await);
                     leave_record(store, self.begin_recovery(store, failed_us)).await;
                 }
                 let used =
@@ -229,7 +236,7 @@ impl Node {
                     let _ =
                         tokio::task::spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
                 }
-                forced
+                Ok(Forced { notes, ..forced? })
             }
         }
     }

@@ -196,7 +196,7 @@ impl Node {
         if !self.recoveries.all().is_empty() {
             let (first, storing) =
                 (self.recoveries.find_first_writes(&store), self.recoveries.store_changes(&store, epoch, stored));
-            tokio::join!(first, storing, self.succeed(), self.upload_recoveries());
+            tokio::join!(first, storing, self.succeed(), self.record_left_behind(), self.upload_recoveries());
         }
     }
 
@@ -212,6 +212,25 @@ impl Node {
             self.recoveries.learn(decided);
             if !is_read {
                 reading.await;
+            }
+        }
+    }
+
+    /// Notes what the fence has found to be missing. A promoted node may have counted the lost writes before it.
+    async fn record_left_behind(&self) {
+        let found = loop {
+            match self.archive.left_behind() {
+                Some(found) => break found,
+                None => sleep(INTERVAL).await,
+            }
+        };
+        for (timeline, text) in found {
+            if let Some(recovery) =
+                self.recoveries.all().into_iter().find(|r| r.timeline == timeline && r.left_behind.is_none())
+            {
+                let recovery = Recovery { left_behind: Some(text), ..recovery };
+                self.recoveries.learn(recovery.clone());
+                self.read_old_archive(recovery).await;
             }
         }
     }

@@ -7,6 +7,7 @@
 mod backups;
 mod copy;
 mod ownership;
+mod promotion;
 mod retention;
 mod settings;
 mod standby;
@@ -206,6 +207,11 @@ impl Archive {
     #[must_use]
     pub fn checked(&self) -> Option<Checked> {
         Some(self.term()?.supervisor.audits().checked())
+    }
+
+    /// What the takeovers of the last day have left behind, by the timeline that lacks it. `None` unless this node archives.
+    pub(crate) fn left_behind(&self) -> Option<Vec<(TimelineId, String)>> {
+        Some(self.term()?.supervisor.left_behind())
     }
 
     /// Opens the tables that an instant restore left in its repository, and starts to fetch them. Returns the environment in

@@ -26,8 +26,6 @@ use crate::service::{RoleChecks, is_client_write};
 
 /// How long a node that has seen no primary waits for the repository before it leads.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time that a forced promotion waits for the repository.
-pub(super) const PROMOTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after the repository has failed, and the same if nothing waits for its answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -38,8 +36,8 @@ const UNANSWERED: Claim = Claim::Disputed;
 
 const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
                         right one, so that restores use it";
-const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with the data of this node by \
-                      `mainstay cluster promote --accept-loss --node ADDRESS`";
+const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with this node by `mainstay cluster \
+                      promote --accept-loss --node ADDRESS`, which keeps them only if the first repository continues its log";
 
 /// What this node knows about its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +49,7 @@ pub(super) struct Ownership {
     /// Another cluster that continues the same data.
     other_cluster: Option<String>,
     /// It leads, although the archive has writes that its log lacks.
-    is_behind: bool,
+    pub(super) is_behind: bool,
     /// An operator has promoted this node while it had this timeline.
     pub(super) decided_after: Option<TimelineId>,
     pub(super) origin: Origin,
@@ -384,23 +382,6 @@ impl Archive {
                 }
             }
         }
-    }
-
-    /// Notes that an operator is about to promote this node by force. Returns the LSN that a new timeline must stay clear of, as far as
-    /// the repositories say that in time.
-    pub(crate) async fn prepare_promotion(&self, timeline: TimelineId) -> Lsn {
-        self.inner.ownership.send_modify(|s| {
-            // A repeated promotion must not take back the one that has begun this timeline.
-            s.decided_after.get_or_insert(timeline);
-            // If the promotion fails, the next comparison finds this again.
-            if std::mem::take(&mut s.is_behind) {
-                s.obstacle = None;
-            }
-        });
-        let used =
-            async |repository: Option<Repository>| timeout(PROMOTION_TIMEOUT, repository?.used_lsn()).await.ok()?.ok();
-        let (in_first, in_copy) = join!(used(self.repository()), used(self.copy()));
-        in_first.max(in_copy).unwrap_or_default()
     }
 
     /// Whether the archive has writes that the log of this primary lacks.

@@ -51,6 +51,12 @@ impl Deref for Stored {
     }
 }
 
+impl From<Settings> for Stored {
+    fn from(settings: Settings) -> Self {
+        Self(settings)
+    }
+}
+
 impl Stored {
     /// Reads the settings in restored data.
     #[must_use]
@@ -259,6 +265,24 @@ impl Archive {
             ))
         };
         lacking.filter_map(note).collect()
+    }
+
+    /// Says which settings of the old cluster this promoted standby lacks. It inherits none.
+    pub(crate) fn lacking_settings(&self) -> Vec<String> {
+        let own = &self.inner.own.values;
+        let Some((mut old, url)) = self.standby().and_then(super::Standby::old_settings).zip(own.get(REPOSITORY))
+        else {
+            return vec![
+                "the backup settings of the old cluster are not known, and this node has only its own".to_owned(),
+            ];
+        };
+        old.0.values.retain(|path, text| path == REPOSITORY || own.get(path) != Some(text));
+        let flags = Some(old.flags(url)).filter(|flags| !flags.is_empty());
+        let flags = flags.map(|flags| format!("warning: it lacks settings of the old cluster; restart it with{flags}"));
+        let mode = old.mode().filter(|mode| *mode != "quorum");
+        let mode = mode
+            .map(|mode| format!("when the other nodes have joined, set the old mode: `mainstay cluster mode {mode}`"));
+        [flags, old.omissions(url).filter(|_| old.values.len() > 1), mode].into_iter().flatten().collect()
     }
 
     /// Why backups would change or stop if this node became the primary.

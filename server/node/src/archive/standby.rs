@@ -35,7 +35,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::leave_record;
-use super::ownership::PROMOTION_TIMEOUT;
+use super::promotion::PROMOTION_TIMEOUT;
+use super::settings::Stored;
 use crate::config::Config;
 use crate::service::system_keys::SystemKey;
 use crate::service::{Class, Code, Failure, Service, blocking};
@@ -97,6 +98,8 @@ struct Progress {
     /// Whether the release of the cluster writes to the archive while it is idle.
     shows_life: bool,
     error: Option<String>,
+    /// The settings of the cluster at the promotion.
+    settings: Option<Stored>,
 }
 
 impl Standby {
@@ -163,6 +166,11 @@ impl Standby {
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
         self.inner.progress.lock()
+    }
+
+    /// The newest settings of the cluster that this standby has replaced, if they could be read.
+    pub(super) fn old_settings(&self) -> Option<Stored> {
+        self.progress().settings.clone()
     }
 
     pub(super) fn is_exercise(&self) -> bool {
@@ -375,6 +383,8 @@ impl Standby {
         // An interrupted promotion may have been an exercise.
         let takes_over = !is_exercise && self.started_timeline(&store)?.is_none();
         if takes_over {
+            let settings = tokio::time::timeout(PROMOTION_TIMEOUT, Stored::of(&store)).await;
+            self.progress().settings = settings.ok().flatten();
             let source = self.inner.repository.url().to_owned();
             leave_record(
                 &store,

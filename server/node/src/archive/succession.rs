@@ -16,7 +16,8 @@ use mainstay_replication::driver::{Driver, RoleName};
 use tokio::time::timeout;
 
 use super::Archive;
-use super::ownership::{ANSWER_TIMEOUT, Ownership, PROMOTION_TIMEOUT};
+use super::ownership::{ANSWER_TIMEOUT, Ownership};
+use super::promotion::PROMOTION_TIMEOUT;
 use super::settings::{Active, Stored};
 use crate::service::{Archiving, Class, Code, Failure, Service};
 

@@ -3,6 +3,7 @@
 mod end_to_end;
 mod instant;
 mod one_cluster;
+mod owners;
 mod recoveries;
 mod restore;
 mod standby;

@@ -56,7 +56,7 @@ async fn a_node_behind_its_archive_leads_only_after_an_operator_has_decided() {
     node.archived("new").await;
     node.attention(&[]).await;
     let latest = restored(&scratch, &bucket, &[]);
-    assert!(latest.contains("new") && latest.contains("old") && !latest.contains("archived"), "{latest}");
+    assert!(latest.contains("new") && latest.contains("old") && latest.contains("archived"), "{latest}");
     assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
 }
 

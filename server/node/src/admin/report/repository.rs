@@ -41,6 +41,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
     out.check = archive.checked().map(|checked| check(store, checked));
+    out.left_behind = archive.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
     out.notes = archive.notes();
     let Some(copy) = archive.copy_status() else { return };
     let end = copy.end.unwrap_or_default();

@@ -50,7 +50,7 @@ impl Admin for AdminApi {
             format!("accept loss: {}, destroyed nodes: {:?}{exercise}", r.accept_loss, r.destroyed)
         };
         let done = self.0.promote(noted(request, describe)?).await.map_err(status)?;
-        Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy }))
+        Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy, notes: done.notes }))
     }
 
     async fn switch_over(

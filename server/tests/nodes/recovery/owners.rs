@@ -1,0 +1,165 @@
+//! A repository changes its owner, and nothing that was archived or configured is lost silently.
+
+use mainstay_backup::timers;
+use mainstay_bucket::{Answer, Bucket};
+
+use crate::support::{Cluster, Scratch, Signal, TestNode, json, mainstay, succeed, until};
+
+fn restore(node: &TestNode, repository: &str, target: &[&str]) -> String {
+    succeed(&[&["restore", "--repository", repository, "--data", node.data.to_str().unwrap()], target].concat())
+}
+
+fn with_short_timers(mut node: TestNode) -> TestNode {
+    node.env.push((timers::VARIABLE.to_owned(), "1".to_owned()));
+    node
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_between_a_restore_and_its_fence_are_reported_with_the_command_that_gets_them() {
+    let scratch = Scratch::new();
+    // Only the limit on this interval lets the writes be archived in time, and keeps the restored node waiting.
+    let args = ["--repository", &scratch.bucket(), "--archive-interval-ms", "3600000"];
+    let [mut old, mut new] = [1, 2].map(|id| with_short_timers(TestNode::new(&scratch, id, &args)));
+    old.start();
+    old.archived("early").await;
+    restore(&new, &scratch.bucket(), &["--to-latest"]);
+    old.archived("late").await;
+    old.stop();
+    new.start();
+    let said = new.attention(&["left behind"]).await["attention"].to_string();
+    let command = said.split('`').find(|part| part.starts_with("mainstay restore")).unwrap();
+    let words: Vec<_> = command.split(' ').skip(1).map(|word| word.trim_matches('\'')).collect();
+    assert!(succeed(&words).contains("late"));
+    let record =
+        async || json(&["cluster", "lost-writes", "--endpoints", &new.client], &[0, 3])["recoveries"][0].clone();
+    until("the record", record, |r| r["text"].to_string().contains(command) && r["lost_writes_at_least"].is_u64())
+        .await;
+}
+
+/// Promotes a node that lacks the archived key `late`. Returns the cluster, and what the command has printed.
+async fn promote_a_survivor(scratch: &Scratch, before: impl FnOnce()) -> (Cluster, String) {
+    let mut cluster =
+        Cluster::new(scratch, 3, "quorum", &["--repository", &scratch.bucket(), "--archive-interval-ms", "50"]);
+    cluster.start();
+    cluster.whole().await;
+    cluster.node(1).archived("early").await;
+    cluster.node(3).kill();
+    cluster.node(1).archived("late").await;
+    cluster.nodes[..2].iter_mut().for_each(TestNode::kill);
+    before();
+    cluster.node(3).start();
+    let promote = ["cluster", "promote", "--accept-loss", "--destroyed", "1,2", "--yes"];
+    let said = until("the promotion", async || cluster.nodes[2].run(&promote), |out| out.status.success()).await;
+    (cluster, String::from_utf8(said.stdout).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_first_applies_what_only_the_repository_has() {
+    let scratch = Scratch::new();
+    let (mut cluster, _) = promote_a_survivor(&scratch, || ()).await;
+    cluster.node(3).archived("new").await;
+    assert_eq!(cluster.node(3).run(&["get", "late"]).stdout, b"1");
+    let latest = succeed(&["restore", "--repository", &scratch.bucket(), "--to-latest", "--prefix", ""]);
+    assert!(latest.contains("late") && latest.contains("new"), "{latest}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_without_the_repository_reports_its_writes_when_it_is_back() {
+    let scratch = Scratch::new();
+    let (bucket, away) = (scratch.join("bucket"), scratch.join("away"));
+    let (mut cluster, said) = promote_a_survivor(&scratch, || std::fs::rename(&bucket, &away).unwrap()).await;
+    assert!(said.contains("could not get the writes"), "{said}");
+    std::fs::rename(&away, &bucket).unwrap();
+    cluster.node(3).attention(&["left behind", "mainstay restore"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_and_a_promotion_name_the_newest_settings() {
+    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
+    let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
+    let mut old = TestNode::new(&scratch, 1, &["--repository", &bucket, "--set", "backup.keep=7d"]);
+    old.start();
+    old.archived("first").await;
+    let good = json(&["put", "good", "1", "--endpoints", &old.client], &[0])["lsn"].to_string();
+    old.stop();
+    old.args.truncate(2);
+    old.args.extend(["--set", "backup.keep=366d", "--set", "recovery.rpo=9s", "--copy-to", &copy].map(str::to_owned));
+    old.start();
+    old.archived("bad").await;
+    let status = async || json(&["status", "--endpoints", &old.client], &[0, 3]);
+    until("a current copy", status, |s| s["copy"]["rpo_records"] == 0).await;
+    old.stop();
+
+    let is_complete = |said: &str| ["keep=366d", "rpo=9s", &copy].iter().all(|part| said.contains(part));
+    let said = restore(&TestNode::new(&scratch, 2, &[]), &bucket, &["--to-lsn", &good]);
+    assert!(is_complete(&said) && !said.contains("keep=7d"), "{said}");
+    let said = restore(&TestNode::new(&scratch, 3, &[]), &copy, &["--to-lsn", &good]);
+    assert!(said.contains("settings of the restored moment"), "{said}");
+    let mut standby = TestNode::new(&scratch, 4, &["--repository", &bucket, "--standby"]);
+    standby.start();
+    let said = succeed(&[
+        "cluster",
+        "promote",
+        "--accept-loss",
+        "--yes",
+        "--node",
+        &standby.client,
+        "--endpoints",
+        &standby.client,
+    ]);
+    assert!(is_complete(&said), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_reads_no_old_epoch_before_it_archives() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url(), "--archive-interval-ms", "50"]);
+    for _ in 0..6 {
+        // Only the audit, which runs beside the archiver, may need them.
+        let mut old = bucket.names("fence/");
+        old.truncate(old.len().saturating_sub(2));
+        bucket
+            .answer(move |r| old.contains(&r.object()).then(|| Answer::refusal(403, "AccessDenied", "Access Denied")));
+        node.start();
+        node.archived("k").await;
+        node.stop();
+    }
+    assert!(bucket.names("fence/").len() >= 6);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release c9acc92e"]
+async fn a_release_without_fences_restores_prunes_and_takes_over_a_repository_with_owners() {
+    let scratch = Scratch::new();
+    let (bucket, released) = (scratch.bucket(), crate::releases::binary("c9acc92e"));
+    let run_released = |args: &[&str]| {
+        let out = std::process::Command::new(&released).args(args).args(["--repository", &bucket]).output().unwrap();
+        assert!(out.status.success(), "{out:?}");
+        String::from_utf8(out.stdout).unwrap()
+    };
+    let latest = ["restore", "--to-latest", "--prefix", ""];
+    let run_own = || mainstay(&[&latest[..], &["--repository", &bucket]].concat());
+    let mut nodes = [1, 2, 3, 4].map(|id| TestNode::new(&scratch, id, &["--repository", &bucket, "--take-over"]));
+    nodes[2].binary.clone_from(&released);
+    for (n, node) in nodes.iter_mut().enumerate() {
+        if n > 0 {
+            run_released(&["restore", "--to-latest", "--data", node.data.to_str().unwrap()]);
+        }
+        node.start();
+        node.archived(&format!("key{n}")).await;
+        let keys = String::from_utf8(run_own().stdout).unwrap();
+        assert!((0..=n).all(|n| keys.contains(&format!("key{n}"))) && keys == run_released(&latest), "{keys}");
+        node.attention(&[]).await;
+        if n == 2 {
+            node.signal(Signal::STOP);
+        } else {
+            node.stop();
+        }
+    }
+    run_released(&["backup", "verify"]);
+    run_released(&["backup", "prune", "--keep", "7d", "--dry-run"]);
+    // No fence stops that release, so its late writes count.
+    nodes[2].signal(Signal::CONT);
+    nodes[2].archived("late").await;
+    assert!(String::from_utf8_lossy(&run_own().stderr).contains("cannot tell which timeline"));
+}
