@@ -174,8 +174,10 @@ impl Claimant {
     /// An error of the store, or one of [`Repository::prepare_for`]. An owner stays the owner then.
     pub fn claim<'a>(&'a mut self, writer: &'a Writer) -> BoxFuture<'a, Result<Verdict>> {
         Box::pin(async move {
-            let mut action =
-                self.machine.start(writer.id.timeline, (writer.role == Role::Primary).then_some(writer.id.epoch));
+            let leads = (writer.role == Role::Primary).then_some(writer.id.epoch);
+            // The fence of an epoch that has ended is not lost: its archiver uploads the rest, in case no other primary does.
+            self.fence.take_if(|fence| Some(fence.record().fence.epoch) != leads);
+            let mut action = self.machine.start(writer.id.timeline, leads);
             self.drop_lost_fence();
             self.is_latest = false;
             if let Some(verdict) = self.open(writer).await? {

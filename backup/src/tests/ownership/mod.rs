@@ -24,7 +24,7 @@ use crate::catalog::log_transfer::fetch_object;
 use crate::catalog::owners::{OwnerDoc, Owners};
 use crate::error::{Error, Result};
 use crate::owner::succession::{Decision, QUIET_TIME};
-use crate::owner::{Fork, Keeps, Lineage};
+use crate::owner::{Claimant, Fork, Keeps, Lineage, Role, Writer};
 use crate::repository::Repository;
 use crate::repository::remembered::Remembered;
 use crate::restore::plan::{RestorePlan, Target, plan};
@@ -295,6 +295,23 @@ fn a_repository_has_one_owner() {
         all.len()
     );
     assert!(one.is_some() || (1..takeovers).contains(&left));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_former_primary_may_upload_until_the_next_one_has_fenced_it() {
+    let world = World::new(0).await;
+    let start = || {
+        let process = Process::new(world.disks[0].clone(), world.network.clone(), Arc::clone(&world.ledger), SECOND);
+        (Claimant::new(world.direct.clone(), process.id), process.writer)
+    };
+    let (mut old, writer) = start();
+    old.claim(&writer).await.unwrap();
+    let fence = old.fence().unwrap();
+    old.claim(&Writer { role: Role::Replica, ..writer }).await.unwrap();
+    assert!(old.fence().is_none() && fence.check().await.is_ok());
+    let (mut new, writer) = start();
+    new.claim(&writer).await.unwrap();
+    assert!(matches!(fence.check().await, Err(Error::Fenced(_))));
 }
 
 #[test]

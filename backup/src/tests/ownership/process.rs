@@ -54,7 +54,7 @@ pub(super) struct Ledger {
 pub(super) struct Process {
     pub(super) id: u128,
     disk: Disk,
-    writer: Writer,
+    pub(super) writer: Writer,
     epoch_start: Position,
     network: Network,
     repository: Repository,

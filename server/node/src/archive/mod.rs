@@ -44,7 +44,7 @@ use crate::net::Channels;
 use crate::service::{Class, Code, Failure, Service};
 use copy::COPY_TIMEOUT;
 pub use mainstay_backup::upkeep::due::Bases;
-use ownership::Ownership;
+use ownership::{Claiming, Ownership};
 use settings::{Active, Own};
 use term::{Permit, Term};
 
@@ -289,11 +289,18 @@ impl Archive {
             };
             if let Some(repository) = &repository {
                 repository.follow_data_format(driver.format());
-                let comparing = end.run_until_cancelled(self.claim_repository(driver, store, repository));
+                let mut claiming = Claiming::new(self, driver, store, repository);
+                let comparing = end.run_until_cancelled(claiming.repeat());
                 let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
                 let listing = end.run_until_cancelled(self.list_copy_timelines());
                 let archiving = self.supervise(driver, store, service, repository, &end);
-                tokio::join!(changed, listing, comparing, releasing, archiving);
+                let (.., archived) = tokio::join!(changed, listing, comparing, releasing, archiving);
+                if stop.is_cancelled()
+                    && let Some((epoch, fence)) = claiming.finish(archived).await
+                {
+                    self.end_term(service);
+                    self.own(driver, service, self.source(driver, store, repository, epoch), fence, stop).await;
+                }
             } else {
                 self.inner.retained.clear();
                 self.lead_without_repository(driver);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_backup::owner::compare::compare_log;
 use mainstay_backup::owner::succession::Wait;
-use mainstay_backup::owner::{Claimant, Role, Silence, Verdict, Writer};
+use mainstay_backup::owner::{Claimant, Fence, Role, Silence, Verdict, Writer};
 use mainstay_backup::supervisor::known_repository::{Known, recall};
 use mainstay_backup::supervisor::{StoreLog, of_store};
 use mainstay_backup::{Error, Repository};
@@ -26,6 +26,8 @@ use crate::service::{RoleChecks, is_client_write};
 
 /// How long a node that has seen no primary waits for the repository before it leads.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a node that stops tries to become the owner.
+const LAST_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the repository has failed, and the same if nothing waits for its answer.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -101,7 +103,7 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
 }
 
 /// The claim of this node to one repository.
-struct Claiming<'a> {
+pub(super) struct Claiming<'a> {
     archive: &'a Archive,
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
@@ -112,9 +114,93 @@ struct Claiming<'a> {
     compared_with_copy: Option<TimelineId>,
     /// The last record of the copy, if the log lacks it.
     lacks_of_copy: Option<(Epoch, Lsn)>,
+    /// The last role in which this node was the primary.
+    led: Option<RoleView>,
 }
 
-impl Claiming<'_> {
+impl<'a> Claiming<'a> {
+    pub(super) fn new(
+        archive: &'a Archive,
+        driver: &'a Arc<Driver>,
+        store: &'a Arc<Store>,
+        repository: &'a Repository,
+    ) -> Self {
+        Self {
+            archive,
+            driver,
+            store,
+            repository,
+            claimant: Claimant::new(repository.clone(), archive.inner.process),
+            in_copy: Silence::default(),
+            compared_with_copy: None,
+            lacks_of_copy: None,
+            led: None,
+        }
+    }
+
+    /// Asks for a verdict again and again, on every node with data.
+    pub(super) async fn repeat(&mut self) {
+        let Self { archive, driver, store, .. } = *self;
+        let (mut roles, mut began, mut own) = (driver.role(), driver.now(), store.identity().timeline);
+        loop {
+            if std::mem::replace(&mut own, store.identity().timeline) != own {
+                // What was found about another cluster does not hold for a new timeline.
+                archive.inner.ownership.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
+                began = driver.now();
+            }
+            let (view, in_copy) = (roles.borrow_and_update().clone(), archive.newer_in_copy(own));
+            if view.role == RoleName::Primary {
+                self.led = Some(view.clone());
+            }
+            let claimed = tokio::select! {
+                claimed = self.claim(&view) => claimed,
+                () = until_role_ends(driver, &view) => continue,
+            };
+            let held = self.claimant.fence();
+            let pause = match claimed {
+                _ if store.identity().timeline != own => continue,
+                // The archiver has found the next fence meanwhile.
+                Ok(Verdict::Current | Verdict::Disputed(_))
+                    if view.role == RoleName::Primary && held.is_none() && in_copy.is_none() =>
+                {
+                    RETRY_PAUSE
+                }
+                Ok(verdict) => {
+                    self.publish(&view, verdict.clone(), None);
+                    self.claimant.pause_after(&verdict, driver.now().saturating_sub(began))
+                }
+                Err(error) => self.publish_error(&view, &error),
+            };
+            let next = driver.now() + pause;
+            let is_same = || {
+                store.identity().timeline == own
+                    && archive.newer_in_copy(own) == in_copy
+                    && self.claimant.fence() == held
+            };
+            while driver.now() < next && is_same() {
+                let has_changed = |now: &RoleView| (now.role, now.epoch) != (view.role, view.epoch);
+                if timeout(LOOK_INTERVAL, roles.wait_for(has_changed)).await.is_ok() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Completes the claim of a node that stops, if it has led the newest epoch and has not `archived` in it. Its fence may have
+    /// stopped the last uploads of the primary before it, and no other node may follow.
+    pub(super) async fn finish(&mut self, archived: Option<Epoch>) -> Option<(Epoch, Arc<Fence>)> {
+        let now = self.driver.role().borrow().clone();
+        let view = Some(now).filter(|now| now.role == RoleName::Primary).or(self.led.take())?;
+        let is_newest = self.store.committed().get() >= view.epoch_start
+            && self.store.tree().epoch_history().last().is_none_or(|(last, _)| *last <= view.epoch);
+        let is_current = self.archive.inner.ownership.borrow().verdict == Some(Verdict::Current);
+        if archived == Some(view.epoch) || !is_newest || !is_current {
+            return None;
+        }
+        timeout(LAST_CLAIM_TIMEOUT, self.claim(&view)).await.ok()?.ok()?;
+        Some((view.epoch, self.claimant.fence()?))
+    }
+
     /// Returns the verdict. A primary becomes the owner if it may.
     async fn claim(&mut self, view: &RoleView) -> Result<Verdict, Error> {
         let Self { archive, driver, store, repository, .. } = *self;
@@ -326,61 +412,6 @@ impl Archive {
             self.inner.ownership.send_modify(|s| {
                 s.obstacle = s.obstacle.take().or(Some(unanswered("cannot get an answer from the repository")))
             });
-        }
-    }
-
-    /// Asks for a verdict again and again, on every node with data.
-    pub(super) async fn claim_repository(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
-        let (claimant, in_copy) = (Claimant::new(repository.clone(), self.inner.process), Silence::default());
-        let mut claiming = Claiming {
-            archive: self,
-            driver,
-            store,
-            repository,
-            claimant,
-            in_copy,
-            compared_with_copy: None,
-            lacks_of_copy: None,
-        };
-        let (mut roles, mut began, mut own) = (driver.role(), driver.now(), store.identity().timeline);
-        loop {
-            if std::mem::replace(&mut own, store.identity().timeline) != own {
-                // What was found about another cluster does not hold for a new timeline.
-                self.inner.ownership.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
-                began = driver.now();
-            }
-            let (view, in_copy) = (roles.borrow_and_update().clone(), self.newer_in_copy(own));
-            let claimed = tokio::select! {
-                claimed = claiming.claim(&view) => claimed,
-                () = until_role_ends(driver, &view) => continue,
-            };
-            let held = claiming.claimant.fence();
-            let pause = match claimed {
-                _ if store.identity().timeline != own => continue,
-                // The archiver has found the next fence meanwhile.
-                Ok(Verdict::Current | Verdict::Disputed(_))
-                    if view.role == RoleName::Primary && held.is_none() && in_copy.is_none() =>
-                {
-                    RETRY_PAUSE
-                }
-                Ok(verdict) => {
-                    claiming.publish(&view, verdict.clone(), None);
-                    claiming.claimant.pause_after(&verdict, driver.now().saturating_sub(began))
-                }
-                Err(error) => claiming.publish_error(&view, &error),
-            };
-            let next = driver.now() + pause;
-            let is_same = || {
-                store.identity().timeline == own
-                    && self.newer_in_copy(own) == in_copy
-                    && claiming.claimant.fence() == held
-            };
-            while driver.now() < next && is_same() {
-                let has_changed = |now: &RoleView| (now.role, now.epoch) != (view.role, view.epoch);
-                if timeout(LOOK_INTERVAL, roles.wait_for(has_changed)).await.is_ok() {
-                    break;
-                }
-            }
         }
     }
 

@@ -60,7 +60,8 @@ impl Archive {
         self.inner.term.lock().clone()
     }
 
-    /// Archives whenever this node is the primary and may do so, until `stop` is canceled. The caller ends the last term.
+    /// Archives whenever this node is the primary and may do so, until `stop` is canceled. Returns the last epoch in which it
+    /// did. The caller ends the last term.
     pub(super) async fn supervise(
         &self,
         driver: &Arc<Driver>,
@@ -68,8 +69,8 @@ impl Archive {
         service: &Service,
         repository: &Repository,
         stop: &CancellationToken,
-    ) {
-        let mut permits = self.inner.permit.subscribe();
+    ) -> Option<Epoch> {
+        let (mut permits, mut last) = (self.inner.permit.subscribe(), None);
         while !stop.is_cancelled() {
             let given = permits.borrow_and_update().clone();
             if let Some((epoch, permit)) = given.clone() {
@@ -90,6 +91,7 @@ impl Archive {
                     end.cancel();
                 };
                 tokio::join!(is_allowed, work);
+                last = Some(epoch);
                 if !stop.is_cancelled() {
                     self.end_term(service);
                 }
@@ -98,9 +100,16 @@ impl Archive {
                 stop.run_until_cancelled(permits.changed()).await;
             }
         }
+        last
     }
 
-    fn source(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository, epoch: Epoch) -> Source {
+    pub(super) fn source(
+        &self,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        repository: &Repository,
+        epoch: Epoch,
+    ) -> Source {
         let interval_max = if self.settings().enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
         let members = Arc::clone(driver);
         let is_only_copy = move || {
@@ -122,7 +131,7 @@ impl Archive {
     }
 
     /// Does the work of the owner until `end` is canceled, or this node is fenced.
-    async fn own(
+    pub(super) async fn own(
         &self,
         driver: &Arc<Driver>,
         service: &Service,

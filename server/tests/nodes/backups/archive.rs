@@ -2,11 +2,13 @@
 //! the log is not archived yet.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use crate::support::{
     Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, succeed, until,
 };
+use mainstay_bucket::{Answer, Bucket};
 use mainstay_client::{Client, Write};
 use mainstay_proto::v1::StatusResponse;
 
@@ -15,17 +17,14 @@ const BATCH: usize = 16;
 /// Enough data that the flushed tables reach beyond the first log segment.
 const BATCHES: usize = 56;
 
-/// Small segments and memtables. The archiver runs once when a node becomes primary, and then not
-/// again during the test.
-fn arguments(scratch: &Scratch, retained: &str) -> Vec<String> {
+/// Small segments and memtables.
+fn arguments(scratch: &Scratch, bucket: &Bucket, retained: &str) -> Vec<String> {
     let config = scratch.join("small.toml");
     let text = format!(
         "[storage]\nmemory_limit = '32MiB'\nmemtable_bytes = '1MiB'\nsegment_bytes = '21MiB'\nretained_log_bytes = '{retained}'\n"
     );
     std::fs::write(&config, text).unwrap();
-    let args =
-        ["--repository", &scratch.bucket(), "--archive-interval-ms", "600000", "--config", config.to_str().unwrap()];
-    args.map(str::to_owned).to_vec()
+    ["--repository", &bucket.url(), "--config", config.to_str().unwrap()].map(str::to_owned).to_vec()
 }
 
 /// A value that does not compress by much, the same for the same key.
@@ -79,6 +78,22 @@ async fn archived(client: &Client, endpoint: &str) -> (u64, String) {
     (archive.archived_lsn, archive.last_error)
 }
 
+/// Takes a base backup, and then lets the bucket refuse all log objects. Returns the LSN at which the archive stops.
+async fn stop_archive(bucket: &Bucket, client: &Client, primary: &str) -> u64 {
+    let _ = until("the first round", || archived(client, primary), |(lsn, _)| *lsn > 0).await;
+    succeed(&["backup", "create", "--endpoints", primary]);
+    bucket.answer(|request| {
+        let is_upload = ["PUT", "POST"].contains(&&*request.method) && request.object().starts_with("wal/");
+        is_upload.then(|| Answer::refusal(403, "AccessDenied", "Access Denied"))
+    });
+    client.delete("nothing").await.unwrap();
+    until("a refused upload", || archived(client, primary), |(_, error)| !error.is_empty()).await.0
+}
+
+fn resume_archive(bucket: &Bucket) {
+    bucket.answer(|_| None);
+}
+
 /// Waits until the archiver of a new primary has archived more than `before`.
 async fn goes_on(client: &Client, endpoints: &[String], before: u64) {
     let ask = || async {
@@ -95,40 +110,35 @@ async fn goes_on(client: &Client, endpoints: &[String], before: u64) {
     assert!(!status["attention"].to_string().contains("archive"), "{status:#}");
 }
 
-fn three(scratch: &Scratch) -> Cluster {
-    let args = arguments(scratch, "1GiB");
+fn three(scratch: &Scratch, bucket: &Bucket) -> Cluster {
+    let args = arguments(scratch, bucket, "1GiB");
     Cluster::new(scratch, 3, "quorum", &args.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// Starts a cluster with a base backup and many flushed writes that are not archived. Also returns
 /// the LSN where the archive ends, and the primary.
-async fn with_much_to_archive(cluster: &mut Cluster) -> (Client, Written, u64, u64) {
+async fn with_much_to_archive(cluster: &mut Cluster, bucket: &Bucket) -> (Client, Written, u64, u64) {
     cluster.start();
     let endpoints = cluster.endpoints();
     let all = Client::builder().endpoints(endpoints.clone()).timeout(PATIENCE).connect().unwrap();
     let lead = cluster.primary().await.node_id;
-    let primary = cluster.node(lead).client.clone();
-    let _ = until("the first round", || archived(&all, &primary), |(lsn, _)| *lsn > 0).await;
-    succeed(&["backup", "create", "--endpoints", &endpoints.join(",")]);
+    let end = stop_archive(bucket, &all, &cluster.node(lead).client).await;
     let mut written = Written::default();
     written.batches(&all, BATCHES).await;
     for endpoint in &endpoints {
         written.flushed(&all, endpoint).await;
     }
-    let (end, _) = archived(&all, &primary).await;
-    assert!(end < written.lsn - BATCHES as u64 / 2, "the archiver made another round: {end} of {}", written.lsn);
     (all, written, end, lead)
 }
 
 /// Stops all nodes, which archives all committed writes. Then restores the newest state and compares it.
-fn restore_and_compare(scratch: &Scratch, cluster: &mut Cluster, expected: &BTreeMap<String, String>) {
+fn restore_and_compare(scratch: &Scratch, bucket: &Bucket, cluster: &mut Cluster, expected: &BTreeMap<String, String>) {
     for node in cluster.nodes.iter_mut().filter(|n| n.is_running()) {
         node.stop();
     }
     let restored = scratch.join("restored");
-    let bucket = scratch.bucket();
     let data = restored.to_str().unwrap();
-    succeed(&["restore", "--repository", &bucket, "--data", data, "--to-latest"]);
+    succeed(&["restore", "--repository", &bucket.url(), "--data", data, "--to-latest"]);
     let mut node = TestNode::new(scratch, 9, &[]);
     node.data = restored;
     node.start();
@@ -138,39 +148,61 @@ fn restore_and_compare(scratch: &Scratch, cluster: &mut Cluster, expected: &BTre
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_archive_has_no_gap_after_all_nodes_were_killed() {
-    let scratch = Scratch::new();
-    let mut cluster = three(&scratch);
-    let (all, written, end, _) = with_much_to_archive(&mut cluster).await;
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let mut cluster = three(&scratch, &bucket);
+    let (all, written, end, _) = with_much_to_archive(&mut cluster, &bucket).await;
     for node in &mut cluster.nodes {
         node.kill();
     }
+    resume_archive(&bucket);
     cluster.start();
     goes_on(&all, &cluster.endpoints(), end).await;
-    restore_and_compare(&scratch, &mut cluster, &written.records);
+    restore_and_compare(&scratch, &bucket, &mut cluster, &written.records);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_archive_has_no_gap_after_a_failover() {
-    let scratch = Scratch::new();
-    let mut cluster = three(&scratch);
-    let (all, mut written, end, lead) = with_much_to_archive(&mut cluster).await;
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let mut cluster = three(&scratch, &bucket);
+    let (all, mut written, end, lead) = with_much_to_archive(&mut cluster, &bucket).await;
     cluster.node(lead).kill();
+    resume_archive(&bucket);
     let others: Vec<String> = cluster.nodes.iter().filter(|n| n.id != lead).map(|n| n.client.clone()).collect();
     goes_on(&all, &others, end).await;
     written.batch(&all).await;
-    restore_and_compare(&scratch, &mut cluster, &written.records);
+    restore_and_compare(&scratch, &bucket, &mut cluster, &written.records);
 }
 
-/// Starts a single node with a base backup, after its archiver has run once.
-async fn alone(scratch: &Scratch, args: &[String]) -> (TestNode, Client, u64) {
-    let mut node = TestNode::new(scratch, 1, &args.iter().map(String::as_str).collect::<Vec<_>>());
+/// Starts a single node with a base backup, and stops its archive at the LSN that it returns.
+async fn alone(scratch: &Scratch, bucket: &Bucket, retained: &str) -> (TestNode, Client, u64) {
+    let mut node = TestNode::new(scratch, 1, &[]);
+    node.args = arguments(scratch, bucket, retained);
     node.start();
     let client = Client::builder().endpoints([node.client.clone()]).timeout(PATIENCE).connect().unwrap();
-    let _ = until("the first round", || archived(&client, &node.client), |(lsn, _)| *lsn > 0).await;
-    succeed(&["backup", "create", "--endpoints", &node.client]);
-    // The first round may have included a record that the node wrote meanwhile.
-    let (end, _) = archived(&client, &node.client).await;
+    let end = stop_archive(bucket, &client, &node.client).await;
     (node, client, end)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_is_stopped_just_after_its_fence_archives_the_rest() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (mut node, client, _) = alone(&scratch, &bucket, "1GiB").await;
+    client.put("last", "1").await.unwrap();
+    node.kill();
+    // The first attempt to record the fence gets no answer.
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    let held = Arc::new(Mutex::new(Some(held)));
+    let first = Arc::clone(&held);
+    bucket.answer(move |request| {
+        let is_record = request.method == "PUT" && request.object().ends_with("-0000000000000001.json");
+        let held = first.lock().unwrap().take_if(|_| is_record)?;
+        held.recv().ok().and(None)
+    });
+    node.start();
+    until("the fence", async || held.lock().unwrap().is_none(), |is_held| *is_held).await;
+    node.stop();
+    assert!(succeed(&["restore", "--repository", &bucket.url(), "--to-latest", "--prefix", ""]).contains("last"));
+    drop(release);
 }
 
 /// Returns the list of problems, and the size of the log that is not archived.
@@ -181,8 +213,8 @@ fn attention(node: &TestNode) -> (String, u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_warns_before_unarchived_log_is_deleted() {
-    let scratch = Scratch::new();
-    let (node, client, end) = alone(&scratch, &arguments(&scratch, "4MiB")).await;
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (node, client, end) = alone(&scratch, &bucket, "4MiB").await;
     let mut written = Written::default();
     // There must be no warning while the archive only needs the current segment.
     let warning = loop {
@@ -190,7 +222,7 @@ async fn status_warns_before_unarchived_log_is_deleted() {
         if needed > 2 << 20 {
             break said;
         }
-        assert_eq!(said, "[]", "at {needed} bytes");
+        assert!(!said.contains("storage.retained_log_bytes"), "at {needed} bytes: {said}");
         assert!(written.records.len() < 2 * BATCHES * BATCH, "no warning");
         written.batch(&client).await;
     };
@@ -209,10 +241,10 @@ async fn oldest_log_lsn(client: &Client, endpoint: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn archiving_resumes_after_a_gap() {
-    let scratch = Scratch::new();
-    let (mut node, client, end) = alone(&scratch, &arguments(&scratch, "1MiB")).await;
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (mut node, client, end) = alone(&scratch, &bucket, "1MiB").await;
     let endpoint = node.client.clone();
-    let listed = json(&["backup", "list", "--repository", &scratch.bucket()], &[0]);
+    let listed = json(&["backup", "list", "--repository", &bucket.url()], &[0]);
     let accept = ["backup", "create", "--accept-gap", "--endpoints", &endpoint];
     check_refusal(&mainstay(&accept), "no gap to accept", 1, &["has no gap to accept"]);
 
@@ -228,6 +260,7 @@ async fn archiving_resumes_after_a_gap() {
     let status = json(&["status", "--endpoints", &endpoint], &[0, 3]);
     assert!(u128::from(status["archive_lag_ms"].as_u64().unwrap()) >= age, "{age} ms: {status:#}");
     node.kill();
+    resume_archive(&bucket);
     node.start();
     let continues = |(lsn, error): &(u64, String)| {
         let says = [format!("LSN {}-", end + 1), "never archived".into(), "takes a new base backup by itself".into()];
@@ -236,11 +269,11 @@ async fn archiving_resumes_after_a_gap() {
     };
     let _ = until("the archive to continue after the gap", || archived(&client, &endpoint), continues).await;
     let lsn = |v: &serde_json::Value| v.as_u64().unwrap();
-    let bases = json(&["backup", "list", "--repository", &scratch.bucket()], &[0]);
+    let bases = json(&["backup", "list", "--repository", &bucket.url()], &[0]);
     let cut = bases["bases"].as_array().unwrap().iter().map(|base| lsn(&base["lsn"])).max().unwrap();
     assert!(cut > end + 1, "{bases:#}, the archive ended at {end}");
     assert_eq!(attention(&node).0, "[]");
-    let verified = || json(&["backup", "verify", "--repository", &scratch.bucket()], &[0]);
+    let verified = || json(&["backup", "verify", "--repository", &bucket.url()], &[0]);
     assert_eq!(verified()["accepted_gaps"][0]["first_lsn"], end + 1);
     // The gap stays accepted after a restart.
     let (before, _) = archived(&client, &endpoint).await;
@@ -253,7 +286,7 @@ async fn archiving_resumes_after_a_gap() {
     written.batch(&client).await;
     node.stop();
 
-    let bucket = scratch.bucket();
+    let bucket = bucket.url();
     let restore = |name: &str, target: &[&str]| {
         let data = scratch.join(name);
         mainstay(&[&["restore", "--repository", &bucket, "--data", data.to_str().unwrap()], target].concat())
@@ -280,8 +313,8 @@ async fn archiving_resumes_after_a_gap() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_with_a_damaged_log_continues_its_archive_after_a_gap() {
-    let scratch = Scratch::new();
-    let (mut node, client, end) = alone(&scratch, &arguments(&scratch, "1GiB")).await;
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (mut node, client, end) = alone(&scratch, &bucket, "1GiB").await;
     let endpoint = node.client.clone();
     let mut written = Written::default();
     written.batches(&client, BATCHES).await;
@@ -291,12 +324,11 @@ async fn a_single_node_with_a_damaged_log_continues_its_archive_after_a_gap() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[10 << 20] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    // The archiver must try again soon.
-    node.args.iter_mut().filter(|arg| *arg == "600000").for_each(|arg| *arg = "50".to_owned());
+    resume_archive(&bucket);
     node.start();
     let continues = |(lsn, error): &(u64, String)| *lsn >= written.lsn && error.is_empty();
     let _ = until("the archive to continue after the gap", || archived(&client, &endpoint), continues).await;
     let _ = until("the release of the segment", async || attention(&node).0, |said| said == "[]").await;
-    let verified = json(&["backup", "verify", "--repository", &scratch.bucket()], &[0]);
+    let verified = json(&["backup", "verify", "--repository", &bucket.url()], &[0]);
     assert!(verified["accepted_gaps"][0]["first_lsn"].as_u64() > Some(end) && !segment.exists(), "{verified}");
 }
