@@ -93,10 +93,10 @@ impl Fence {
     pub(crate) async fn save(&self, repository: &Repository) -> Result<()> {
         let (version, saved) = &mut *self.saved.lock().await;
         let record = self.record().clone();
-        // Versions are never deleted, so only the first audit and the first prune of a run are worth one.
+        // Versions are never deleted, so an audit or a prune is worth one only if it is the first of a run or of a base backup.
         let news = |doc: &OwnerDoc| {
-            let upkeep =
-                (doc.audited_us == 0, doc.audited_us == self.first.audited_us, doc.pruned_us == self.first.pruned_us);
+            let times = [(doc.audited_us, self.first.audited_us), (doc.pruned_us, self.first.pruned_us)];
+            let upkeep = times.map(|(us, first_us)| (us == 0, us == first_us));
             (upkeep, OwnerDoc { audited_us: 0, pruned_us: 0, ..doc.clone() })
         };
         if news(&record) != news(saved) && !self.is_lost() {

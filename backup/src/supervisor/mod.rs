@@ -186,11 +186,13 @@ impl Supervisor {
         all.iter().map(|left| (left.successor, left.describe(&self.source.repository))).collect()
     }
 
-    /// Notes a new base backup, if it is one of this timeline in this repository.
+    /// Notes a new base backup, if it is one of this timeline in this repository. An audit and a prune are due after it.
     pub fn add_base(&self, repository: &Repository, base: BaseInfo) {
         if (base.timeline, repository.address()) == (self.source.writer.timeline, self.source.repository.address()) {
             *self.audits.base.lock() = Some(BaseRef::from(&base));
-            self.fence.record().base = Some(BaseRef::from(&base));
+            let mut record = self.fence.record();
+            (record.base, record.audited_us, record.pruned_us) = (Some(BaseRef::from(&base)), 0, 0);
+            drop(record);
             self.bases.send_replace(Bases::of(Some(base), self.now()));
         }
     }

@@ -145,7 +145,8 @@ fn a_start_costs_the_same_after_hundreds() {
         drop(db);
         let (requests, has_upkeep) = (port.requests().len(), bucket.names("p/base/").len() > bases);
         println!("start {start}: {requests} requests");
-        assert!(is_protected(&backups) && requests <= if has_upkeep { 400 } else { 60 }, "{:?}", backups.status());
+        assert!(is_protected(&backups), "{:?}", backups.status());
+        assert!(requests <= if has_upkeep { 400 } else { 60 }, "{:#?}", port.requests());
     }
     assert_eq!(bucket.names("p/base/").len(), 6);
 }
