@@ -42,7 +42,8 @@ async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
     let patient = builder().timeout(PATIENCE).connect().unwrap();
     patient.write(archived("first")).await.unwrap();
 
-    std::fs::rename(scratch.join("bucket/repo.json"), scratch.join("away")).unwrap();
+    // All of it, because an audit would write a missing `repo.json` again.
+    std::fs::rename(scratch.join("bucket"), scratch.join("away")).unwrap();
     let hasty = builder().no_retries().connect().unwrap();
     let refused =
         until("writes to stop", || hasty.put("key", "value"), |r| r.as_ref().is_err_and(|e| e.code() == "OVERLOADED"));
@@ -55,6 +56,6 @@ async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
     assert!(patient.get("first").await.unwrap().is_some());
     patient.create_user("app", "read-only", &[], false).await.unwrap();
 
-    std::fs::rename(scratch.join("away"), scratch.join("bucket/repo.json")).unwrap();
+    std::fs::rename(scratch.join("away"), scratch.join("bucket")).unwrap();
     patient.put("last", "value").await.unwrap();
 }
