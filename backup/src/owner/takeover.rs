@@ -99,9 +99,11 @@ impl Takeover<'_> {
     /// differ \[I14\].
     async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
         let mut tail = Tail::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
-        let (mut pieces, _) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
-        let has_more = pieces.len() > OBJECTS_MAX;
-        pieces.truncate(OBJECTS_MAX);
+        let (pieces, missing) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
+        // Records without a log object are in a base backup, which does not say who wrote them.
+        if pieces.len() > OBJECTS_MAX || missing.iter().any(|gap| Some(gap.last) > shared) {
+            return Ok(true);
+        }
         let mut objects = fetch_ahead(self.access.clone(), pieces);
         while let Some((piece, object)) = objects.try_next().await? {
             let (log, is_write, mut is_found) = (Arc::clone(&self.writer.log), self.writer.is_client_write, false);
@@ -120,6 +122,6 @@ impl Takeover<'_> {
                 return Ok(true);
             }
         }
-        Ok(has_more)
+        Ok(false)
     }
 }

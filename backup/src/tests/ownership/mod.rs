@@ -35,6 +35,8 @@ use process::{Disk, Ledger, Process, connect};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
 const HISTORIES: u64 = 100;
+/// Rare ones that every run plays, too. In the first, only a base backup has the writes that a takeover leaves behind.
+const RARE: [u64; 1] = [1_360_964_597_804_267_369];
 const STEPS: usize = 40;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -287,7 +289,7 @@ fn a_repository_has_one_owner() {
     let (env, one) = (Env::real(), number("MAINSTAY_SEED"));
     let end = env.clock.monotonic() + Duration::from_secs(number("MAINSTAY_SIM_SECONDS").unwrap_or(0));
     let new = (env.rng.next_u64() >> 1..).take_while(|_| env.clock.monotonic() < end);
-    let seeds = one.into_iter().chain((0..HISTORIES).chain(new).take_while(|_| one.is_none()));
+    let seeds = one.into_iter().chain((0..HISTORIES).chain(RARE).chain(new).take_while(|_| one.is_none()));
     let all: Vec<_> = seeds.map(|seed| play(seed).unwrap_or_else(|story| panic!("{story}"))).collect();
     let [fences, takeovers, left] = [0, 1, 2].map(|n| all.iter().map(|counts| counts[n]).sum::<usize>());
     println!(
