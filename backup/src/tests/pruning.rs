@@ -296,6 +296,23 @@ async fn a_dry_run_explains_what_a_prune_would_do() {
     assert_eq!(world.repository.bases().await.unwrap().len(), 3);
 }
 
+#[tokio::test]
+async fn the_pruned_start_of_a_timeline_is_not_missing_while_its_parent_stays() {
+    let mut world = World::new(1);
+    world.write(10).await;
+    world.back_up(&SeededRng::new(1)).await.unwrap();
+    let (timeline, fork) = (TimelineId(0x72), world.history.end().lsn.0);
+    let child = world.history.clone().timeline(2, timeline, T1, fork + (1 << 32)).epoch(2, 20);
+    let writer = WriterId { timeline, ..super::primary(2) };
+    world.archive(&child.from(fork), writer).await;
+    let dir = tempfile::tempdir().unwrap();
+    let source = opaque_checkpoint(dir.path(), child.end(), &[(7, b"child".to_vec())]);
+    create_base(&world.repository, &source, &writer, |_, _| ()).await.unwrap();
+    world.pass(HOUR * 24 * 5);
+    assert!(world.prune("2d").await.unwrap().log.objects > 0);
+    assert_eq!(verify(&world.repository, 1.0, |_, _| ()).await.unwrap().findings, []);
+}
+
 /// Someone has restored the backups on trial, with a node that archived its new timeline into the same repository.
 #[tokio::test]
 async fn a_timeline_that_is_still_used_stays_without_new_base_backups() {

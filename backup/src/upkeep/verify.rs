@@ -3,10 +3,11 @@
 //! Objects are checked as a restore checks them. A restore that finds such an object fails, so verifying early leaves
 //! time to take another base backup.
 
+use std::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
-use mainstay_engine::{ClusterId, Lsn, Position, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
 
@@ -26,6 +27,8 @@ use crate::repository::spelling::{number, text};
 use crate::repository::table_copy::{check_size, read_content};
 use crate::repository::wal_object::{WalObject, is_possible_size};
 use crate::repository::{Repository, read_document};
+use crate::timers::scaled;
+use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
 
 /// Maximum number of further listings while the findings change.
@@ -95,6 +98,7 @@ pub async fn verify(
     };
     let (timelines, _) = access.list(Listing::Timelines).await?;
     let mut verifier = Verifier {
+        now: repository.env().clock.wall(),
         access,
         cluster: ClusterId(0),
         out: Verified::default(),
@@ -158,6 +162,7 @@ struct Content {
 }
 
 struct Verifier {
+    now: CommitTs,
     access: Access,
     cluster: ClusterId,
     out: Verified,
@@ -222,8 +227,9 @@ impl Verifier {
         let is_pruning = has_unfinished_prune(&self.access).await?;
         for (timeline, archive) in &archives {
             let forks = timelines.values().filter(|d| d.parent == *timeline).map(|d| d.fork_lsn);
-            // A prune deletes the oldest log first. So if the parent has any, this timeline has all of its log.
-            let origin = timelines.get(timeline);
+            // If the parent has any log, this timeline has all of its own, until a prune may delete what precedes a base backup.
+            let is_old = |b: &BaseDoc| Duration::from_micros(self.now.0.saturating_sub(b.created_us)) >= scaled(GRACE);
+            let origin = timelines.get(timeline).filter(|_| !bases.iter().any(|b| b.timeline == *timeline && is_old(b)));
             let start = origin.filter(|d| archives.get(&d.parent).is_some_and(|a| !a.objects.is_empty()));
             let needed = (start.map(|d| d.start_lsn), forks.max().unwrap_or_default());
             // Until a prune has ended, the log may start anywhere.
