@@ -200,7 +200,9 @@ pub enum Error {
         what: String,
     },
     /// The archive has records that the log lacks.
-    #[error("the archive of timeline {timeline} has writes that the log of this node lacks, up to LSN {archived}")]
+    #[error(
+        "the archive of timeline {timeline} has writes that the log of this node lacks, at least up to LSN {archived}"
+    )]
     LogBehind {
         /// The timeline.
         timeline: TimelineId,

@@ -183,7 +183,7 @@ pub(super) async fn check_ended(
     let time = |us| utc(CommitTs(us));
     Err(Error::Ambiguous(format!(
         "timeline {older} was still written after timeline {newer} began at {}. {older} was last written at {}, and {newer} \
-         at {}. One of them may be a trial, or an old cluster that returned. Name the one to continue: {}",
+         at {}. One of them may be a trial, or an old cluster that returned. A restore must name the one to continue: {}",
         time(began),
         time(ended),
         time(latest.max(began)),

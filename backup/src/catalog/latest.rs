@@ -100,7 +100,7 @@ pub(crate) fn check_splits(splits: &[TimelineId], newest: TimelineId) -> Result<
     all.push(newest);
     Err(Error::Ambiguous(format!(
         "timeline {older} was still written by clients after timeline {newest} had taken over the repository. One of them may be \
-         a trial, or an old cluster that returned. Name the one to continue: {}",
+         a trial, or an old cluster that returned. A restore must name the one to continue: {}",
         choices(&all)
     )))
 }

@@ -202,13 +202,13 @@ impl Worker {
                  over, or its disk was set back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
                 .to_owned(),
             Verdict::Fenced(newer, _) | Verdict::Replaced(newer) => format!(
-                "restored data has taken over the repository with timeline {newer}. Stop one of the two, and give this one another \
-                 URL if it is the right one"
+                "restored data has taken over the repository with timeline {newer}. If that was a trial, or this \
+                 directory is the right one for another reason, give it another URL"
             ),
             Verdict::Disputed(which) => format!("two writers continue the same data: {which}. Give the right one another URL"),
-            Verdict::Waiting(Wait::Stop(_)) => "the database from which this one was restored has written since. If this one is a \
-                 trial, give it no repository or another one. If not, restore again, or wait until the old one has been stopped for \
-                 a minute, which leaves its last writes behind"
+            Verdict::Waiting(Wait::Stop(_)) => "another database has written since this one was restored. If this one is a \
+                 trial, give it no repository or another one. If not, restore again, or wait until the other one has been stopped \
+                 for a minute, which leaves its last writes behind"
                 .to_owned(),
             Verdict::Waiting(Wait::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet. \
                  If it is gone, `take_over` ends the wait"

@@ -3,8 +3,8 @@
 //! Objects are checked as a restore checks them. A restore that finds such an object fails, so verifying early leaves
 //! time to take another base backup.
 
-use std::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use mainstay_engine::{ClusterId, CommitTs, Lsn, Position, TimelineId};
@@ -229,7 +229,8 @@ impl Verifier {
             let forks = timelines.values().filter(|d| d.parent == *timeline).map(|d| d.fork_lsn);
             // If the parent has any log, this timeline has all of its own, until a prune may delete what precedes a base backup.
             let is_old = |b: &BaseDoc| Duration::from_micros(self.now.0.saturating_sub(b.created_us)) >= scaled(GRACE);
-            let origin = timelines.get(timeline).filter(|_| !bases.iter().any(|b| b.timeline == *timeline && is_old(b)));
+            let origin =
+                timelines.get(timeline).filter(|_| !bases.iter().any(|b| b.timeline == *timeline && is_old(b)));
             let start = origin.filter(|d| archives.get(&d.parent).is_some_and(|a| !a.objects.is_empty()));
             let needed = (start.map(|d| d.start_lsn), forks.max().unwrap_or_default());
             // Until a prune has ended, the log may start anywhere.

@@ -39,7 +39,7 @@ const UNANSWERED: Claim = Claim::Disputed;
 const STOP_ONE: &str = "Stop the wrong one, and then run `mainstay cluster promote --accept-loss --node` with the primary of the \
                         right one, so that restores use it";
 const CHOOSE: &str = "Continue with the archived writes by `mainstay restore --to-latest`, or with this node by `mainstay cluster \
-                      promote --accept-loss --node ADDRESS`, which keeps them only if the first repository continues its log";
+                      promote --accept-loss --node ADDRESS`";
 
 /// What this node knows about its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,9 +94,9 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
         }
         Verdict::Disputed(which) => format!("two clusters continue the same data: {which}. {STOP_ONE}"),
         Verdict::Waiting(Wait::Stop(other)) => format!(
-            "the cluster whose data this node continues is still writing to timeline {other}, so this node archives nothing. If this \
-             node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes: archiving begins a \
-             minute later"
+            "another cluster has written to timeline {other} since this data was restored, so this node archives nothing, even with \
+             --take-over. If this node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes: \
+             archiving begins a minute later"
         ),
         _ => return None,
     })
@@ -309,13 +309,19 @@ impl<'a> Claiming<'a> {
                 );
                 if self.driver.has_seen_primary() {
                     let why = format!(
-                        "{what}, so it archives nothing. Its disk was set back, or a copy of it has taken over. {CHOOSE}"
+                        "{what}, so it archives nothing. Its disk was set back, or a copy of it has taken over. {CHOOSE}, which \
+                         leaves the archived writes behind"
                     );
                     return (Claim::Disputed, Some(why));
                 }
                 let why = format!(
                     "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was set \
-                     back to an earlier state. {CHOOSE}"
+                     back to an earlier state. {CHOOSE}, which {}",
+                    if self.lacks_of_copy.is_some() {
+                        "leaves those of the copy behind"
+                    } else {
+                        "first tries to apply them"
+                    }
                 );
                 (Claim::Behind(why), None)
             }
