@@ -436,7 +436,10 @@ impl Cluster {
 
     pub(crate) async fn status(&mut self) -> anyhow::Result<Status> {
         let missing = self.must_miss();
-        let status = self.shell().status().await?;
+        let mut status = self.shell().status().await?;
+        if self.is_harmed {
+            status.accept_left_behind();
+        }
         if let Some(id) = missing.filter(|_| status.is_fine) {
             return Err(broken("status", format!("`status` is fine, but node {id} is dead: {}", status.sentences())));
         }

@@ -116,6 +116,14 @@ impl Status {
         self.json["survives_node_failures"].as_u64().map_or(0, |n| n as usize)
     }
 
+    /// Removes the report of writes that a takeover has left behind. It stays for a day, whatever an operator does.
+    pub(crate) fn accept_left_behind(&mut self) {
+        let Some(all) = self.json.get_mut("attention").and_then(Value::as_array_mut) else { return };
+        let had_any = !all.is_empty();
+        all.retain(|line| !line.as_str().is_some_and(|line| line.contains("archived writes were left behind")));
+        self.is_fine |= had_any && self.complaints().is_empty();
+    }
+
     pub(crate) fn sentences(&self) -> String {
         lines(&self.json["sentences"])
     }
