@@ -122,7 +122,10 @@ async fn a_node_that_learns_late_that_it_is_behind_serves_but_archives_nothing()
     assert!(web::get(&node, "/metrics").1.contains("mainstay_archive_diverged 0"));
     // The old timeline never archived the last writes before the promotion.
     assert!(succeed(&["backup", "verify", "--repository", &bucket]).contains("accepted gap"));
-    assert!(restored(&scratch, &bucket, &[]).contains("served"));
+    node.attention(&["left behind"]).await;
+    let latest = mainstay(&["restore", "--repository", &bucket, "--to-latest", "--prefix", ""]);
+    let [keys, said] = [&latest.stdout, &latest.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(latest.status.code() == Some(3) && keys.contains("served") && said.contains("left behind"), "{latest:?}");
     assert!(restored(&scratch, &bucket, &["--timeline", status["timeline"].as_str().unwrap()]).contains("archived"));
 }
 
