@@ -1,4 +1,4 @@
-//! Decides which timeline is the latest: that of the owner. Only where there is no fence does it ask [`inference`].
+//! Decides which timeline is the latest: that of the owner. Only where there is no fence does it ask `inference`.
 
 use futures::future::BoxFuture;
 use mainstay_engine::{Epoch, TimelineId};

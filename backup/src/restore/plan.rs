@@ -128,7 +128,8 @@ pub struct RestorePlan {
     /// The objects that the restore does without, and what is wrong with each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable: BTreeMap<String, String>,
-    /// By how much the time of the cluster was ahead of the store's clock at a target time, if it [was wrong](is_wrong_time).
+    /// By how much the time of the cluster was ahead of the store's clock at a target time, if it
+    /// [was wrong](crate::catalog::end::is_wrong_time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_offset_us: Option<i64>,
     /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.
