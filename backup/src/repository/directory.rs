@@ -109,6 +109,10 @@ pub(super) fn missing(fs: &dyn Fs, dir: &Path) -> Vec<PathBuf> {
 fn create_parents(fs: &dyn Fs, path: &Path, root: &Path, owner: Owner) -> io::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     let new = missing(fs, parent);
+    // The repository has disappeared since the writer looked. A new directory would be in the way when it returns.
+    if new.iter().any(|dir| dir == root) {
+        return Err(io::Error::other("the directory of the repository has disappeared"));
+    }
     fs.create_dir_all(parent)?;
     new.iter().try_for_each(|dir| owner.receive(dir))?;
     let above = parent.ancestors().skip(1).take_while(|dir| dir.starts_with(root));
@@ -293,6 +297,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Directory::open(&Env::real(), dir.path()).unwrap();
         (dir, store)
+    }
+
+    #[tokio::test]
+    async fn an_upload_does_not_bring_back_a_directory_that_has_disappeared() {
+        let (dir, store) = store().await;
+        std::fs::remove_dir(dir.path()).unwrap();
+        assert!(store.put(&"owner/1".into(), "late".into()).await.is_err());
+        assert!(!dir.path().exists());
     }
 
     /// Returns the names of all files, with their rights.

@@ -264,6 +264,11 @@ impl Repository {
 
     /// Returns access to the objects as they are stored.
     pub(crate) async fn stored(&self, write: bool) -> Result<Access> {
+        // No upload creates the directory, which may have been removed since it was opened.
+        if let (true, url::Location::Directory(dir)) = (write && self.inner.stored.initialized(), &self.inner.location)
+        {
+            self.directory(dir.clone(), write).await?;
+        }
         let make = || async {
             let (store, lists_in_order) = match &self.inner.location {
                 url::Location::Store(store) => (Arc::clone(store), true),
