@@ -260,13 +260,31 @@ impl Client {
     }
 
     async fn promote_with(&self, endpoint: &str, request: PromoteRequest) -> Result<PromoteResponse> {
+        Ok(self.promote_with_notes(endpoint, request).await?.0)
+    }
+
+    /// Sends any request for a promotion. Also returns what else the operator should know, such as the settings of the old
+    /// cluster that a standby lacks.
+    ///
+    /// # Errors
+    /// As [`Client::promote`].
+    pub async fn promote_with_notes(
+        &self,
+        endpoint: &str,
+        request: PromoteRequest,
+    ) -> Result<(PromoteResponse, Vec<String>)> {
         let answer = self
             .at(endpoint, true, self.end(), |a| {
                 let request = request.clone();
                 async move { a.admin().promote(a.request(request)).await }
             })
             .await?;
-        Ok(answer.into_inner())
+        let notes = answer.metadata().get_bin(mainstay_proto::NOTES_HEADER).and_then(|notes| notes.to_bytes().ok());
+        // This copies the response, so it compiles only while that is `Copy`, as in every release.
+        Ok((
+            *answer.get_ref(),
+            String::from_utf8_lossy(&notes.unwrap_or_default()).lines().map(str::to_owned).collect(),
+        ))
     }
 
     /// Lists a node's files with lost writes: records that only this node had when another node became the primary. The

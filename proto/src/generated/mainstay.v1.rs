@@ -3423,16 +3423,13 @@ pub struct PromoteRequest {
     #[prost(uint64, tag = "4")]
     pub failed_at_us: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Whether acknowledged writes may be lost. If so, a new timeline has started.
     #[prost(bool, tag = "2")]
     pub lossy: bool,
-    /// What else the operator should know, such as the settings of the old cluster that the node lacks.
-    #[prost(string, repeated, tag = "3")]
-    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchOverRequest {

@@ -405,13 +405,15 @@ async fn promote(global: &Global, args: PromoteArgs) -> anyhow::Result<Exit> {
     }
     let mut first_error = None;
     for addr in nodes {
-        let promoted = match args.failed_at {
-            Some(us) => client.promote_after(&addr, us, &args.destroyed).await,
-            None => client.promote(&addr, args.accept_loss, &args.destroyed).await,
+        let request = mainstay_proto::v1::PromoteRequest {
+            accept_loss: args.accept_loss || args.failed_at.is_some(),
+            destroyed: args.destroyed.clone(),
+            exercise: false,
+            failed_at_us: args.failed_at.unwrap_or(0),
         };
-        match promoted {
-            Ok(p) => {
-                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy, notes: p.notes };
+        match client.promote_with_notes(&addr, request).await {
+            Ok((p, notes)) => {
+                let promoted = Promoted { addr, epoch: p.epoch, lossy: p.lossy, notes };
                 let loss = match p.lossy {
                     true => {
                         "; a new timeline started, and acknowledged writes may be missing\n\

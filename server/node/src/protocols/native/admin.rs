@@ -50,7 +50,10 @@ impl Admin for AdminApi {
             format!("accept loss: {}, destroyed nodes: {:?}{exercise}", r.accept_loss, r.destroyed)
         };
         let done = self.0.promote(noted(request, describe)?).await.map_err(status)?;
-        Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy, notes: done.notes }))
+        let mut response = Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy });
+        let notes = tonic::metadata::MetadataValue::from_bytes(done.notes.join("\n").as_bytes());
+        response.metadata_mut().insert_bin(mainstay_proto::NOTES_HEADER, notes);
+        Ok(response)
     }
 
     async fn switch_over(
