@@ -216,13 +216,14 @@ async fn status_warns_before_unarchived_log_is_deleted() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let (node, client, end) = alone(&scratch, &bucket, "4MiB").await;
     let mut written = Written::default();
-    // There must be no warning while the archive only needs the current segment.
+    // There must be no other warning while the archive only needs the current segment.
     let warning = loop {
         let (said, needed) = attention(&node);
         if needed > 2 << 20 {
             break said;
         }
-        assert!(!said.contains("storage.retained_log_bytes"), "at {needed} bytes: {said}");
+        let said: Vec<String> = serde_json::from_str(&said).unwrap();
+        assert!(matches!(&said[..], [refusal] if refusal.contains("Access Denied")), "at {needed} bytes: {said:?}");
         assert!(written.records.len() < 2 * BATCHES * BATCH, "no warning");
         written.batch(&client).await;
     };
