@@ -202,8 +202,8 @@ impl Worker {
                  over, or its disk was set back. Continue with `mainstay restore --to-latest`, or give this directory another URL"
                 .to_owned(),
             Verdict::Fenced(newer, _) | Verdict::Replaced(newer) => format!(
-                "restored data has taken over the repository with timeline {newer}. If that was a trial, or this \
-                 directory is the right one for another reason, give it another URL"
+                "restored data has taken over the repository with timeline {newer}. To go on with this directory, \
+                 give it another URL"
             ),
             Verdict::Disputed(which) => format!("two writers continue the same data: {which}. Give the right one another URL"),
             Verdict::Waiting(Wait::Stop(_)) => "another database has written since this one was restored. If this one is a \
