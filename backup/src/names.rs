@@ -197,7 +197,7 @@ pub enum ObjectName {
     Probe(Ulid),
     /// A version of the record of a recovery. Never deleted.
     Recovery(ContentHash),
-    /// The history of the objectives that was uploaded in the hour from this time, in microseconds since the Unix epoch.
+    /// The history of the objectives that was uploaded at this time, in microseconds since the Unix epoch.
     Objectives(u64),
 }
 

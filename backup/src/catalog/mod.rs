@@ -296,6 +296,12 @@ impl Catalog {
         Ok((catalog, unusable))
     }
 
+    /// The newest settings for backups that the owner has recorded.
+    #[must_use]
+    pub fn settings(&self) -> Option<settings::Settings> {
+        serde_json::from_str(self.owner.as_ref()?.settings.as_ref()?).ok()
+    }
+
     fn set_owner(&mut self, owners: Owners) {
         let timelines = timeline_ids(self.written.keys().copied());
         self.owner = owners.owner.filter(|owner| owner.covers(&timelines) && !omits(Rule::OrderByFences));

@@ -1,4 +1,6 @@
 //! The records from which a report proves the achieved RPO and RTO.
 
+pub mod log_proof;
 pub mod objectives;
+pub mod recorder;
 pub mod recovery;

@@ -27,8 +27,10 @@ pub const KEY: &[u8] = b"x";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Two clocks, or a clock and a time that an operator has typed, may differ by this much without contradicting each other.
 const SLACK_US: u64 = 2_000_000;
-/// An idle cluster archives a record at least this often. So a shorter silence does not prove that anything is missing.
+/// An idle cluster archives a record at least this often. So it may have lived for this long after its last sign of life.
 const IDLE_US_MAX: u64 = 40_000_000;
+/// A recovery that was in service for longer than this was no mere try, even if no client wrote.
+const TRY_US_MAX: u64 = 24 * 3_600_000_000;
 
 /// How a cluster was recovered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +62,32 @@ impl Lost {
         let Self { writes, first_us, last_us } = lost.unwrap_or(Self { writes: 0, first_us: us, last_us: us });
         *lost = Some(Self { writes: writes + 1, first_us: first_us.min(us), last_us: last_us.max(us) });
     }
+}
+
+/// Earlier recoveries that were replaced before any client wrote. They belong to the same outage, and the times are those of its start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Tries {
+    /// Their timelines, as text.
+    pub timelines: Vec<String>,
+    /// When the first one began.
+    pub began_us: u64,
+    /// The earliest time of the failure that an operator has given.
+    pub failed_us: Option<u64>,
+    /// The last sign of life of the cluster that failed.
+    pub last_sign_us: u64,
+    /// If the data comes from one of them: what that one had kept.
+    pub kept_until_us: Option<u64>,
+}
+
+/// Where the archive of the old cluster ended when its lost writes were counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OldEnd {
+    /// Its last record.
+    #[serde(with = "number")]
+    pub lsn: Lsn,
+    /// Its timeline.
+    #[serde(with = "text")]
+    pub timeline: TimelineId,
 }
 
 /// What is known about one recovery. Times are microseconds since the Unix epoch.
@@ -124,6 +152,18 @@ pub struct Recovery {
     /// Says that archived writes are missing although they were meant to be kept, and how to get them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
+    /// Whether `ready_us` will be set. Release 0.5.0 did not look at the users.
+    #[serde(default)]
+    pub notes_ready: bool,
+    /// Since when the node was the successor, accepted writes, and had no suspended users.
+    #[serde(default)]
+    pub ready_us: Option<u64>,
+    /// The earlier tries, if there were any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tries: Option<Tries>,
+    /// How much of the old archive `lost` covers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_end: Option<OldEnd>,
 }
 
 /// An achieved RPO or RTO in milliseconds.
@@ -155,7 +195,62 @@ impl Achieved {
     }
 }
 
+fn earliest(a: Option<u64>, b: Option<u64>) -> Option<u64> {
+    a.into_iter().chain(b).min()
+}
+
 impl Recovery {
+    /// Returns the record with the times of the whole outage, which began before its first try.
+    #[must_use]
+    pub fn whole(self) -> Self {
+        let Some(tries) = &self.tries else { return self };
+        let kept_until_us = self.kept_until_us.min(tries.kept_until_us.unwrap_or(u64::MAX));
+        Self {
+            began_us: self.began_us.min(tries.began_us),
+            failed_us: earliest(self.failed_us, tries.failed_us),
+            last_sign_us: tries.last_sign_us.max(kept_until_us),
+            kept_until_us,
+            ..self
+        }
+    }
+
+    /// Whether `earlier` may have been a try of this recovery, as far as its record shows.
+    #[must_use]
+    pub fn may_repeat(&self, earlier: &Self) -> bool {
+        earlier.first_write_us.is_none() && self.began_us.saturating_sub(earlier.serving_us) <= TRY_US_MAX
+    }
+
+    /// Adds a recovery that came before all tries that are known, and in which no client wrote.
+    pub fn add_try(&mut self, earlier: &Self) {
+        let (earlier, later) = (earlier.clone().whole(), self.tries.take().unwrap_or_default());
+        let is_source = earlier.timeline == self.parent;
+        if is_source {
+            self.lost = self.lost.max(earlier.lost);
+        }
+        self.tries = Some(Tries {
+            timelines: [vec![earlier.timeline.to_string()], later.timelines].concat(),
+            began_us: earlier.began_us,
+            failed_us: earliest(earlier.failed_us, later.failed_us),
+            last_sign_us: earlier.last_sign_us,
+            kept_until_us: later.kept_until_us.or(is_source.then_some(earlier.kept_until_us)),
+        });
+    }
+
+    /// Whether `other` is one of its tries.
+    #[must_use]
+    pub fn has_try(&self, other: &Self) -> bool {
+        self.tries.as_ref().is_some_and(|tries| tries.timelines.contains(&other.timeline.to_string()))
+    }
+
+    /// Notes that the old cluster has archived a record with this commit timestamp. If it has returned after the recovery, that does
+    /// not make the outage shorter.
+    pub fn add_sign(&mut self, us: u64) {
+        if self.successor_us.is_none_or(|decided| us.saturating_sub(self.ahead_us) <= decided) {
+            let sign_us = self.tries.as_mut().map_or(&mut self.last_sign_us, |tries| &mut tries.last_sign_us);
+            *sign_us = us.max(*sign_us);
+        }
+    }
+
     /// Converts a time of the old cluster. Returns `None` if its clock must have been ahead by more than is known.
     fn corrected(&self, us: u64) -> Option<u64> {
         let is_plausible = self.kept_until_us.saturating_sub(self.ahead_us) <= self.ended_us.saturating_add(SLACK_US);
@@ -178,11 +273,14 @@ impl Recovery {
             None if active <= self.began_us => Some(self.began_us),
             None => self.successor_us.map(|decided| decided.max(active)),
         });
-        let us = end.zip(self.corrected(self.kept_until_us)).map(|(end, kept)| end.saturating_sub(kept));
-        let lost_us = self.lost.map_or(0, |lost| self.last_active_us().saturating_sub(lost.first_us));
-        // From the first lost write on, the clients were not idle.
-        let idle_us = self.lost.map_or(IDLE_US_MAX, |lost| lost.first_us.saturating_sub(self.kept_until_us));
-        let proved_us = us.filter(|_| failed.is_some()).map_or(lost_us, |us| us.saturating_sub(idle_us));
+        // After a choice between two clusters, the other one can have writes from before the last one that was kept.
+        let kept_us = self.kept_until_us.min(self.lost.map_or(u64::MAX, |lost| lost.first_us));
+        let us = end.zip(self.corrected(kept_us)).map(|(end, kept)| end.saturating_sub(kept));
+        // Until a lost write is found, the clients may have been idle.
+        let proved_us = self.lost.map_or(0, |lost| match us.filter(|_| failed.is_some()) {
+            Some(us) => us.saturating_sub(lost.first_us - kept_us),
+            None => self.last_active_us().saturating_sub(lost.first_us),
+        });
         Achieved::new(proved_us, us, failed.is_none(), self.rpo_objective_ms)
     }
 
@@ -192,14 +290,21 @@ impl Recovery {
         self.failed_us.or_else(|| self.corrected(self.last_sign_us))
     }
 
-    /// The time from the failure until the first acknowledged write. A client may have come later than it could have, so only the
-    /// time until the node accepted writes counts against the objective.
+    /// When the outage ended, if it has.
+    #[must_use]
+    pub fn outage_to_us(&self) -> Option<u64> {
+        let successor_us = self.successor_us?.max(self.serving_us);
+        if self.notes_ready { self.ready_us } else { self.first_write_us.max(Some(successor_us)) }
+    }
+
+    /// The length of the outage.
     #[must_use]
     pub fn rto(&self) -> Achieved {
-        let us = self.first_write_us.zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
-        let had_stopped = self.corrected(self.last_sign_us).is_some_and(|sign| sign <= self.began_us);
-        let latest_start = self.failed_us.or((had_stopped && self.is_archive_read).then_some(self.began_us));
-        let at_least_us = latest_start.map_or(0, |start| self.serving_us.saturating_sub(start));
+        let us = self.outage_to_us().zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
+        let stopped = self.corrected(self.last_sign_us).filter(|sign| *sign <= self.began_us && self.is_archive_read);
+        let latest_start = self.failed_us.or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
+        let earliest_end = self.ready_us.max(self.successor_us).unwrap_or(0).max(self.serving_us);
+        let at_least_us = latest_start.map_or(0, |start| earliest_end.saturating_sub(start));
         Achieved::new(at_least_us, us, self.failed_us.is_none(), self.rto_objective_ms)
     }
 
@@ -212,7 +317,10 @@ impl Recovery {
 
     /// Adds what another version of the record knows.
     pub fn merge(&mut self, other: &Self) {
-        let earliest = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+        self.ready_us = earliest(self.ready_us, other.ready_us);
+        self.notes_ready |= other.notes_ready;
+        self.tries = self.tries.take().max(other.tries.clone());
+        self.old_end = self.old_end.max(other.old_end);
         self.successor_us = earliest(self.successor_us, other.successor_us);
         self.first_write_us = earliest(self.first_write_us, other.first_write_us);
         self.last_sign_us = self.last_sign_us.max(other.last_sign_us);
@@ -300,7 +408,7 @@ mod tests {
 
     const S: u64 = 1_000_000;
 
-    /// The last write that was kept is from second 100. The restore began at 145, and a client wrote at 160.
+    /// The last write that was kept is from second 100. The restore began at 145, and the outage ended at 160.
     fn restore() -> Recovery {
         Recovery {
             kept_until_us: 100 * S,
@@ -309,7 +417,8 @@ mod tests {
             ended_us: 150 * S,
             serving_us: 155 * S,
             successor_us: Some(156 * S),
-            first_write_us: Some(160 * S),
+            notes_ready: true,
+            ready_us: Some(160 * S),
             is_archive_read: true,
             rpo_objective_ms: Some(10_000),
             rto_objective_ms: Some(59_000),
@@ -324,38 +433,57 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_meets_an_objective_but_only_proof_misses_one() {
+    fn an_objective_between_the_two_bounds_is_neither_met_nor_missed() {
         let lost = |first, last| Some(Lost { writes: 3, first_us: first * S, last_us: last * S });
         let r = restore;
         for (what, recovery, rpo, rto) in [
             ("the failure has no time", r(), "<45 unknown", "<60 unknown"),
-            (
-                "a quick restore",
-                Recovery { began_us: 105 * S, first_write_us: Some(155 * S), ..r() },
-                "<5 met",
-                "<55 met",
-            ),
-            (
-                "a slow restore",
-                Recovery { serving_us: 205 * S, first_write_us: None, ..r() },
-                "<45 unknown",
-                "<? missed",
-            ),
+            ("a quick restore", Recovery { began_us: 105 * S, ready_us: Some(156 * S), ..r() }, "<5 met", "<56 met"),
+            ("a slow restore", Recovery { serving_us: 205 * S, ready_us: None, ..r() }, "<45 unknown", "<? missed"),
             ("with the time", Recovery { failed_us: Some(104 * S), ..r() }, "4 met", "56 met"),
             ("it may have been idle", Recovery { failed_us: Some(120 * S), ..r() }, "<20 unknown", "40 met"),
             ("it was not", Recovery { failed_us: Some(120 * S), lost: lost(101, 102), ..r() }, "20 missed", "40 met"),
-            ("a lagging archive", Recovery { failed_us: Some(155 * S), ..r() }, "55 missed", "5 met"),
+            ("a lagging archive", Recovery { failed_us: Some(155 * S), ..r() }, "<55 unknown", "5 met"),
             (
                 "a late client",
                 Recovery { failed_us: Some(104 * S), first_write_us: Some(900 * S), ..r() },
                 "4 met",
+                "56 met",
+            ),
+            (
+                "an early administrator",
+                Recovery { failed_us: Some(104 * S), first_write_us: Some(157 * S), ready_us: Some(200 * S), ..r() },
+                "4 met",
+                "96 missed",
+            ),
+            (
+                "release 0.5.0",
+                Recovery {
+                    failed_us: Some(104 * S),
+                    first_write_us: Some(900 * S),
+                    notes_ready: false,
+                    ready_us: None,
+                    ..r()
+                },
+                "4 met",
                 "<796 unknown",
+            ),
+            (
+                "a choice between two clusters",
+                Recovery { kept_until_us: 145 * S, last_sign_us: 145 * S, lost: lost(120, 121), ..r() },
+                "<25 missed",
+                "<15 met",
             ),
             ("a rollback", Recovery { last_sign_us: 140 * S, lost: lost(101, 130), ..r() }, "<45 missed", "<20 met"),
             ("a returned node", Recovery { lost: lost(101, 120), ..r() }, "<45 missed", "<60 unknown"),
             ("it outlived the failure", Recovery { failed_us: Some(90 * S), ..r() }, "<45 unknown", "70 missed"),
             ("it outlived the restore", Recovery { last_sign_us: 152 * S, ..r() }, "<56 unknown", "<8 met"),
-            ("and still runs", Recovery { last_sign_us: 152 * S, successor_us: None, ..r() }, "<? unknown", "<8 met"),
+            (
+                "and still runs",
+                Recovery { last_sign_us: 152 * S, successor_us: None, ..r() },
+                "<? unknown",
+                "<? unknown",
+            ),
             (
                 "a wrong clock",
                 Recovery { kept_until_us: 700 * S, last_sign_us: 700 * S, ..r() },
@@ -376,7 +504,7 @@ mod tests {
     #[test]
     fn the_order_of_versions_does_not_matter() {
         let lost = |writes| Some(Lost { writes, first_us: 1, last_us: 2 });
-        let early = Recovery { first_write_us: None, lost: lost(7), ..restore() };
+        let early = Recovery { ready_us: None, lost: lost(7), ..restore() };
         let late = Recovery { last_sign_us: 120 * S, lost: lost(5), ..restore() };
         for versions in [[&early, &late], [&late, &early]] {
             let mut all = Vec::new();

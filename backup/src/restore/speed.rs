@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::restore::Builder;
 use mainstay_engine::{Env, Options, Position, TimelineId};
+use serde::{Deserialize, Serialize};
 
 use crate::blocking::blocking;
 use crate::catalog::Piece;
@@ -31,67 +32,101 @@ use crate::restore::plan::{Target, plan};
 const SAMPLE_BYTES: u64 = 64 << 20;
 /// Maximum number of log objects in a sample.
 const SAMPLE_OBJECTS: usize = 1_000;
-/// Size of the tables in a sample that is large enough for any prediction.
-const TABLE_BYTES_MIN: u64 = 8 << 20;
-/// Tables of this size are downloaded within milliseconds. The first base backup of a new cluster may have none.
-const TABLE_BYTES_NEGLIGIBLE: u64 = 64 << 10;
-/// Number of records in such a sample.
-const RECORDS_MIN: u64 = 10_000;
-/// A log of this many records is replayed within milliseconds.
-const RECORDS_NEGLIGIBLE: u64 = 1_000;
+/// Tables, or a log, of this size are restored within milliseconds. The first base backup of a new cluster may have no tables.
+const BYTES_NEGLIGIBLE: u64 = 64 << 10;
+/// Most of the time of a small sample is overhead, so it says nothing about more than this many times as much.
+const SCALE_MAX: u64 = 10;
 /// Number of requests that a restore sends one after the other, whatever its size.
 pub(crate) const ROUND_TRIPS: u32 = 16;
 
-/// How fast a small part of a backup was restored.
+/// What a restore has to fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// Size of the base backup in bytes.
+    pub base_bytes: u64,
+    /// Stored size of the log after it in bytes.
+    pub log_bytes: u64,
+    /// Number of the objects of that log.
+    pub objects: u64,
+}
+
+impl Size {
+    /// Returns the size with more log.
+    #[must_use]
+    pub const fn with_log(self, bytes: u64, objects: u64) -> Self {
+        Self { log_bytes: self.log_bytes.saturating_add(bytes), objects: self.objects.saturating_add(objects), ..self }
+    }
+}
+
+/// How fast a small part of a backup was restored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Speed {
     /// Size of the tables in bytes.
     pub table_bytes: u64,
     /// Time to download them.
     pub tables: Duration,
-    /// Number of replayed records.
-    pub records: u64,
-    /// Time to download and replay them.
+    /// Stored size of the log in bytes.
+    pub log_bytes: u64,
+    /// Time to download and replay it.
     pub log: Duration,
-    /// Number of log objects that contained them.
+    /// Number of its objects.
     pub objects: u64,
     /// Time of a request that transfers nothing.
     pub latency: Duration,
 }
 
 impl Speed {
-    /// Predicts the time to download tables of `bytes`, and to replay `records` after that. Returns `None` for a part that
-    /// was not measured, or only with a sample that is too small.
+    /// Predicts the time to download the base backup, and to replay the log after it. Returns `None` if either is far beyond its sample.
     #[must_use]
-    pub fn predict(&self, bytes: u64, records: u64) -> (Option<Duration>, Option<Duration>) {
+    pub fn predict(&self, size: Size) -> Option<(Duration, Duration)> {
         // A sample waits for its first responses as long as a whole restore does, so that time does not scale.
-        let download = match bytes {
-            ..=TABLE_BYTES_NEGLIGIBLE => Some(Duration::ZERO),
-            _ => scale(self.tables.saturating_sub(self.latency), self.table_bytes, TABLE_BYTES_MIN, bytes),
+        let download = scale(self.tables.saturating_sub(self.latency), self.table_bytes, size.base_bytes, false)?;
+        // A quiet cluster has small objects. Their number makes a sample large enough, as long as the objects stay small.
+        let is_typical = self.objects >= SAMPLE_OBJECTS as u64
+            && size.log_bytes / size.objects.max(1) <= (self.log_bytes / self.objects).saturating_mul(3);
+        let replay = scale(self.log.saturating_sub(self.latency), self.log_bytes, size.log_bytes, is_typical)?;
+        let waiting = |at_once: u64| {
+            Duration::try_from_secs_f64(self.latency.as_secs_f64() * size.objects as f64 / at_once as f64).ok()
         };
-        // A quiet cluster has few records in each object. Then the number of objects makes a sample large enough.
-        let enough = if self.objects >= SAMPLE_OBJECTS as u64 { 1 } else { RECORDS_MIN };
-        let replay = match records {
-            ..=RECORDS_NEGLIGIBLE => Some(Duration::ZERO),
-            _ => scale(self.log.saturating_sub(self.latency), self.records, enough, records),
-        };
-        let objects = records as f64 * self.objects as f64 / self.records.max(1) as f64;
-        let waiting = |at_once: u64| Duration::try_from_secs_f64(self.latency.as_secs_f64() * objects / at_once as f64);
-        let requests = waiting(REQUESTS_MAX as u64).unwrap_or(Duration::MAX);
-        let listing = waiting(LIST_PAGE as u64 * SECTIONS_MAX).unwrap_or(Duration::MAX);
-        (
-            download.map(|time| time.saturating_add(self.latency * ROUND_TRIPS)),
-            replay.map(|time| time.max(requests).saturating_add(listing)),
-        )
+        let (requests, listing) = (waiting(REQUESTS_MAX as u64)?, waiting(LIST_PAGE as u64 * SECTIONS_MAX)?);
+        Some((
+            download.saturating_add(self.latency.saturating_mul(ROUND_TRIPS)),
+            replay.max(requests).saturating_add(listing),
+        ))
+    }
+
+    /// The same as a total in milliseconds, which is never zero.
+    #[must_use]
+    pub fn predict_ms(&self, size: Size) -> Option<u64> {
+        let (download, replay) = self.predict(size)?;
+        Some(u64::try_from(download.saturating_add(replay).as_millis()).unwrap_or(u64::MAX).max(1))
+    }
+
+    /// Whether a new sample is needed before there is no prediction any more.
+    #[must_use]
+    pub fn is_outgrown(&self, size: Size) -> bool {
+        self.predict(Size { log_bytes: size.log_bytes.saturating_mul(2), ..size }).is_none()
     }
 }
 
-/// Returns the time for `all`, if `done` took `time`. Most of the time of a sample below `enough` is overhead, so it says
-/// little about more than ten times as much.
-fn scale(time: Duration, done: u64, enough: u64, all: u64) -> Option<Duration> {
-    let is_enough = done >= enough || (done > 0 && all / 10 <= done);
-    let factor = is_enough.then(|| all as f64 / done as f64)?;
-    Duration::try_from_secs_f64(time.as_secs_f64() * factor).ok()
+/// Returns the time for `all` bytes, if `done` took `time`.
+fn scale(time: Duration, done: u64, all: u64, is_typical: bool) -> Option<Duration> {
+    if all <= BYTES_NEGLIGIBLE {
+        return Some(Duration::ZERO);
+    }
+    let is_enough = is_typical || done >= SAMPLE_BYTES || all / SCALE_MAX <= done;
+    Duration::try_from_secs_f64(time.as_secs_f64() * is_enough.then(|| all as f64 / done as f64)?).ok()
+}
+
+/// Returns the row of at most [`SAMPLE_OBJECTS`] with the most bytes.
+fn densest(pieces: &[Piece]) -> &[Piece] {
+    let (mut sum, mut best) = (0u64, (0, 0));
+    for (at, piece) in pieces.iter().enumerate() {
+        let first = (at + 1).saturating_sub(SAMPLE_OBJECTS);
+        sum = sum + piece.bytes - first.checked_sub(1).and_then(|left| pieces.get(left)).map_or(0, |left| left.bytes);
+        best = best.max((sum, first));
+    }
+    pieces.get(best.1..pieces.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
 }
 
 /// Takes elements until their size reaches [`SAMPLE_BYTES`].
@@ -128,12 +163,12 @@ pub fn measure<'a>(
         }
         let tables = download(&access, &env, &chosen, dir).await?;
 
-        let pieces = sample(plan.pieces.iter().copied().take(SAMPLE_OBJECTS), |p| p.bytes);
-        let objects = pieces.len() as u64;
+        let pieces = sample(densest(&plan.pieces).iter().copied(), |p| p.bytes);
+        let (objects, log_bytes) = (pieces.len() as u64, pieces.iter().map(|p| p.bytes).sum());
         let started = env.clock.monotonic();
-        let records = replay(&access, &env, pieces, &dir.join("log"), engine).await?;
+        replay(&access, &env, pieces, &dir.join("log"), engine).await?;
         let log = env.clock.monotonic().saturating_sub(started);
-        Ok(Speed { table_bytes, tables, records, log, objects, latency })
+        Ok(Speed { table_bytes, tables, log_bytes, log, objects, latency })
     })
 }
 
@@ -153,11 +188,10 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
     Ok(time)
 }
 
-/// Downloads log objects and replays them into a new engine in `dir`. Returns the number of records.
-async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engine: &Options) -> Result<u64> {
+/// Downloads log objects and replays them into a new engine in `dir`.
+async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engine: &Options) -> Result<()> {
     let mut objects = fetch_ahead(access.clone(), pieces);
     let mut replayed = None;
-    let mut records = 0;
     while let Some((_, object)) = objects.try_next().await? {
         let before = replayed.take();
         let env = env.clone();
@@ -172,49 +206,56 @@ async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engi
                 Some(store) => store,
                 None => Builder::create_incomplete(env, &dir, &engine, start)?,
             };
-            let mut records = 0;
             object.each::<Error>(|record| {
                 // Log objects can overlap.
                 if record.header.lsn > store.position().lsn {
                     store.replay(record)?;
-                    records += 1;
                 }
                 Ok(())
             })?;
-            Ok((store, records))
+            Ok(store)
         };
-        let (store, more) = blocking(replay).await?;
-        (replayed, records) = (Some(store), records + more);
+        replayed = Some(blocking(replay).await?);
     }
-    Ok(records)
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const MIB: u64 = 1 << 20;
+
+    fn size(base_bytes: u64, log_bytes: u64, objects: u64) -> Size {
+        Size { base_bytes, log_bytes, objects }
+    }
+
     #[test]
     fn a_small_sample_predicts_little() {
         let s = Duration::from_secs;
-        let speed = Speed { table_bytes: 64 << 20, tables: s(2), records: 500, log: s(1), ..Speed::default() };
-        assert_eq!(speed.predict(64 << 30, 1000), (Some(s(2048)), Some(s(0))));
-        assert_eq!(speed.predict(1 << 20, 5000).1, Some(s(10)));
-        assert_eq!(speed.predict(1 << 20, 6000).1, None);
-        assert_eq!(Speed { records: 10_000, ..speed }.predict(1, 1_000_000).1, Some(s(100)));
-        assert_eq!(Speed::default().predict(64 << 10, 1000), (Some(s(0)), Some(s(0))));
-        assert_eq!(Speed::default().predict(1 << 20, 1001), (None, None));
+        let speed =
+            Speed { table_bytes: 64 * MIB, tables: s(2), log_bytes: MIB, log: s(1), objects: 1, ..Speed::default() };
+        assert_eq!(speed.predict(size(64 << 30, 1000, 1)), Some((s(2048), s(0))));
+        assert_eq!(speed.predict(size(0, 10 * MIB, 3)), Some((s(0), s(10))));
+        assert_eq!(speed.predict(size(0, 12 * MIB, 3)), None);
+        assert_eq!([4, 6].map(|n| speed.is_outgrown(size(0, n * MIB, 3))), [false, true]);
+        assert_eq!(Speed { log_bytes: 64 * MIB, ..speed }.predict_ms(size(0, 64 << 30, 3)), Some(1_024_000));
+        assert_eq!(Speed { table_bytes: 8 * MIB, ..speed }.predict(size(1 << 30, 0, 0)), None);
+        assert_eq!(Speed::default().predict_ms(size(64 << 10, 64 << 10, 100)), Some(1));
+        assert_eq!(Speed::default().predict(size(0, MIB, 1)), None);
     }
 
     #[test]
     fn the_latency_counts_for_each_log_object_and_once_for_the_start() {
         let ms = Duration::from_millis;
-        let seconds = |time: Option<Duration>| time.unwrap().as_secs();
+        let seconds = |speed: Speed, size| speed.predict(size).map(|(_, replay)| replay.as_secs());
         // The cluster writes one record a second.
-        let quiet = Speed { records: 1000, objects: 1000, log: ms(280), latency: ms(30), ..Speed::default() };
-        assert_eq!(quiet.predict(0, 0), (Some(ms(480)), Some(ms(0))));
-        assert_eq!(seconds(quiet.predict(0, 86_400).1), 21);
+        let quiet = Speed { log_bytes: 300_000, objects: 1000, log: ms(280), latency: ms(30), ..Speed::default() };
+        assert_eq!(quiet.predict(Size::default()), Some((ms(480), ms(0))));
+        assert_eq!(seconds(quiet, size(0, 300 * 86_400, 86_400)), Some(21));
+        assert_eq!(seconds(quiet, size(0, 12 * MIB, 1010)), None, "an import");
         // All objects of a small sample arrive together, but those of a day do not.
-        let short = Speed { records: 10_000, objects: 100, log: ms(31), ..quiet };
-        assert_eq!(seconds(short.predict(0, 8_640_000).1), 20);
+        let short = Speed { log_bytes: 3 * MIB, objects: 100, log: ms(31), ..quiet };
+        assert_eq!(seconds(short, size(0, 30 * MIB, 86_400)), Some(20));
     }
 }

@@ -13,6 +13,7 @@ use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
+use crate::restore::speed::Size;
 use crate::timers::scaled;
 use crate::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
 
@@ -33,6 +34,23 @@ pub struct Checked {
     pub damage: Option<Damage>,
     /// When the last loss was found, and what it was. It may be repaired.
     pub last_loss: Option<(CommitTs, String)>,
+    /// When the repository was last known to be intact.
+    pub intact_at: Option<CommitTs>,
+    /// The times of the last loss.
+    pub loss_times: Option<LossTimes>,
+    /// What a restore had to fetch at the last audit.
+    pub size: Option<Size>,
+}
+
+/// When a repository had lost something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LossTimes {
+    /// It was intact at this time.
+    pub intact: CommitTs,
+    /// An audit found the loss.
+    pub found: CommitTs,
+    /// The first audit that found it repaired, or else the last one. This is `found` if that audit has repaired it.
+    pub until: CommitTs,
 }
 
 /// When the next audit is due, in monotonic time.
@@ -102,6 +120,11 @@ impl Audits {
         self.repository.env().clock.monotonic() >= self.schedule.lock().next
     }
 
+    /// Notes when an earlier owner has last found the repository intact.
+    pub(super) fn inherit(&self, intact_at: Option<CommitTs>) {
+        self.checked.lock().intact_at = intact_at;
+    }
+
     /// Lets the first audit wait for this time.
     pub(super) fn defer(&self, time: Duration) {
         self.schedule.lock().next = self.repository.env().clock.monotonic() + time;
@@ -114,9 +137,9 @@ impl Audits {
         }
         let mut auditor = self.auditor.lock().await;
         self.base.lock().iter().for_each(|base| auditor.begin_at(*base));
-        let suspects = self.suspects.lock().clone();
+        let (suspects, began) = (self.suspects.lock().clone(), self.repository.env().clock.wall());
         match auditor.run(archived, &suspects).await {
-            Ok(audit) => self.report(audit),
+            Ok(audit) => self.report(audit, began),
             // The archiver says that, and another node is the primary.
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
             Err(e) => self.checked.lock().error = Some(e.to_string()),
@@ -132,7 +155,7 @@ impl Audits {
             };
     }
 
-    fn report(&self, Audit { repaired, damage }: Audit) {
+    fn report(&self, Audit { repaired, damage, size }: Audit, began: CommitTs) {
         let (url, now) = (self.repository.url(), self.repository.env().clock.wall());
         let mut checked = self.checked.lock();
         let mut losses = Vec::new();
@@ -152,6 +175,15 @@ impl Audits {
             (self.tell)(News::Repaired(format!("the data is protected again: {url} can restore the newest write")));
             self.repaired.notify_one();
         }
+        if checked.damage.is_some() {
+            checked.loss_times.iter_mut().for_each(|times| times.until = now);
+        } else if damage.is_some() || !repaired.is_empty() {
+            checked.loss_times = Some(LossTimes { intact: checked.intact_at.unwrap_or(began), found: now, until: now });
+        }
+        if damage.is_none() {
+            checked.intact_at = Some(began);
+        }
+        checked.size = size;
         (checked.at, checked.error, checked.damage) = (Some(now), None, damage);
     }
 }

@@ -31,6 +31,7 @@ use crate::owner::Fence;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
+use crate::restore::speed::Size;
 use crate::timers::scaled;
 use crate::upkeep::due::Bases;
 use crate::upkeep::merge::merge_regularly;
@@ -38,7 +39,7 @@ use crate::upkeep::prune::Pruned;
 use crate::upkeep::retention::Policy;
 use crate::upkeep::schedule::Schedule;
 use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
-pub use audits::{Audits, Checked, News};
+pub use audits::{Audits, Checked, LossTimes, News};
 use duties::Duties;
 use known_repository::send_heartbeats;
 pub use log::{Retained, StoreLog};
@@ -133,6 +134,8 @@ pub struct Supervisor {
     archiver: Mutex<ArchiverHandle>,
     bases: watch::Sender<Bases>,
     audits: Arc<Audits>,
+    /// The size that the last audit has found, and what the archiver had uploaded before it.
+    audited_size: Mutex<Option<(Size, (u64, u64))>>,
     /// Held during a base backup.
     backing_up: tokio::sync::Mutex<()>,
 }
@@ -148,6 +151,8 @@ impl Supervisor {
             upkeep.tell,
         ));
         *audits.base.lock() = fence.base().map(BaseRef::from);
+        let audited_us = fence.record().audited_us;
+        audits.inherit(fence.base().map(|base| CommitTs(audited_us.max(base.created_us))));
         let bases = watch::Sender::new(Bases::of(fence.base().cloned(), source.repository.env().clock.wall()));
         Self {
             source,
@@ -157,6 +162,7 @@ impl Supervisor {
             archiver: Mutex::default(),
             bases,
             audits,
+            audited_size: Mutex::default(),
             backing_up: Default::default(),
         }
     }
@@ -199,12 +205,23 @@ impl Supervisor {
 
     /// Audits the repository now, unless this writer is fenced.
     pub async fn audit(&self) {
-        let archived = self.archived.get();
+        let (archived, uploaded) = (self.archived.get(), self.status().uploaded);
         if archived > Lsn::ZERO && !matches!(self.fence.check().await, Err(Error::Fenced(_))) {
+            let before = self.audits.checked().at;
             self.audits.run(archived).await;
-            let Checked { at, damage, .. } = self.audits.checked();
+            let Checked { at, damage, size, .. } = self.audits.checked();
+            if at != before {
+                *self.audited_size.lock() = size.map(|size| (size, uploaded));
+            }
             self.fence.record().audited_us = at.filter(|_| damage.is_none()).unwrap_or_default().0;
         }
+    }
+
+    /// What a restore to the newest write has to fetch. `None` until an audit has seen a base backup of this timeline.
+    #[must_use]
+    pub fn size(&self) -> Option<Size> {
+        let ((size, before), (bytes, objects)) = ((*self.audited_size.lock())?, self.status().uploaded);
+        Some(size.with_log(bytes.saturating_sub(before.0), objects.saturating_sub(before.1)))
     }
 
     fn now(&self) -> CommitTs {

@@ -4,7 +4,7 @@ use mainstay_engine::Options;
 
 use super::archive_all;
 use crate::create_base;
-use crate::restore::speed::measure;
+use crate::restore::speed::{Size, measure};
 use crate::testing::{FaultStore, History, T1, WRITER, repository};
 
 #[tokio::test]
@@ -16,7 +16,7 @@ async fn a_part_of_the_newest_backup_is_restored() {
     let source = history.checkpoint(&root.path().join("source"), 20);
     let base = create_base(&repository(&store), &source, &WRITER, |_, _| ()).await.unwrap();
     let speed = measure(&repository(&store), T1, &root.path().join("scratch"), &Options::tiny()).await.unwrap();
-    assert_eq!(speed.records, 40);
+    assert!(speed.objects > 1 && speed.log_bytes > 40 * 8, "{speed:?}");
     assert!(speed.table_bytes > 0 && speed.table_bytes <= base.bytes, "{speed:?}");
-    assert!(speed.predict(base.bytes, 40).0.is_some());
+    assert!(speed.predict(Size { base_bytes: base.bytes, ..Size::default() }.with_log(speed.log_bytes, 9)).is_some());
 }

@@ -7,7 +7,8 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{archive_all, opaque_base, primary};
 use crate::WriterId;
-use crate::evidence::objectives::{self, Span};
+use crate::evidence::objectives::intervals::{Interval, State};
+use crate::evidence::objectives::{self, Stored};
 use crate::evidence::recovery::Recovery;
 use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, damage, names, repository};
 use crate::upkeep::copy::{Copier, CopyProgress, Scope};
@@ -50,19 +51,17 @@ async fn the_lost_writes_are_those_of_the_old_cluster_that_were_not_kept() {
 }
 
 #[tokio::test]
-async fn the_history_has_one_object_an_hour_reaches_the_copy_and_is_pruned() {
+async fn the_history_reaches_the_copy_and_is_pruned() {
     let (store, copy) = (FaultStore::new(1), FaultStore::new(2));
     let (first, second) = (repository(&store), repository(&copy));
     let log = History::new().epoch(1, 10);
     opaque_base(&store, log.position(5), WRITER).await;
     archive_all(&store, &log, WRITER, 400).await;
     let part = |from_us| objectives::History {
-        spans: vec![Span { from_us, to_us: from_us + 1, ..Span::default() }],
-        entries: vec![],
+        exposure: vec![Interval::new(from_us, from_us + 1, State::Missed, Some(1))],
+        ..objectives::History::default()
     };
-    let now_us = first.env().clock.wall().0;
-    assert!(first.add_history(CLUSTER, now_us, &part(1)).await.unwrap());
-    assert!(!first.add_history(CLUSTER, now_us, &part(2)).await.unwrap());
+    first.add_history(CLUSTER, &part(1)).await.unwrap();
     let found = Recovery { first_write_us: Some(7), ..recovery(T2, T1, 10) };
     for version in [&recovery(T2, T1, 10), &found, &found] {
         first.add_recovery(version).await.unwrap();
@@ -73,12 +72,12 @@ async fn the_history_has_one_object_an_hour_reaches_the_copy_and_is_pruned() {
         .copy_bases()
         .await
         .unwrap();
-    assert_eq!(second.history(0).await.unwrap().0, part(1));
+    assert_eq!(second.history(0).await.unwrap().history, part(1));
     assert_eq!(second.recoveries().await.unwrap().0, std::slice::from_ref(&found));
 
     damage(&copy, &names(&copy, "objectives").await[0], 30).await;
-    let (history, unusable) = second.history(0).await.unwrap();
-    assert_eq!((history.spans.len(), unusable.len()), (0, 1));
+    let Stored { history, unusable, .. } = second.history(0).await.unwrap();
+    assert_eq!((history.exposure.len(), unusable.len()), (0, 1));
 
     for (days, objects) in [(399, 1), (2, 0)] {
         store.advance(DAY * days);

@@ -15,6 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{CommitTs, Lsn, Position};
 
 use crate::blocking::blocking;
+use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
 use crate::catalog::owners::BaseRef;
@@ -28,6 +29,7 @@ use crate::repository::access::{Access, Found};
 use crate::repository::documents::BaseDoc;
 use crate::repository::table_copy::read_content;
 use crate::repository::wal_object::WriterId;
+use crate::restore::speed::Size;
 use crate::upload::archive::object::read_object;
 use crate::window::{Missing, utc};
 use documents::Documents;
@@ -67,6 +69,8 @@ pub struct Audit {
     pub repaired: Vec<String>,
     /// What is still wrong.
     pub damage: Option<Damage>,
+    /// What a restore has to fetch. `None` without a base backup.
+    pub size: Option<Size>,
 }
 
 /// Audits the timeline of one writer.
@@ -123,7 +127,7 @@ impl Auditor {
         Box::pin(async move {
             let mut audit = Audit::default();
             self.reached = self.reached.max(archived);
-            audit.damage = match self.check(self.reached, suspects, &mut audit.repaired).await {
+            audit.damage = match self.check(self.reached, suspects, &mut audit).await {
                 Ok(damage) => damage,
                 Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
                     let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
@@ -145,7 +149,7 @@ impl Auditor {
         &mut self,
         archived: Lsn,
         suspects: &[ObjectName],
-        repaired: &mut Vec<String>,
+        Audit { repaired, size, .. }: &mut Audit,
     ) -> Result<Option<Damage>> {
         let timeline = self.writer.timeline;
         repaired.extend(
@@ -169,6 +173,8 @@ impl Auditor {
         let from = base.at.lsn.next();
         catalog.list_log(&access, timeline, from, archived).await?;
         let (mut pieces, missing) = catalog.archive(timeline).cover(timeline, from, archived);
+        let of_base = Size { base_bytes: BaseInfo::from(&base).bytes, ..Size::default() };
+        *size = Some(pieces.iter().fold(of_base, |size, piece| size.with_log(piece.bytes, 1)));
         let mut lost = Vec::new();
         for range in missing {
             match self.write_again(&access, range).await {
@@ -216,12 +222,12 @@ impl Auditor {
         };
         while prev.lsn < missing.last {
             let (source, writer) = (Arc::clone(log), self.writer);
-            let object = match blocking(move || read_object(&*source, &writer, prev, missing.last, OBJECT_BYTES)).await
-            {
-                Ok(Some(object)) => object,
-                Ok(None) | Err(Error::LogGap { .. }) => return Ok(false),
-                Err(e) => return Err(e),
-            };
+            let object =
+                match blocking(move || read_object(&*source, &writer, prev, missing.last, OBJECT_BYTES, None)).await {
+                    Ok(Some(object)) => object,
+                    Ok(None) | Err(Error::LogGap { .. }) => return Ok(false),
+                    Err(e) => return Err(e),
+                };
             let name = object.header.name;
             self.repository.check_present(self.writer.cluster).await?;
             ensure_epoch(access, &self.writer, name.epoch, prev, name.first, self.repository.env().clock.wall())

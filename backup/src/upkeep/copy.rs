@@ -135,7 +135,7 @@ pub struct Copier {
     known: BTreeSet<TimelineId>,
     known_at: Mutex<Duration>,
     /// The newest object of the history of the objectives in the copy, once that was listed.
-    newest_history: Mutex<Option<ObjectName>>,
+    newest_history: Mutex<Option<Vec<ObjectName>>>,
 }
 
 /// The base backups of a timeline itself, oldest first.

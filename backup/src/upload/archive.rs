@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
 use mainstay_engine::fault::{Bug, planted};
-use mainstay_engine::record::{Kind, TimelineStart};
+use mainstay_engine::record::{Kind, Record, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 use parking_lot::{Mutex, MutexGuard};
@@ -80,6 +80,36 @@ pub struct ArchiverOptions {
     pub accept_gap: Option<Position>,
     /// The fence of the owner. Without one, the caller must not confirm what is uploaded.
     pub fence: Option<Arc<Fence>>,
+    /// Learns of each upload before it counts as archived. Only an archiver with a fence tells it.
+    pub observer: Option<Observer>,
+}
+
+/// An upload that counts, with commit timestamps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Confirmed {
+    /// The record before it. `None` if it begins the archive of its timeline.
+    pub prev: Option<CommitTs>,
+    /// Its first record.
+    pub first: CommitTs,
+    /// Its last record.
+    pub last: CommitTs,
+    /// Its first write of a client.
+    pub first_write: Option<CommitTs>,
+}
+
+/// Is told about each upload that counts.
+#[derive(Clone)]
+pub struct Observer {
+    /// Whether a client has written a record.
+    pub is_client_write: fn(&Record<'_>) -> bool,
+    /// Must not block.
+    pub confirmed: Arc<dyn Fn(Confirmed) + Send + Sync>,
+}
+
+impl std::fmt::Debug for Observer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Observer").finish_non_exhaustive()
+    }
 }
 
 impl Default for ArchiverOptions {
@@ -93,6 +123,7 @@ impl Default for ArchiverOptions {
             epoch_start: None,
             accept_gap: None,
             fence: None,
+            observer: None,
         }
     }
 }
@@ -127,6 +158,8 @@ pub struct ArchiveStatus {
     pub last_error: Option<String>,
     /// The last gap that was found: first and last LSN that were never archived. Accepted gaps stay here.
     pub gap: Option<(Lsn, Lsn)>,
+    /// The stored size and the number of the objects that were uploaded.
+    pub uploaded: (u64, u64),
 }
 
 /// Returns the status of a running archiver. Clones share the status.
@@ -159,6 +192,8 @@ struct Running {
     access: Access,
     /// The end of the archive.
     end: Position,
+    /// Whether the archive of this timeline has no object yet.
+    is_empty: bool,
     /// Epochs that have a document.
     documented: BTreeSet<Epoch>,
     next_epoch_check: Duration,
@@ -363,7 +398,7 @@ impl Archiver {
         let most =
             if running.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
         running.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
-        running.end = header.end();
+        (running.end, running.is_empty) = (header.end(), false);
         running.pending = next;
         running.gap = None;
         Ok(Step::Archived(header))
@@ -385,6 +420,14 @@ impl Archiver {
         if !omits(Rule::CheckAfterUpload) {
             self.check_owner().await?;
         }
+        if let Some(observer) = self.options.observer.as_ref().filter(|_| self.options.fence.is_some()) {
+            let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
+            let prev = (!running.is_empty).then_some(pending.prev.ts);
+            (observer.confirmed)(Confirmed { prev, first, last, first_write: pending.first_write });
+        }
+        let mut status = self.handle.lock();
+        status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);
+        drop(status);
         self.archived.raise(pending.header.name.last);
         Ok(clock.monotonic().saturating_sub(start))
     }
@@ -467,8 +510,8 @@ impl Archiver {
 
     async fn read_object(&self, prev: Position, committed: Lsn, object_bytes: usize) -> Result<Option<PendingObject>> {
         let source = Arc::clone(&self.source);
-        let writer = self.writer;
-        blocking(move || read_object(&*source, &writer, prev, committed, object_bytes)).await
+        let (writer, is_write) = (self.writer, self.options.observer.as_ref().map(|observer| observer.is_client_write));
+        blocking(move || read_object(&*source, &writer, prev, committed, object_bytes, is_write)).await
     }
 
     /// Prepares the repository, writes this epoch's document if possible, and finds the end of the timeline's archive.
@@ -492,6 +535,7 @@ impl Archiver {
         }
         let source = Arc::clone(&self.source);
         let start = blocking(move || Ok(source.start()?)).await?;
+        let is_empty = end.is_none();
         let end = match (end, timeline.fork_chain) {
             (Some(end), _) => {
                 self.archived.raise(end.lsn);
@@ -507,6 +551,7 @@ impl Archiver {
         Ok(Some(Running {
             access,
             end,
+            is_empty,
             documented,
             next_epoch_check: Duration::ZERO,
             next_idle_check: Duration::ZERO,

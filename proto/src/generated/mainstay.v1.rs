@@ -3322,6 +3322,19 @@ pub struct ArchiveStatus {
     /// On a primary: archived writes that a takeover of the last day has left behind, with the command that gets them.
     #[prost(string, repeated, tag = "25")]
     pub left_behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// On a primary: the figure that is compared with `rpo_ms`. Absent before release 0.6.0.
+    #[prost(message, optional, tag = "26")]
+    pub exposure: ::core::option::Option<Exposure>,
+}
+/// The oldest acknowledged write of a client that is not archived, whether or not it is committed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Exposure {
+    /// Its age, at most. Absent if there is no such write.
+    #[prost(uint64, optional, tag = "1")]
+    pub age_ms: ::core::option::Option<u64>,
+    /// The primary does not know where the archive ends, or cannot read its log in time.
+    #[prost(bool, tag = "2")]
+    pub unknown: bool,
 }
 /// Whether a repository still has everything that a restore to the newest write needs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3719,6 +3732,9 @@ pub struct RecordDrillRequest {
     pub rpo_ms: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "4")]
     pub rto_ms: ::core::option::Option<u64>,
+    /// It restored another repository than the cluster's first one, or could not start. So it changes no verdict of a report.
+    #[prost(bool, tag = "5")]
+    pub only_listed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordDrillResponse {}

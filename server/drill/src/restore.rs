@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use mainstay_backup::owner::succession::IDLE_MAX;
-use mainstay_backup::{Key, Repository};
+use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::{Error, Key, Repository, Target, plan};
 use mainstay_client::{Client, RecordDrillRequest, Scan};
 use mainstay_status::format::time::now_us;
 use serde::{Deserialize, Serialize};
 
 use super::measure::Clock;
 use super::report::{DrillReport, RecoveryStep, restore_ends, steps};
-use super::scratch::{Cluster, ClusterOptions, ScratchDir, primary, run_json, wait_for};
+use super::scratch::{Cluster, ClusterOptions, Failed, ScratchDir, primary, run_json, wait_for};
 use super::{Progress, Verdict};
 
 /// Maximum wait for the first read, and for each call after it.
@@ -91,6 +92,8 @@ pub(crate) struct RestoreReport {
     pub(crate) steps: Vec<RecoveryStep>,
     /// Whether the cluster has recorded this drill for its report.
     pub(crate) is_recorded: bool,
+    /// Whether it changes no verdict there, because it has restored another repository, or could not start.
+    pub(crate) is_only_listed: bool,
     pub(crate) reasons: Vec<String>,
     pub(crate) kept: Option<PathBuf>,
 }
@@ -144,6 +147,7 @@ async fn report_on(options: &Options, progress: Progress<'_>) -> anyhow::Result<
     report.verdict = match measure(options, &scratch, &mut result, progress).await {
         Ok(()) => judge(&mut result),
         Err(e) => {
+            result.is_only_listed = result.lsn.is_none() && !is_fault_of(&repository, &e).await;
             result.reasons.push(format!("{e:#}"));
             result.reasons.push(format!(
                 "the clone was in {}; if that disk is too small, choose another with --dir",
@@ -152,25 +156,34 @@ async fn report_on(options: &Options, progress: Progress<'_>) -> anyhow::Result<
             Verdict::Fail
         }
     };
-    result.is_recorded = record(options, &repository, &result).await.is_some();
+    result.is_recorded = record(options, &repository, &mut result).await.is_some();
     report.restore = Some(result);
     Ok(report)
 }
 
-/// Tells the cluster the result, if the repository is its own.
-async fn record(options: &Options, repository: &Repository, result: &RestoreReport) -> Option<()> {
+/// Whether a restore has failed because of what the repository contains, and not because of this machine or its credentials.
+async fn is_fault_of(repository: &Repository, error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failed>().is_some_and(|failed| failed.names_object)
+        || matches!(
+            plan(repository, Target::Latest, None).await,
+            Err(Error::NoRepository(_) | Error::NoBase { .. } | Error::Gap { .. } | Error::UnknownTimeline { .. })
+        )
+}
+
+/// Tells the cluster the result, if the repository has its backups.
+async fn record(options: &Options, repository: &Repository, result: &mut RestoreReport) -> Option<()> {
     let client = options.cluster.as_ref()?;
     let (addr, status) = primary(client).await?;
-    let is_own = match &result.timeline {
-        Some(timeline) => *timeline == status.timeline,
-        None => status.archive?.address == repository.address(),
-    };
+    let is_first = status.archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address()));
+    let is_own = result.timeline.as_ref().map_or(is_first, |timeline| *timeline == status.timeline);
+    result.is_only_listed |= !is_first;
     let ms = |s: f64| (s * 1e3).ceil() as u64;
     let drill = RecordDrillRequest {
         repository: result.repository.clone(),
         failed: result.keys.is_none(),
         rpo_ms: result.rpo.measured_s.filter(|_| result.rpo_basis == Basis::Cluster).map(ms),
         rto_ms: result.rto.measured_s.map(ms),
+        only_listed: result.is_only_listed,
     };
     client.record_drill(is_own.then_some(&addr)?, &drill).await.ok()
 }
@@ -180,14 +193,17 @@ async fn record(options: &Options, repository: &Repository, result: &RestoreRepo
 async fn first_lacking_us(client: &Client, restored: &Printed) -> Option<Option<u64>> {
     let (_, status) = primary(client).await?;
     let is_same = (&status.cluster_id, &status.timeline) == (&restored.plan.cluster, &restored.plan.timeline);
-    if !is_same || status.commit_lsn < restored.lsn || status.archive.is_some_and(|archive| archive.diverged) {
+    if !is_same || status.commit_lsn < restored.lsn || status.archive.as_ref().is_some_and(|archive| archive.diverged) {
         return None;
     }
+    // A watch does not show the writes that are acknowledged but not committed.
+    let exposed_us =
+        status.archive.and_then(|archive| archive.exposure?.age_ms).map(|ms| now_us().saturating_sub(ms * 1000));
     if status.commit_lsn == restored.lsn {
-        return Some(None);
+        return Some(exposed_us);
     }
     let first = async { client.watch(restored.lsn + 1, "", status.commit_lsn).await?.next().await };
-    Some(tokio::time::timeout(CALL_TIMEOUT, first).await.ok()?.ok()?.map(|write| write.commit_ts_us))
+    Some(tokio::time::timeout(CALL_TIMEOUT, first).await.ok()?.ok()?.map(|write| write.commit_ts_us).or(exposed_us))
 }
 
 async fn measure(

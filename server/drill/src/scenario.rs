@@ -8,6 +8,7 @@ mod disk;
 mod failover;
 mod fat_finger;
 pub mod modes;
+mod own_report;
 mod region_loss;
 mod standby;
 mod zone_loss;
@@ -32,6 +33,7 @@ use super::store::ScratchStore;
 use super::verdict::{Allowed, Facts, Objectives, Verdict, evaluate};
 use super::workload::{Load, Workload, connect, preload_key};
 use super::{Options, Progress, Scenario};
+pub(crate) use own_report::OwnReport;
 
 /// Timeout of a step that is not a recovery.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,6 +73,7 @@ struct ScenarioRun<'a> {
     /// Recovery times of each fault, if a run has several.
     recoveries: Vec<Recovery>,
     pitr: Option<PointInTimeRestore>,
+    own_report: Option<OwnReport>,
     replicas_agree: Option<bool>,
     /// Archived LSN at the last check before the fault.
     archived_before: u64,
@@ -173,6 +176,7 @@ impl<'a> ScenarioRun<'a> {
             rto: Rto::default(),
             recoveries: Vec::new(),
             pitr: None,
+            own_report: None,
             replicas_agree: None,
             archived_before: 0,
             epoch_before: 0,
@@ -562,6 +566,10 @@ impl ScenarioRun<'_> {
             let c = &compared.counts;
             pitr.exact = upto.map(|_| c.lost + c.phantom + c.wrong + c.torn + c.resurrected == 0);
         }
+        if let Some(own) = self.own_report {
+            self.results.push(own.beside(&rpo, self.rto.first_write_s));
+            self.broken.extend(own.contradictions(&rpo, tally(&recorded).3));
+        }
         let acked_before_fault =
             recorded.attempts.iter().filter(|a| a.acked().is_some() && a.replied_us <= fault_us).count() as u64;
         let facts = Facts {
@@ -620,6 +628,7 @@ impl ScenarioRun<'_> {
             keeps_bound: self.keeps_bound,
             replicas_agree: self.replicas_agree,
             pitr: self.pitr.take(),
+            cluster_report: self.own_report,
             load: self.load_report(),
             dataset: self.dataset(&read_back.found, archive_size),
             ledger: LedgerReport { entries: recorded.entries, digest: format!("{:016x}", recorded.digest) },

@@ -157,19 +157,34 @@ pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value
     let out = out.with_context(|| format!("cannot run `mainstay {name}`"))?;
     let warned = out.status.code() == Some(EXIT_WARNINGS);
     if !out.status.success() && !warned {
-        bail!("`mainstay {name}` has failed ({}): {}", out.status, failure(&String::from_utf8_lossy(&out.stderr)));
+        let (text, names_object) = failure(&String::from_utf8_lossy(&out.stderr));
+        bail!(Failed { text: format!("`mainstay {name}` has failed ({}): {text}", out.status), names_object });
     }
     let printed = serde_json::from_slice(&out.stdout).with_context(|| format!("`mainstay {name}` printed no JSON"))?;
     Ok((printed, warned))
 }
 
-/// Returns the error that a subcommand has printed as JSON, with its causes and its advice.
-fn failure(stderr: &str) -> String {
+/// The error of a subcommand.
+#[derive(Debug)]
+pub(super) struct Failed {
+    text: String,
+    /// Whether an object of a repository was missing or damaged.
+    pub(super) names_object: bool,
+}
+
+impl std::fmt::Display for Failed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Returns the error that a subcommand has printed as JSON, with its causes and its advice, and whether it names an object.
+fn failure(stderr: &str) -> (String, bool) {
     let printed = stderr.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    let Some(printed) = printed else { return stderr.trim().to_owned() };
+    let Some(printed) = printed else { return (stderr.trim().to_owned(), false) };
     let causes = printed.get("because").and_then(|causes| causes.as_array()).into_iter().flatten();
     let parts = printed.get("error").into_iter().chain(causes).chain(printed.get("next"));
-    parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; ")
+    (parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; "), printed.get("object").is_some())
 }
 
 /// Options for the nodes of a cluster.

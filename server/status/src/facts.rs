@@ -205,6 +205,8 @@ pub struct Archive {
     pub repository: Repository,
     /// The archive has writes that the log lacks.
     pub is_diverged: bool,
+    /// The age of the oldest acknowledged write of a client that is not archived, if there is one.
+    pub(crate) exposure: Reported<Option<u64>>,
     pub(crate) base: Base,
     /// Commit timestamps of the oldest moment that can be restored, and of the last archived record.
     pub(crate) oldest_us: Option<u64>,
@@ -538,6 +540,9 @@ impl Archive {
         Self {
             repository,
             is_diverged: a.diverged,
+            exposure: a.exposure.map_or(Reported::OlderRelease, |e| {
+                if e.unknown { Reported::Unknown } else { Reported::Known(e.age_ms) }
+            }),
             base: if a.no_base { Base::None } else { number(a.base_ts_us).map_or(Base::Unknown, Base::At) },
             oldest_us: number(a.oldest_restorable_us),
             archived_us: number(a.archived_ts_us),
@@ -549,6 +554,15 @@ impl Archive {
             unapplied: a.notes.clone(),
             left_behind: a.left_behind.clone(),
             copy: a.copy.as_ref().map(copy),
+        }
+    }
+
+    /// The exposure in milliseconds, if it is known. For an older release, the lag stands in for it.
+    pub fn exposure_ms(&self) -> Option<u64> {
+        match self.exposure {
+            Reported::Known(ms) => Some(ms.unwrap_or(0)),
+            Reported::Unknown => None,
+            Reported::OlderRelease => self.repository.lag_ms,
         }
     }
 

@@ -32,7 +32,6 @@ pub use failovers::failover_loss_text;
 pub use finding::{Finding, Kind, Level, attention};
 pub use judge::{Verdict, judge, judge_links, judge_node, offset_text};
 pub use loss::Loss;
-pub use objectives::figures;
 pub use overview::{Overview, Row};
 
 /// Says why the hook for a new primary waits, and names the way out.

@@ -3,7 +3,7 @@
 use mainstay_engine::limits::records_between;
 use mainstay_replication::rule::{Mode, Part};
 
-use super::facts::{Base, Primary, Repository};
+use super::facts::{Base, Primary, Reported, Repository};
 
 /// What a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +74,8 @@ impl Primary {
         }
         self.damage_loss(repository).unwrap_or(match (archive.base, repository.end_lsn) {
             (Base::None, _) => Loss::Everything("there is no base backup to restore from"),
-            (Base::At(_), Some(end)) => self.after(end, repository.lag_ms),
+            (Base::At(_), Some(_)) if archive.exposure == Reported::Known(None) => Loss::Nothing,
+            (Base::At(_), Some(end)) => self.after(end, archive.exposure_ms()),
             _ => Loss::Unknown("no archived data is known yet"),
         })
     }

@@ -32,14 +32,6 @@ impl Objectives {
     }
 }
 
-/// Returns the present value and the objective of the RPO and of the RTO, in milliseconds. `u64::MAX` means that nothing can be restored.
-#[must_use]
-pub fn figures(primary: &Primary) -> [(Option<u64>, Option<u64>); 2] {
-    let Some(archive) = &primary.archive else { return Default::default() };
-    let loss = primary.site_loss();
-    [(rpo(loss).1, archive.rpo_ms), (rto(loss, archive).1, archive.rto_ms)]
-}
-
 /// A figure in words, and in milliseconds if it is known.
 type Figure = (String, Option<u64>);
 
@@ -85,6 +77,7 @@ fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::facts::Reported;
     use crate::judge::tests::{archive, cluster, failed_test, primary};
 
     fn with(change: fn(&mut Archive)) -> Objectives {
@@ -106,8 +99,10 @@ mod tests {
             let objectives = with(change);
             (objectives.rpo_met, objectives.rto_met)
         };
-        assert_eq!(met(|a| a.repository.lag_ms = Some(10_001)), (Some(false), Some(true)));
-        assert_eq!(met(|a| a.repository.lag_ms = None), (None, Some(true)));
+        assert_eq!(met(|a| a.exposure = Reported::Known(Some(10_001))), (Some(false), Some(true)));
+        assert_eq!(met(|a| a.exposure = Reported::Unknown), (None, Some(true)));
+        assert_eq!(met(|a| a.repository.lag_ms = Some(10_001)), (Some(false), Some(true)), "an older release");
+        assert_eq!(met(|a| (a.repository.lag_ms, a.exposure) = (Some(10_001), Reported::Known(None))).0, Some(true));
         assert_eq!(met(|a| a.predicted_restore_ms = Some(900_001)), (Some(true), Some(false)));
         assert_eq!(met(|a| a.predicted_restore_ms = None), (Some(true), None));
         assert_eq!(met(|a| a.repository.is_gone = true), (Some(false), Some(false)));

@@ -23,12 +23,13 @@ pub struct Described {
     pub text: String,
 }
 
-/// Returns all recoveries that some nodes know, oldest first, together with those in `all`.
+/// Returns all recoveries that some nodes know, oldest first, together with those in `all`. Tries are part of the recovery after them.
 #[must_use]
 pub fn collect<'a>(mut all: Vec<Recovery>, nodes: impl IntoIterator<Item = &'a DiagnoseResponse>) -> Vec<Described> {
     let known = nodes.into_iter().flat_map(|node| &node.recoveries);
     known.filter_map(|json| serde_json::from_str::<Recovery>(json).ok()).for_each(|r| r.merge_into(&mut all));
-    all.into_iter().map(Described::new).collect()
+    let is_try = |record: &&Recovery| all.iter().any(|later| later.has_try(record));
+    all.iter().filter(|record| !is_try(record)).cloned().map(Described::new).collect()
 }
 
 /// Returns an achieved RPO or RTO in words.
@@ -62,9 +63,11 @@ impl Described {
     /// Judges a record.
     #[must_use]
     pub fn new(record: Recovery) -> Self {
+        let record = record.whole();
         let lost_writes_at_least = record.lost.map(|lost| lost.writes);
         let mut this = Self { rpo: record.rpo(), rto: record.rto(), lost_writes_at_least, text: String::new(), record };
-        let open = if this.record.first_write_us.is_none() { "; no client has written yet" } else { "" };
+        let open =
+            if this.record.outage_to_us().is_none() { "; the outage lasts until no user is suspended" } else { "" };
         this.text = format!(
             "{}, with the writes up to LSN {} ({}). Lost writes: {}. RPO: {}. RTO: {}{open}",
             this.what(),
@@ -100,7 +103,29 @@ impl Described {
     #[must_use]
     pub fn lines(&self) -> Vec<(&'static str, String)> {
         let r = &self.record;
-        let time = |us: Option<u64>, otherwise: &str| us.map_or_else(|| otherwise.to_owned(), utc_seconds);
+        let typed = |us| format!("{}, as an operator has typed it with --failed-at", utc_seconds(us));
+        let tries = r.tries.as_ref().map_or(0, |tries| tries.timelines.len());
+        let (began, ended) = if r.method == Method::Restore {
+            (if tries > 0 { "first restore began" } else { "restore began" }, Some(r.ended_us))
+        } else {
+            (if tries > 0 { "first try began" } else { "promotion began" }, None)
+        };
+        let mut steps = [
+            ("last sign of life", Some(r.last_sign_us), "unknown"),
+            ("failure", r.failed_us, "not known, because no operator has given --failed-at"),
+            (began, Some(r.began_us), ""),
+            ("data was restored", ended, ""),
+            ("node accepted writes", Some(r.serving_us), ""),
+            ("node became the successor", r.successor_us, "not yet"),
+            ("outage ended", r.outage_to_us(), "not yet"),
+            ("first write of a client", r.first_write_us, "none yet"),
+        ];
+        // An unknown failure keeps its place, and what has not happened comes last.
+        steps.sort_by_key(|(name, us, _)| us.unwrap_or(if *name == "failure" { r.last_sign_us } else { u64::MAX }));
+        let step = |(name, us, otherwise): (&'static str, Option<u64>, &str)| match us {
+            Some(us) => Some((name, if name == "failure" { typed(us) } else { utc_seconds(us) })),
+            None => (!otherwise.is_empty()).then(|| (name, otherwise.to_owned())),
+        };
         let mut lines = vec![
             ("RPO", judged(self.rpo)),
             ("RTO", judged(self.rto)),
@@ -109,23 +134,23 @@ impl Described {
                 "last write that was kept",
                 format!("LSN {}, complete until {}", r.kept_lsn, utc_seconds(r.kept_until_us)),
             ),
-            ("last sign of life", utc_seconds(r.last_sign_us)),
-            ("failure", time(r.failed_us, "not known, because --failed-at was not given")),
-            ("recovery began", utc_seconds(r.began_us)),
-            ("recovery ended", utc_seconds(r.ended_us)),
-            ("writes accepted since", utc_seconds(r.serving_us)),
-            ("first acknowledged write", time(r.first_write_us, "none yet")),
-            ("timeline", format!("{}, after {}", r.timeline, r.parent)),
         ];
+        lines.extend(steps.into_iter().filter_map(step));
+        lines.push(("timeline", format!("{}, after {}", r.timeline, r.parent)));
+        lines.extend(r.tries.iter().map(|tries| ("earlier tries", format!("timeline {}", tries.timelines.join(", ")))));
         lines.extend(r.left_behind.clone().map(|text| ("left behind", text)));
         lines
     }
 
-    /// Whether the time from the failure until the first write overlaps a period.
+    /// Whether the outage overlaps a period.
     #[must_use]
     pub fn overlaps(&self, from_us: u64, to_us: u64) -> bool {
-        let r = &self.record;
-        let start_us = r.outage_from_us().map_or(r.began_us, |us| us.min(r.began_us));
-        start_us <= to_us && r.first_write_us.is_none_or(|end_us| from_us <= end_us)
+        self.start_us() <= to_us && self.record.outage_to_us().is_none_or(|end_us| from_us <= end_us)
+    }
+
+    /// The earliest time at which the outage can have begun.
+    #[must_use]
+    pub fn start_us(&self) -> u64 {
+        self.record.outage_from_us().unwrap_or(u64::MAX).min(self.record.began_us)
     }
 }

@@ -2,8 +2,9 @@
 
 use futures::StreamExt;
 use mainstay_engine::record::Record;
+use mainstay_engine::{Lsn, TimelineId};
 
-use super::{Lost, Recovery};
+use super::{Lost, OldEnd, Recovery};
 use crate::blocking::blocking;
 use crate::catalog::end::{is_wrong_time, last_upload};
 use crate::catalog::history::history;
@@ -19,7 +20,7 @@ const BYTES_MAX: u64 = 256 << 20;
 
 impl Recovery {
     /// Adds the last sign of life of the old cluster in a repository, and the lost records for which `is_write` is true. The old
-    /// cluster is the one with the newest timeline before that of the recovery.
+    /// cluster is the one with the newest timeline before that of the recovery and those of its tries.
     ///
     /// # Errors
     /// An error of the store, or a document is damaged.
@@ -28,29 +29,52 @@ impl Recovery {
             Err(Error::NoRepository(_)) => return Ok(()),
             catalog => catalog?,
         };
-        let Some(old) =
-            catalog.ordered_timelines().into_iter().take_while(|timeline| *timeline != self.timeline).last()
-        else {
-            return Ok(());
+        let (access, (records, _)) = (repository.access().await?, repository.recoveries().await?);
+        let mut earlier = catalog.ordered_timelines();
+        earlier.truncate(earlier.iter().position(|timeline| *timeline == self.timeline).unwrap_or(earlier.len()));
+        let old = loop {
+            let Some(old) = earlier.pop() else { return Ok(()) };
+            let Some(record) = records.iter().find(|r| r.timeline == old && self.may_repeat(r)) else { break old };
+            if !self.has_try(record) {
+                // Its record may have been lost before it learned of a write.
+                let own = history(&catalog, old)?.pop().map(|range| (range.timeline, range.from, range.to));
+                if count(access.clone(), pieces(&mut catalog, &access, own).await?, is_write).await?.is_some() {
+                    break old;
+                }
+                self.add_try(record);
+            }
         };
-        let access = repository.access().await?;
         if let Ok(Some((end, written_us))) = apart(last_upload(&access, self.cluster, old).await)? {
-            self.last_sign_us = self.last_sign_us.max(end.ts.0);
             let ahead_us = end.ts.0.saturating_sub(written_us);
             self.ahead_us = self.ahead_us.max(if is_wrong_time(ahead_us.cast_signed()) { ahead_us } else { 0 });
+            self.add_sign(end.ts.0);
+            self.old_end = self.old_end.max(Some(OldEnd { lsn: end.lsn, timeline: old }));
         }
-        let (kept, mut pieces) = (history(&catalog, self.parent)?, Vec::new());
-        for range in history(&catalog, old)? {
+        let kept = history(&catalog, self.parent)?;
+        let not_kept = history(&catalog, old)?.into_iter().map(|range| {
             let shared = kept.iter().find(|own| own.timeline == range.timeline).map(|own| own.to.min(self.kept_lsn));
-            let from = shared.map_or(range.from, |last| last.next().max(range.from));
-            if from <= range.to && pieces.len() < OBJECTS_MAX {
-                catalog.list_log(&access, range.timeline, from, range.to).await?;
-                pieces.extend(catalog.archive(range.timeline).cover(range.timeline, from, range.to).0);
-            }
-        }
+            (range.timeline, shared.map_or(range.from, |last| last.next().max(range.from)), range.to)
+        });
+        let pieces = pieces(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
         self.lost = self.lost.max(count(access, pieces, is_write).await?);
         Ok(())
     }
+}
+
+/// Lists the log of some timelines, each from a first to a last record.
+async fn pieces(
+    catalog: &mut Catalog,
+    access: &Access,
+    ranges: impl IntoIterator<Item = (TimelineId, Lsn, Lsn)>,
+) -> Result<Vec<Piece>> {
+    let mut pieces = Vec::new();
+    for (timeline, from, to) in ranges {
+        if from <= to && pieces.len() < OBJECTS_MAX {
+            catalog.list_log(access, timeline, from, to).await?;
+            pieces.extend(catalog.archive(timeline).cover(timeline, from, to).0);
+        }
+    }
+    Ok(pieces)
 }
 
 async fn count(access: Access, pieces: Vec<Piece>, is_write: fn(&Record<'_>) -> bool) -> Result<Option<Lost>> {

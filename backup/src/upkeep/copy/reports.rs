@@ -6,27 +6,45 @@ use crate::error::Result;
 use crate::names::{Listing, ObjectName};
 use crate::repository::documents::DOCUMENT_BYTES_MAX;
 
+/// Two nodes may upload their history in another order than that of its names, by up to this time.
+const OVERLAP_US: u64 = 3_600_000_000;
+
 impl Copier {
-    /// Copies all records that the copy lacks, and the history after its newest object.
+    /// Copies all records that the copy lacks, and the newest part of the history.
     pub(super) async fn copy_reports(&self) -> Result<()> {
         let (mut wanted, _) = self.source.list(Listing::Recoveries).await?;
         if !wanted.is_empty() {
             let (held, _) = self.target.list(Listing::Recoveries).await?;
             wanted.retain(|listed| held.iter().all(|own| own.name != listed.name));
         }
-        let known = *self.newest_history.lock();
-        let newest = match known {
-            Some(newest) => newest,
-            None => self.target.list(Listing::Objectives).await?.0.last().map_or(ObjectName::Objectives(0), |l| l.name),
+        let known = self.newest_history.lock().clone();
+        let held = match known {
+            Some(held) => held,
+            None => newest(self.target.list(Listing::Objectives).await?.0.iter().map(|listed| listed.name).collect()),
         };
-        let history = self.source.list_after(Listing::Objectives, newest).await?;
+        let mut history = self.source.list_after(Listing::Objectives, overlap_start(&held)).await?;
+        history.retain(|listed| !held.contains(&listed.name));
         for listed in wanted.iter().chain(&history) {
             // A report from the copy then has a gap, as one from the source has.
             let Ok(bytes) = apart(self.source.get(&listed.name, DOCUMENT_BYTES_MAX as u64).await)? else { continue };
             self.to.check_present(self.timeline.cluster).await?;
             self.target.create(&listed.name, bytes).await?;
         }
-        *self.newest_history.lock() = Some(history.last().map_or(newest, |listed| listed.name));
+        *self.newest_history.lock() = Some(newest(history.iter().map(|listed| listed.name).chain(held).collect()));
         Ok(())
     }
+}
+
+/// Returns the name after which the copy may lack objects of the history, if it has those in `held`.
+fn overlap_start(held: &[ObjectName]) -> ObjectName {
+    match held.iter().max() {
+        Some(ObjectName::Objectives(us)) => ObjectName::Objectives(us.saturating_sub(OVERLAP_US)),
+        _ => ObjectName::Objectives(0),
+    }
+}
+
+fn newest(mut held: Vec<ObjectName>) -> Vec<ObjectName> {
+    let start = overlap_start(&held);
+    held.retain(|name| *name > start);
+    held
 }

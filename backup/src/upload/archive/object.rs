@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mainstay_engine::record::{Kind, Record, TimelineStart};
-use mainstay_engine::{Lsn, Position};
+use mainstay_engine::{CommitTs, Lsn, Position};
 
 use super::RecordSource;
 use crate::error::{Error, Result};
@@ -15,6 +15,8 @@ pub(crate) struct PendingObject {
     pub(crate) prev: Position,
     /// Whether more records were committed than it could take.
     pub(crate) is_full: bool,
+    /// The commit timestamp of its first write of a client.
+    pub(crate) first_write: Option<CommitTs>,
 }
 
 /// Creates an object of about `object_bytes` with the records after `prev`, up to `committed`. Returns `None` if there are none.
@@ -24,6 +26,7 @@ pub(crate) fn read_object(
     prev: Position,
     committed: Lsn,
     object_bytes: usize,
+    is_client_write: Option<fn(&Record<'_>) -> bool>,
 ) -> Result<Option<PendingObject>> {
     let chunk = match source.read(prev.lsn.next(), committed, object_bytes) {
         Ok(Some(chunk)) => chunk,
@@ -38,12 +41,14 @@ pub(crate) fn read_object(
     };
     let mut object = WalObjectBuilder::new(prev, object_bytes);
     add_records(&mut object, &chunk.bytes, writer, committed)?;
+    let added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
+    let first_write = is_client_write.and_then(|is_write| Some({ added }.find(is_write)?.header.ts));
     drop(chunk);
     if object.is_empty() {
         return Ok(None);
     }
     let (header, bytes) = object.finish(writer).map_err(|e| Error::Task(e.to_string()))?;
-    Ok(Some(PendingObject { header, bytes, prev, is_full: header.name.last < committed }))
+    Ok(Some(PendingObject { header, bytes, prev, is_full: header.name.last < committed, first_write }))
 }
 
 /// Adds records to `object` until it is full or the next record belongs in another object.

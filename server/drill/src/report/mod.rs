@@ -292,6 +292,9 @@ pub(crate) struct RunReport {
     pub(super) replicas_agree: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pitr: Option<PointInTimeRestore>,
+    /// What the cluster itself reports about the recovery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cluster_report: Option<super::scenario::OwnReport>,
     pub(crate) load: LoadReport,
     pub(crate) dataset: Dataset,
     pub(super) ledger: LedgerReport,

@@ -98,8 +98,8 @@ fn runs(runs: &[&RunReport]) -> Table {
         "mode",
         "seed",
         "acked",
-        "lost",
-        "lost s",
+        "lost writes",
+        "lost time",
         "first read",
         "first write",
         "sustained",
@@ -113,7 +113,7 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.seed.to_string(),
             r.acked.to_string(),
             r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
-            format!("{:.2}", r.rpo.seconds),
+            seconds(Some(r.rpo.seconds)),
             seconds(r.rto.first_read_s),
             seconds(r.rto.first_write_s),
             seconds(r.rto.sustained_s),
@@ -130,7 +130,8 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
     let Some((_, ModeCosts { near_ms, far_ms, slow_ms, held_back_ms, .. })) = runs.first() else {
         return Table::default();
     };
-    let head = &["mode", "median", "p99", "slow replica", "lost", "lost s", "next write", "failover", "verdict"];
+    let head =
+        &["mode", "median", "p99", "slow replica", "lost writes", "lost time", "next write", "failover", "verdict"];
     let ms = |latency: &Option<Latency>, of: fn(&Latency) -> f64| {
         latency.as_ref().map_or_else(|| "-".to_owned(), |l| format!("{:.1} ms", of(l)))
     };
@@ -141,7 +142,7 @@ pub(crate) fn modes(runs: &[RunReport]) -> Table {
             ms(&costs.latency, |l| l.p99_ms),
             ms(&costs.latency_with_slow_replica, |l| l.p50_ms),
             r.rpo.writes.to_string(),
-            format!("{:.2}", r.rpo.seconds),
+            seconds(Some(r.rpo.seconds)),
             seconds(r.rto.first_write_s),
             if costs.needs_operator { "manual" } else { "automatic" }.to_owned(),
             r.verdict.as_str().to_owned(),
@@ -205,6 +206,10 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
         table
             .remarks
             .push("the cluster has not recorded this drill, which takes release 0.5.0 and the role backup".to_owned());
+    }
+    if r.is_recorded && r.is_only_listed {
+        let why = "it has not restored the cluster's first repository at that URL";
+        table.remarks.push(format!("the cluster's report lists this drill, but does not count it: {why}"));
     }
     table.remarks.extend(r.kept.iter().map(|dir| format!("kept: {}", dir.display())));
     table.remarks.extend(r.reasons.iter().cloned());
@@ -277,8 +282,8 @@ fn strategies(strategies: &[Strategy]) -> Table {
     let head = &[
         "strategy",
         "runs",
-        "lost",
-        "lost s",
+        "lost writes",
+        "lost time",
         "first write",
         "sustained",
         "copies",
@@ -292,7 +297,7 @@ fn strategies(strategies: &[Strategy]) -> Table {
             s.strategy.to_owned(),
             s.runs.to_string(),
             s.lost_writes.to_string(),
-            format!("{:.2}", s.lost_s),
+            seconds(Some(s.lost_s)),
             seconds(s.first_write_s),
             seconds(s.sustained_s),
             copies(|c| c.all),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_client::Client;
+use mainstay_status::format::time::{now_us, utc};
 
 use super::fat_finger::base_backup;
-use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, standby};
+use super::{ReadBack, STEP_TIMEOUT, ScenarioRun, own_report, standby};
 use crate::catalog::Scenario;
 use crate::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
 use crate::measure::{SampleKind, first};
@@ -25,7 +26,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
     let fault_us = destroy(run, &mut cluster, &client).await?;
-    let killed_us = run.clock.us();
+    let (killed_us, failed_at) = (run.clock.us(), utc(now_us()));
     run.end_step("destroy the nodes", killed_us);
     // Calls in flight fail by themselves. Do not wait for them now.
     let ending = tokio::spawn(load.stop());
@@ -36,7 +37,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let is_restored = standby.is_none();
     let (mut new_cluster, starting) = match standby {
         Some(standby) => (standby::promote(run, standby).await?, killed_us),
-        None => restore(run).await?,
+        None => restore(run, &failed_at).await?,
     };
     let endpoints = new_cluster.endpoints();
     let client = connect(&endpoints)?;
@@ -54,6 +55,9 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     // A standby stays a single node.
     if is_restored {
         run.await_reprotected(&client).await;
+    }
+    if run.scenario == Scenario::RegionLoss {
+        run.own_report = Some(own_report::read(run, &endpoints, killed_us, starting).await?);
     }
     let rest = half.saturating_sub(Duration::from_micros(run.clock.us() - led));
     tokio::time::sleep(rest).await;
@@ -109,8 +113,8 @@ async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut Cluster, client: &Clie
 }
 
 /// Restores a new cluster and starts it. Also returns when the start began.
-async fn restore(run: &mut ScenarioRun<'_>) -> anyhow::Result<(Cluster, u64)> {
-    let data = run.restore(&["--to-latest"], None, false).await?;
+async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(Cluster, u64)> {
+    let data = run.restore(&["--to-latest", "--failed-at", failed_at], None, false).await?;
     if let Some(pitr) = &run.pitr
         && pitr.landed_lsn < run.archived_before
     {

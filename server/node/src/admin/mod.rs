@@ -6,7 +6,6 @@ mod activity;
 mod cluster;
 mod losses;
 mod lost;
-mod objectives;
 mod recoveries;
 mod repair;
 mod report;
@@ -18,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;
@@ -37,7 +37,6 @@ use crate::service::{Class, Code, Failure, RoleChecks, Service};
 pub use cluster::{Cluster, Forced};
 pub use losses::Losses;
 pub use lost::Lost;
-use objectives::Objectives;
 use recoveries::Recoveries;
 pub use repair::Repair;
 use report::{DiskQuery, bounded_loss};
@@ -62,7 +61,6 @@ pub struct Node {
     /// What the failovers in mode `async` have lost.
     pub losses: Losses,
     recoveries: Recoveries,
-    objectives: Objectives,
     /// Limits how `status` reads from the disk.
     disk_query: DiskQuery,
     /// The same for repositories in directories, which may be on a network share.
@@ -113,7 +111,6 @@ impl Node {
             repository_query: DiskQuery::default(),
             losses: Losses::default(),
             recoveries: Recoveries::default(),
-            objectives: Objectives::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
             cluster: Cluster(Arc::clone(&driver)),
@@ -170,7 +167,8 @@ impl Node {
         let expires = self.tls.as_ref().map(|t| t.expires());
         let mut configuration = HashMap::clone(&self.configuration);
         configuration.extend(self.archive.shared_texts());
-        let waiting = (since_us != u64::MAX).then(|| self.objectives.waiting()).flatten();
+        let store = self.driver.store().filter(|_| since_us != u64::MAX && self.archive.repository().is_some());
+        let waiting = store.map(|store| self.archive.unsent_records(&self.driver, store));
         v1::DiagnoseResponse {
             recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
             objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),
@@ -260,7 +258,10 @@ impl Node {
 
     /// Reports the result of a drill of the backups as an event.
     pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
-        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms } = *drill;
+        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms, only_listed } = *drill;
+        // Release 0.5.0 does not say whether it has restored the first repository.
+        let is_first = self.archive.repository().is_some_and(|own| Place::of(own.url()) == Place::of(repository));
+        let is_only_listed = only_listed || !is_first;
         let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
         let (kind, text) = match failed {
             true => (Kind::DrillFailed, format!("a drill could not restore {repository}")),
@@ -269,7 +270,11 @@ impl Node {
                 format!("a drill restored {repository}: RPO {}, RTO {}", figure(rpo_ms), figure(rto_ms)),
             ),
         };
-        events::emit_with(kind, text, Details { loss_ms: rpo_ms, took_ms: rto_ms, ..Details::default() });
+        events::emit_with(
+            kind,
+            text,
+            Details { loss_ms: rpo_ms, took_ms: rto_ms, is_only_listed, ..Details::default() },
+        );
     }
 
     /// Does `work` once in each epoch that this node leads, from the commit of its first record until at most its end.

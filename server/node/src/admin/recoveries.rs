@@ -9,16 +9,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::evidence::recovery::{Method, Recovery};
+use mainstay_backup::archived_lsn;
+use mainstay_backup::evidence::recovery::{Method, OldEnd, Recovery};
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_proto::v1::DiagnoseRequest;
 use mainstay_status::format::time::now_us;
 use mainstay_status::recovery::Described;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
+use crate::access::suspended_users;
 use crate::archive::unstored_record;
 use crate::events::{Kind, emit};
 use crate::service::system_keys::{SystemKey, read_json, write_json};
@@ -35,6 +38,12 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first event waits for the number of lost writes.
 const COUNT_PATIENCE: Duration = Duration::from_secs(2);
+/// The old archive is looked at again after this fraction of the time since the recovery, but at least this often.
+const RECOUNT_PART: u64 = 10;
+const RECOUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
+/// Time between two questions to the other members, and for their answers.
+const ASK_INTERVAL: Duration = Duration::from_secs(60);
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a promotion waits until its record can be left.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(5);
@@ -188,6 +197,7 @@ impl Node {
                 epoch,
                 first_lsn: store.tree().first_lsn_after(start.fork),
                 serving_us,
+                notes_ready: true,
                 rpo_objective_ms: left.rpo_objective_ms.or(Some(own.0).filter(|ms| *ms > 0)),
                 rto_objective_ms: left.rto_objective_ms.or(Some(own.1).filter(|ms| *ms > 0)),
                 ..left
@@ -196,23 +206,110 @@ impl Node {
         if !self.recoveries.all().is_empty() {
             let (first, storing) =
                 (self.recoveries.find_first_writes(&store), self.recoveries.store_changes(&store, epoch, stored));
-            tokio::join!(first, storing, self.succeed(), self.record_left_behind(), self.upload_recoveries());
+            let counting = async { tokio::join!(self.record_left_behind(), self.count_again(), self.ask_members()) };
+            tokio::join!(first, storing, self.succeed(&store), counting, self.upload_recoveries());
         }
     }
 
-    /// Notes when the data replaces the old cluster, and what that had archived by then.
-    async fn succeed(&self) {
-        for recovery in self.recoveries.all().into_iter().filter(|r| r.successor_us.is_none() || !r.is_archive_read) {
+    /// Notes when the data replaces the old cluster, what that had archived by then, and when the outage ends.
+    async fn succeed(&self, store: &Arc<Store>) {
+        let is_open = |r: &Recovery| r.timeline == store.identity().timeline && r.notes_ready && r.ready_us.is_none();
+        for recovery in
+            self.recoveries.all().into_iter().filter(|r| r.successor_us.is_none() || !r.is_archive_read || is_open(r))
+        {
             while !self.archive.may_announce(&self.driver) {
                 sleep(SHORT_INTERVAL).await;
             }
-            let decided = Recovery { successor_us: Some(now_us()), ..recovery };
-            let mut reading = pin!(self.read_old_archive(decided.clone()));
-            let is_read = timeout(COUNT_PATIENCE, &mut reading).await.is_ok();
-            self.recoveries.learn(decided);
-            if !is_read {
-                reading.await;
+            let mut decided = Recovery { successor_us: recovery.successor_us.or(Some(now_us())), ..recovery };
+            if is_open(&decided) && self.are_users_active(store).await {
+                decided.ready_us = Some(now_us());
             }
+            let counting = async {
+                let mut reading = pin!(self.read_old_archive(decided.clone()));
+                let is_read = timeout(COUNT_PATIENCE, &mut reading).await.is_ok();
+                self.recoveries.learn(decided.clone());
+                if !is_read {
+                    reading.await;
+                }
+            };
+            let ending = async {
+                while is_open(&decided) {
+                    let seen = store.applied().get();
+                    if self.are_users_active(store).await {
+                        return self.recoveries.learn(Recovery { ready_us: Some(now_us()), ..decided.clone() });
+                    }
+                    sleep(SHORT_INTERVAL).await;
+                    let _ = store.applied().reached(seen.next()).await;
+                }
+            };
+            tokio::join!(counting, ending);
+        }
+    }
+
+    /// Whether no user is suspended, or nobody asks for users.
+    async fn are_users_active(&self, store: &Arc<Store>) -> bool {
+        let store = Arc::clone(store);
+        let suspended = move || suspended_users(&store.view(), store.identity().timeline);
+        !self.checks_users || matches!(blocking(suspended).await, Ok(0))
+    }
+
+    /// Counts the lost writes of the last recovery again whenever the archive of the old cluster has grown.
+    async fn count_again(&self) {
+        let mut seen = None;
+        loop {
+            let age_us = self.recoveries.all().last().map_or(0, |last| now_us().saturating_sub(last.serving_us));
+            let is_quiet = self.archive.other_cluster().is_empty();
+            let mut left = scaled(Duration::from_micros(age_us / RECOUNT_PART).min(RECOUNT_PAUSE_MAX));
+            loop {
+                sleep(scaled(RETRY_PAUSE)).await;
+                left = left.saturating_sub(scaled(RETRY_PAUSE));
+                if left.is_zero() || !is_quiet || !self.archive.other_cluster().is_empty() {
+                    break;
+                }
+            }
+            let Some((mut recovery, repository)) = self.recoveries.all().pop().zip(self.archive.repository()) else {
+                continue;
+            };
+            let Some(OldEnd { lsn, timeline }) = recovery.old_end.max(seen) else { continue };
+            let end = archived_lsn(&repository, recovery.cluster, timeline, lsn).await;
+            let lost = recovery.lost;
+            if end.is_ok_and(|end| end > Some(lsn))
+                && recovery.read_old_archive(&repository, is_client_write).await.is_ok()
+            {
+                seen = recovery.old_end;
+                if recovery.lost != lost {
+                    self.recoveries.learn(recovery);
+                }
+            }
+        }
+    }
+
+    /// Collects the lost writes that the other members keep.
+    async fn ask_members(&self) {
+        let others = self.channels();
+        loop {
+            sleep(scaled(ASK_INTERVAL)).await;
+            let ask = |addr: String| {
+                let admin = others.admin(&addr);
+                async move {
+                    timeout(ASK_TIMEOUT, admin.ok()?.diagnose(DiagnoseRequest { events_since_us: u64::MAX }))
+                        .await
+                        .ok()?
+                        .ok()
+                }
+            };
+            let cluster = self.driver.cluster();
+            let members =
+                cluster.configuration.iter().flat_map(|c| &c.rule.members).filter(|m| m.node != self.driver.me());
+            let asked: Vec<_> = members.map(|m| ask(m.client_addr.clone())).collect();
+            let answers = futures::future::join_all(asked).await.into_iter().flatten();
+            let theirs = answers.flat_map(|answer| answer.into_inner().recoveries);
+            let (known, theirs) =
+                (self.recoveries.all(), theirs.filter_map(|json| serde_json::from_str::<Recovery>(&json).ok()));
+            // Another cluster may have got the address.
+            theirs
+                .filter(|r| known.iter().any(|own| own.timeline == r.timeline))
+                .for_each(|r| self.recoveries.learn(r));
         }
     }
 

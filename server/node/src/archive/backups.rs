@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use mainstay_backup::restore::speed::measure;
+use mainstay_backup::restore::speed::{Size, measure};
 use mainstay_backup::supervisor::{Host, News};
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::upkeep::prune::Pruned;
@@ -20,7 +20,7 @@ use mainstay_status::format::size::bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{Archive, Bases, Term};
+use super::{Archive, Term};
 use crate::events::{Kind, emit};
 
 /// A replica with a larger lag does not take base backups.
@@ -29,7 +29,7 @@ const LAG_RECORDS_MAX: u64 = 10_000;
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time between two measurements of the speed of a restore.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Pause after a measurement that failed or was too small.
+/// Pause after a measurement that failed or was too small, unless the backups have doubled since.
 const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// Memory for a measurement, in bytes.
 const MEASURE_MEMORY: u64 = 64 << 20;
@@ -57,13 +57,11 @@ impl Archive {
         (ms(self.settings().rpo), ms(self.settings().rto))
     }
 
-    /// Returns the predicted time to download the newest base backup, and to replay the log after it up to `committed`.
-    /// Returns `None` if that was not measured.
+    /// Returns the predicted time of a restore in milliseconds. `None` if its speed was not measured, or only at a much smaller size.
     #[must_use]
-    pub fn prediction(&self, committed: Lsn) -> Option<(Duration, Duration)> {
-        let (Bases::Newest(base), Some(speed)) = (self.bases(), *self.inner.speed.lock()) else { return None };
-        let (download, replay) = speed.predict(base.bytes, records_between(base.lsn.0, committed.0));
-        Some((download?, replay?))
+    pub fn predicted_ms(&self) -> Option<u64> {
+        let size = self.term()?.supervisor.size()?;
+        (*self.inner.speed.lock())?.predict_ms(size)
     }
 
     /// The oldest moment that can be restored, or `None` if it is not known.
@@ -79,10 +77,18 @@ impl Archive {
         let _ = self.archived().reached(Lsn(1)).await;
         loop {
             let now = store.env().clock.monotonic();
-            let is_predicted = self.prediction(store.committed().get()).is_some();
-            let interval = if is_predicted { MEASURE_INTERVAL } else { MEASURE_RETRY_PAUSE };
-            if self.settings().rto.is_some() && measured.is_none_or(|at| now >= interval + at) {
-                measured = Some(now);
+            let size = term.supervisor.size().unwrap_or_default();
+            let is_outgrown = self.inner.speed.lock().is_none_or(|speed| speed.is_outgrown(size));
+            let is_due = measured.is_none_or(|(at, before): (Duration, Size)| match is_outgrown {
+                true => {
+                    now >= at + MEASURE_RETRY_PAUSE
+                        || size.base_bytes > before.base_bytes * 2
+                        || size.log_bytes > before.log_bytes * 2
+                }
+                false => now >= at + MEASURE_INTERVAL,
+            });
+            if self.settings().rto.is_some() && is_due {
+                measured = Some((now, size));
                 self.measure(&repository, &store).await;
             }
             if now >= next_oldest
@@ -107,6 +113,7 @@ impl Archive {
             Ok(speed) => {
                 tracing::info!(?speed, "measured how fast a part of the newest backup is restored");
                 *self.inner.speed.lock() = Some(speed);
+                self.recorder().set_speed(speed);
             }
             Err(e) => tracing::warn!(error = %e, "cannot measure how fast a backup is restored"),
         }
@@ -149,7 +156,8 @@ impl Host for Primary<'_> {
     }
 
     fn prediction(&self) -> Option<(Duration, Duration)> {
-        self.archive.prediction(self.store.committed().get())
+        let size = self.term.supervisor.size()?;
+        (*self.archive.inner.speed.lock())?.predict(size)
     }
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {

@@ -6,6 +6,8 @@
 
 mod backups;
 mod copy;
+mod evidence;
+mod exposure;
 mod ownership;
 mod promotion;
 mod retention;
@@ -43,6 +45,8 @@ use crate::events::{Kind, emit};
 use crate::net::Channels;
 use crate::service::{Class, Code, Failure, Service};
 use copy::COPY_TIMEOUT;
+use evidence::Evidence;
+pub use exposure::Exposed;
 pub use mainstay_backup::upkeep::due::Bases;
 use ownership::{Claiming, Ownership};
 use settings::{Active, Own};
@@ -102,6 +106,8 @@ struct Inner {
     backup_fails: AtomicBool,
     /// How fast this node restored a part of a backup.
     speed: Mutex<Option<Speed>>,
+    /// The history of the objectives that the repository lacks.
+    evidence: Mutex<Evidence>,
     /// Connections to the replicas, which take base backups for the primary.
     others: Channels,
     /// What this node may upload, once it has compared its log with the repository.
@@ -152,6 +158,7 @@ impl Archive {
             copy_timelines: watch::Sender::default(),
             backup_fails: AtomicBool::new(false),
             speed: Mutex::default(),
+            evidence: Mutex::default(),
             others,
             permit: watch::Sender::default(),
             ownership: watch::Sender::default(),
@@ -289,18 +296,21 @@ impl Archive {
             };
             if let Some(repository) = &repository {
                 repository.follow_data_format(driver.format());
+                self.begin_records(store, repository);
+                let recording = end.run_until_cancelled(self.keep_records(driver, store, repository));
                 let mut claiming = Claiming::new(self, driver, store, repository);
                 let comparing = end.run_until_cancelled(claiming.repeat());
                 let releasing = end.run_until_cancelled(self.release_log(driver, store, repository));
                 let listing = end.run_until_cancelled(self.list_copy_timelines());
                 let archiving = self.supervise(driver, store, service, repository, &end);
-                let (.., archived) = tokio::join!(changed, listing, comparing, releasing, archiving);
+                let (.., archived) = tokio::join!(changed, listing, comparing, releasing, recording, archiving);
                 if stop.is_cancelled()
                     && let Some((epoch, fence)) = claiming.finish(archived).await
                 {
                     self.end_term(service);
                     self.own(driver, service, self.source(driver, store, repository, epoch), fence, stop).await;
                 }
+                self.finish_records(store, repository).await;
             } else {
                 self.inner.retained.clear();
                 self.lead_without_repository(driver);

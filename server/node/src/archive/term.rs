@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::Archive;
 use super::backups::{Primary, report_audit};
 use super::copy::Copying;
+use super::exposure::Searched;
 use super::test_restore::Tested;
 use crate::service::{Class, Code, Failure, RoleChecks, Service, is_client_write};
 
@@ -48,6 +49,7 @@ pub(super) struct Term {
     /// The oldest moment that can be restored.
     pub(super) oldest: Mutex<Option<CommitTs>>,
     pub(super) pruned: Notify,
+    pub(super) searched: Mutex<Searched>,
     /// The last test restore.
     pub(super) tested: Mutex<Option<Tested>>,
     /// Set if there is a copy.
@@ -125,6 +127,7 @@ impl Archive {
             writer: self.writer(driver, store, epoch),
             options: ArchiverOptions {
                 interval: self.inner.options.interval.min(interval_max),
+                observer: Some(self.observer(store)),
                 ..self.inner.options.clone()
             },
         }
@@ -151,12 +154,15 @@ impl Archive {
             supervisor: Supervisor::new(source, fence, self.archived().clone(), upkeep),
             oldest: Mutex::default(),
             pruned: Notify::new(),
+            searched: Mutex::default(),
             tested: Mutex::default(),
             copying: self.copy().map(|copy| Arc::new(Copying::new(&copy, writer))),
         });
         *self.inner.term.lock() = Some(Arc::clone(&term));
         self.notes().iter().for_each(|note| tracing::warn!("{note}"));
+        self.observe(driver, &store, None);
         let mut tasks = JoinSet::new();
+        tasks.spawn(self.clone().complete_records(Arc::clone(&store), writer.epoch, repository.clone()));
         tasks.spawn(self.clone().measure_regularly(Arc::clone(&term), Arc::clone(&store), repository.clone()));
         tasks.spawn(self.clone().test_restores(Arc::clone(&store), writer.epoch, Arc::clone(&term)));
         if let Some(copying) = term.copying.clone() {
@@ -174,6 +180,8 @@ impl Archive {
             ended = term.supervisor.run(&host, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
             () = first_base => {}
         }
+        self.observe(driver, &store, self.exposed(driver, &store, false));
+        self.recorder().pause();
     }
 
     /// Ends the term, and forgets where the archive ends. If this node leads again, it would otherwise report everything since as not

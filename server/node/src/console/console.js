@@ -128,11 +128,16 @@ function size(bytes) {
   return `${(bytes / 2 ** (10 * unit)).toFixed(unit ? 1 : 0)} ${units[unit]}`;
 }
 
+// The time zone of the browser at a moment.
+function zone(us) {
+  return new Intl.DateTimeFormat([], { timeZoneName: "short" }).formatToParts(us / 1000).find((part) => part.type === "timeZoneName").value;
+}
+
 function time(us) {
   const at = new Date(us / 1000);
   const today = at.toDateString() === new Date().toDateString();
   const day = today ? "" : `${at.toLocaleDateString([], { month: "short", day: "numeric" })} `;
-  return day + at.toLocaleTimeString([], { hourCycle: "h23" });
+  return `${day}${at.toLocaleTimeString([], { hourCycle: "h23" })} ${zone(us)}`;
 }
 
 const ago = (us) => `${duration(Math.max(0, Date.now() - us / 1000))} ago`;
@@ -391,7 +396,7 @@ function showCharts() {
   const from = Math.max(to - 60 * MINUTE_US, Math.min(to - 2 * MINUTE_US, state.points[0]?.time_us ?? to));
   state.points = state.points.filter((p) => p.time_us >= from);
   const shown = state.pointer === null ? isCurrent && newest : state.points.find((p) => p.time_us === state.pointer);
-  setText("span", state.pointer === null ? `last ${Math.round((to - from) / MINUTE_US)} minutes` : `at ${time(state.pointer)}`);
+  setText("span", state.pointer === null ? `last ${Math.round((to - from) / MINUTE_US)} minutes, times in ${zone(to)}` : `at ${time(state.pointer)}`);
   const marks = failovers().filter((f) => f.at >= from && f.at <= to);
   for (const chart of charts()) {
     drawChart(chart, [from, to], marks);
@@ -518,6 +523,7 @@ function drawArchive([from, to], bases, gaps) {
   fill($("archive"), [box(0, 1000, "kept"), ...bases.map((b) => box(x(b.ts), x(b.ts), "base")),
     ...gaps.map((g) => box(x(g.from), x(g.to), "gap"))]);
   setText("archive-from", `restorable from ${time(from)}`);
+  setText("moment-zone", zone(new Date($("moment").value).getTime() * 1000 || to));
   setText("archive-to", `to ${time(to)}`);
   if (!$("moment").value && document.activeElement !== $("moment")) $("moment").value = localTime(to);
 }

@@ -1,4 +1,4 @@
-//! Reports what failovers and recoveries have lost, and records what a disaster would have lost.
+//! Reports what failovers and recoveries have lost.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::events::{Kind, emit};
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = node.losses.follow(&driver) => {}
-        _ = async { tokio::join!(node.record_recoveries(), node.record_objectives()) } => {}
+        () = node.record_recoveries() => {}
         () = report_tails(&node, &driver) => {}
         () = end.cancelled() => {}
     }

@@ -104,7 +104,6 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
             () = end.cancelled() => return,
         }
         let status = node.report().await;
-        node.sample_objectives(&status);
         let disk = node.storage_facts().await.map(|s| s.disk());
         let now = began.elapsed();
         let is_primary = status.role == "primary";

@@ -59,7 +59,7 @@ pub enum SystemKey {
     Salt = b'w',
     /// The records of the last recoveries.
     Recoveries = mainstay_backup::evidence::recovery::KEY[0],
-    /// The history of the recovery objectives that is not in the repository yet.
+    /// The history of the recovery objectives that release 0.5.0 had not uploaded.
     Objectives = b'y',
 }
 

@@ -1,7 +1,7 @@
 //! Draws one objective over the period.
 
 use jiff::Timestamp;
-use mainstay_backup::evidence::objectives::{Span, Track};
+use mainstay_backup::evidence::objectives::spans::{Span, Track};
 use mainstay_drill::page::chart::{Area, BLUE, FONT, GRAY, GRID, PINK, RED, in_two_widths};
 use mainstay_status::period::Period;
 use maud::Markup;

@@ -1,20 +1,22 @@
-//! `mainstay report`: collects the history of the recovery objectives from a repository, and its last hour from the nodes.
+//! `mainstay report`: collects the history of the recovery objectives from a repository, and the newest records from the nodes.
 //! [`mainstay_status::period`] judges it.
 
+mod backups;
 mod chart;
 mod page;
 
 use std::path::PathBuf;
 
 use clap::Args;
-use mainstay_backup::evidence::objectives::History;
+use mainstay_backup::evidence::objectives::{History, Stored};
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::events::Event;
+use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time;
-use mainstay_status::period::{self, Period};
+use mainstay_status::period::{self, Period, Request};
 use mainstay_status::recovery;
 use serde::Serialize;
 
@@ -22,6 +24,7 @@ use super::events::collect;
 use crate::backup::ClusterRepositoryArgs;
 use crate::failure::usage;
 use crate::{Global, output};
+use backups::Backups;
 
 /// Write a page that shows whether the RPO and the RTO were met
 #[derive(Debug, Args)]
@@ -30,7 +33,7 @@ Examples:
   mainstay report ./audit --since 30d
   mainstay report ./audit --since 2026-10-01 --until 2026-11-01 --repository s3://bucket/prod
 
-The history is in the repository, so --repository is enough when all nodes are gone. Running nodes add the last hour.
+The history is in the repository, so --repository is enough when all nodes are gone. Running nodes add their newest records.
 Exit code 4 if an objective was missed; 3 if a part of the history cannot be read.")]
 pub struct ReportArgs {
     /// Directory for report.html and report.json
@@ -38,9 +41,9 @@ pub struct ReportArgs {
     /// Start of the period: 30d, '2 weeks ago', 2026-11-01
     #[arg(long, value_name = "TIME", default_value = "30d", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: u64,
-    /// End of the period
-    #[arg(long, value_name = "TIME", default_value = "now", allow_hyphen_values = true, value_parser = time::parse_since)]
-    until: u64,
+    /// End of the period; default: now, or the newest evidence if that is from the last minute
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
+    until: Option<u64>,
     #[command(flatten)]
     repository: ClusterRepositoryArgs,
 }
@@ -57,6 +60,11 @@ struct Report {
     nodes: Vec<Reporter>,
     #[serde(flatten)]
     period: Period,
+    backups: Backups,
+    /// When this report was made, in microseconds since the Unix epoch.
+    made_us: u64,
+    /// The command that makes it again.
+    command: String,
     /// The objects that cannot be read.
     problems: Vec<String>,
 }
@@ -76,24 +84,44 @@ async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
 }
 
 pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
-    let (from_us, to_us) = (args.since, args.until.min(time::now_us()));
+    let made_us = time::now_us();
+    let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
     if from_us >= to_us {
         return Err(usage("--since must be in the past, and earlier than --until"));
     }
     let repository = args.repository.open_to_look(global).await?;
-    let cluster = repository.verify_owner(None).await?.cluster.to_string();
+    let repo = repository.verify_owner(None).await?;
+    let cluster = repo.cluster.to_string();
     create_dir(&args.dir)?;
     // In this order, nothing is missed that a node uploads meanwhile.
     let nodes = ask_nodes(global, &cluster).await;
-    let ((mut history, mut problems), (recoveries, more)) =
+    let (Stored { mut history, unusable: mut problems, .. }, (recoveries, more)) =
         tokio::try_join!(repository.history(from_us), repository.recoveries())?;
     problems.extend(more);
     for node in &nodes {
         history.extend(serde_json::from_str(&node.objectives).unwrap_or_default());
         let entries = node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)).collect();
-        history.extend(History { spans: Vec::new(), entries });
+        history.extend(History { entries, ..History::default() });
     }
-    let period = Period::new(from_us, to_us, history, recovery::collect(recoveries, &nodes));
+    let (proved, backups) = tokio::join!(
+        repository.prove_from_log(&history, from_us.max(repo.created_us), to_us),
+        Backups::read(&repository, repo.cipher.is_some(), from_us)
+    );
+    match proved {
+        Ok(proved) => history.extend(proved),
+        Err(e) if e.is_transient() => return Err(e.into()),
+        Err(e) => problems.push(e),
+    }
+    let ends_now = args.until.is_none_or(|until| until > made_us);
+    let request = Request { from_us, to_us, ends_now, created_us: repo.created_us };
+    let period = Period::new(request, history, recovery::collect(recoveries, &nodes));
+    let command = format!(
+        "mainstay report audit --since {} --until {} --repository {}{}",
+        time::utc(from_us),
+        time::utc(period.to_us),
+        shell_word(repository.address()),
+        if backups.is_encrypted { " --key-file FILE" } else { "" }
+    );
     let is_met = period.is_met();
     let report = Report {
         verdict: mainstay_drill::page::met(is_met),
@@ -106,6 +134,9 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
             .map(|s| Reporter { id: s.node_id, version: s.version })
             .collect(),
         period,
+        backups,
+        made_us,
+        command,
         problems: problems.iter().map(ToString::to_string).collect(),
     };
     let written = write_report(Some(&args.dir), &report, || page::html(&report))?;

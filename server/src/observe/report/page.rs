@@ -5,26 +5,38 @@ use mainstay_backup::evidence::recovery::Achieved;
 use mainstay_drill::page::chart::{BLUE, GRAY, PINK, RED, legend};
 use mainstay_drill::page::{Table, card, met, page};
 use mainstay_status::events::Kind;
-use mainstay_status::format::size::{millis, millis_up};
+use mainstay_status::format::size::{bytes, millis, millis_up};
 use mainstay_status::format::time::utc_seconds;
-use mainstay_status::period::{MEASURED_MIN, Outcome, Period, is};
+use mainstay_status::period::{Outcome, Period, is};
 use mainstay_status::recovery::Described;
 use maud::{Markup, html};
 
 use super::Report;
 use super::chart::{self, Point};
 
-/// How each figure is measured.
-const METHODS: [(&str, &str); 6] = [
+/// Where each figure comes from.
+const METHODS: [(&str, &str); 8] = [
     (
-        "lag of the archive",
-        "The age of the oldest committed write that the repository lacks. The primary measures it each second, and keeps the highest \
-         value of every five minutes. A time in which nothing could be restored misses both objectives.",
+        "verdict",
+        "An objective is met if there is evidence for that at every moment of the period. It is missed if there is evidence against it \
+         at any moment. Otherwise it is unknown.",
+    ),
+    (
+        "exposure",
+        "The age of the oldest acknowledged write that no restore could return. The cluster records it for each upload to the \
+         repository, by its own clock. If a node has failed before it stored its records, the times at which the repository received \
+         the log give an upper bound.",
     ),
     (
         "predicted restore",
-        "The time to download the newest base backup and to replay the log after it, at the speed of a daily sample. It leaves out the \
-         time to decide, to get a machine and to start a node.",
+        "The time to download the newest base backup and to replay the log after it. It follows from their size and the number of \
+         requests, at the speed of a sample that the cluster restores each day. It leaves out the time to decide, to get a machine and \
+         to start a node.",
+    ),
+    (
+        "damage",
+        "The cluster audits its repository every 30 minutes. A time in which the repository could not be restored misses both \
+         objectives. The time between the last good audit and the discovery of damage is unknown.",
     ),
     (
         "test restore",
@@ -32,19 +44,18 @@ const METHODS: [(&str, &str); 6] = [
     ),
     (
         "drill",
-        "`mainstay drill run restore` restores the backups at full speed, and writes to a node on the result. It is listed if it could \
-         reach the cluster.",
+        "An operator restores the backups at full speed, and writes to a node on the result. A drill of another repository, or one that \
+         could not start, is listed but does not count.",
     ),
     (
         "RPO of a recovery",
-        "From the last write that was kept until the failure. Without --failed-at, it counts until the recovery began, and is an upper \
-         bound. An idle cluster archives a record only every 30 s, so the figure can be that much too high. Lost writes are counted in \
-         the old archive and on nodes that have returned; there may be more.",
+        "From the last write that was kept until the failure. Only an operator knows the time of a failure. If none has typed it, the \
+         figure is an upper bound. Lost writes are counted in the old archive and on nodes that have returned; there may be more.",
     ),
     (
         "RTO of a recovery",
-        "From the failure until the first acknowledged write. Without --failed-at, it counts from the last sign of life, and is an upper \
-         bound. It misses the objective only if the node provably accepted writes too late.",
+        "From the failure until the new cluster has replaced the old one, accepts writes, and has no suspended users. If no operator has \
+         typed the time of the failure, it counts from the last sign of life. Several tries count as one outage.",
     ),
 ];
 
@@ -73,6 +84,9 @@ fn objective(o: &Outcome) -> String {
 fn outcome_card(title: &str, o: &Outcome, monitored: &str) -> Markup {
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
         "monitoring" => format!("The worst value is {monitored}. "),
+        "recovery" if !o.worst_is_upper_bound => {
+            "The worst value is that of a recovery, from a time that an operator has typed. ".to_owned()
+        }
         source => format!("The worst value is that of a {source}. "),
     });
     let [met, missed, unknown] = [o.met_share, o.missed_share, o.unknown_share].map(percent);
@@ -95,7 +109,11 @@ fn list<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
 }
 
 fn points(period: &Period, tested: fn(&Entry) -> Option<u64>, achieved: fn(&Described) -> Achieved) -> Vec<Point> {
-    let tests = period.tests.iter().filter_map(|entry| Some((entry.time_us, tested(entry)?, false)));
+    let tests = period
+        .tests
+        .iter()
+        .filter(|entry| !entry.is_only_listed)
+        .filter_map(|entry| Some((entry.time_us, tested(entry)?, false)));
     let recoveries =
         period.recoveries.iter().filter_map(|r| Some((r.record.began_us, achieved(r).ms?, achieved(r).is_upper_bound)));
     tests.chain(recoveries).collect()
@@ -105,31 +123,56 @@ fn sources(report: &Report) -> String {
     let nodes: Vec<_> =
         report.nodes.iter().map(|node| format!("node {} (version {})", node.id, node.version)).collect();
     match nodes.is_empty() {
-        true => "only the repository, which lacks up to the last hour of the history; no node of this cluster answered"
-            .to_owned(),
+        true => "only the repository; no node of this cluster answered".to_owned(),
         false => format!("the repository, and {}", nodes.join(", ")),
     }
 }
 
+fn period(p: &Period) -> String {
+    let why = if p.begins_with_backups { " (when the backups began)" } else { "" };
+    format!("{}{why} to {}", utc_seconds(p.from_us), utc_seconds(p.to_us))
+}
+
+/// Describes the backups at the time of the report.
+fn backups(report: &Report) -> [(&'static str, String); 6] {
+    let b = &report.backups;
+    let unknown = || b.error.as_ref().map_or_else(|| "nothing".to_owned(), |error| format!("not known: {error}"));
+    let gaps = if b.gaps > 0 { format!(", with gaps ({})", b.gaps) } else { String::new() };
+    let range = |(from, to)| format!("any moment from {} to {}{gaps}", utc_seconds(from), utc_seconds(to));
+    let setting = |value: &Option<String>, off: &str| match value.as_deref() {
+        None => "not known".to_owned(),
+        Some("") => off.to_owned(),
+        Some(text) => text.to_owned(),
+    };
+    let audit = |us| format!("{}; later damage may not have been found yet", utc_seconds(us));
+    [
+        ("size of the data", b.data_bytes.map_or_else(unknown, |n| format!("{} in the newest base backup", bytes(n)))),
+        ("can be restored", b.restorable_us.map_or_else(unknown, range)),
+        ("retention", setting(&b.keep, "nothing is deleted")),
+        ("encryption", if b.is_encrypted { "by Mainstay, before the upload" } else { "none by Mainstay" }.to_owned()),
+        ("second repository", setting(&b.copy, "none")),
+        ("last good audit", report.period.audited_us.map_or_else(|| "none is recorded".to_owned(), audit)),
+    ]
+}
+
 pub(super) fn html(report: &Report) -> anyhow::Result<String> {
     let p = &report.period;
-    let period = format!("{} to {}", utc_seconds(p.from_us), utc_seconds(p.to_us));
-    let keys = |name| legend([(name, BLUE), ("objective", RED), ("missed", PINK), ("not measured", GRAY)]);
-    let has_failed = |e: &Entry| is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]);
-    let verdict = format!(
-        "Missed if any measurement was above the objective. Met if at least {} of the period was measured, no test failed, and every \
-         recovery is known to have met it. Otherwise unknown. A primary measures only while it runs.",
-        percent(MEASURED_MIN)
-    );
+    let period = period(p);
+    let keys = |name| legend([(name, BLUE), ("objective", RED), ("missed", PINK), ("unknown", GRAY)]);
+    let result = |e: &Entry| match is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed]) {
+        _ if e.is_only_listed => "does not count",
+        true => "fail",
+        false => "pass",
+    };
     let body = html! {
         .objectives {
-            (outcome_card("RPO: how much could be lost?", &p.rpo, "a lag of the archive"))
+            (outcome_card("RPO: how much could be lost?", &p.rpo, "an exposure"))
             (outcome_card("RTO: how long would a recovery take?", &p.rto, "a prediction"))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {
-            h2 { "Lag of the archive" }
-            (keys("highest lag"))
+            h2 { "Exposure: the age of the oldest write that a restore would lack" }
+            (keys("highest exposure"))
             (chart::draw(p, |span| &span.rpo, &points(p, |entry| entry.rpo_ms, |r| r.rpo))?)
             p.note { "A dot is the loss of a drill or a recovery, and a ring is an upper bound." }
         }
@@ -147,9 +190,13 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
             e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)))
         }))
         h2 { "Test restores and drills of the backups" }
-        (events(&["time", "restore", "what happened"], &p.tests, |e| if has_failed(e) { "fail" } else { "pass" }.to_owned()))
+        (events(&["time", "restore", "what happened"], &p.tests, |e| result(e).to_owned()))
         h2 { "Failed backups" }
         (events(&["time", "node", "what happened"], &p.failed_backups, |e| e.node.to_string()))
+        h2 { "Damage to the repositories" }
+        (events(&["time", "node", "what happened"], &p.losses_of_objects, |e| e.node.to_string()))
+        h2 { "The backups at " (utc_seconds(report.made_us)) }
+        (list(backups(report)))
         h2 { "About this report" }
         (list([
             ("cluster", report.cluster.clone()),
@@ -157,9 +204,10 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
             ("period", period.clone()),
             ("version", format!("Mainstay {}", report.version)),
             ("sources", sources(report)),
+            ("to make it again", report.command.clone()),
         ]))
-        h2 { "How each figure is measured" }
-        (list([("verdict", verdict)].into_iter().chain(METHODS.map(|(name, text)| (name, text.replace('`', ""))))))
+        h2 { "Where each figure comes from" }
+        (list(METHODS.map(|(name, text)| (name, text.to_owned()))))
     };
     Ok(page("Mainstay recovery objectives", report.verdict, &format!("{period}, {}", report.repository), &body))
 }
@@ -177,7 +225,11 @@ pub(super) fn text(report: &Report) -> String {
         .map(|(name, o)| format!("{name}: {}", o.reasons.join("; ")));
     let recoveries = p.recoveries.iter().map(|r| format!("{}: {}", utc_seconds(r.record.began_us), r.text));
     let problems = report.problems.iter().map(|problem| format!("warning: {problem}"));
-    let remarks = reasons.chain(recoveries).chain(problems).chain([format!("sources: {}", sources(report))]).collect();
+    let remarks = reasons
+        .chain(recoveries)
+        .chain(problems)
+        .chain([format!("period: {}", period(p)), format!("sources: {}", sources(report))])
+        .collect();
     let head = &["for", "objective", "worst", "met", "missed", "unknown", "verdict"];
     Table { head, rows: outcomes.map(row).into(), remarks }.text()
 }

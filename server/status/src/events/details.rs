@@ -44,6 +44,9 @@ pub struct Details {
     /// With a drill: the age of the oldest write that the restore lacked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss_ms: Option<u64>,
+    /// With a drill: it has restored another repository than the first one, or could not start.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_listed: bool,
 }
 
 impl Details {

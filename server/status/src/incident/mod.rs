@@ -81,9 +81,12 @@ pub struct Report {
     cluster: String,
     from_us: u64,
     to_us: u64,
-    /// Total time of the interruptions that were measured, at most.
+    /// Total time of the interruptions, at most. An outage that no node has measured counts for as long as it can have lasted.
     interrupted_ms: u64,
-    /// Whether these are all. Otherwise clients may have waited for any time \[I16\].
+    /// The same without such outages.
+    #[serde(skip)]
+    measured_ms: u64,
+    /// Whether all were measured. Otherwise clients may have waited for any time \[I16\].
     is_interruption_known: bool,
     interruptions: Vec<Interruption>,
     /// Times at which a node became the primary without knowing how long writes had waited.
@@ -120,15 +123,17 @@ impl Report {
         let replaced = facts.recoveries.iter().filter(|r| r.record.method != Method::Promotion);
         let forgotten_until_us =
             replaced.filter_map(|r| r.record.outage_from_us()).max().filter(|us| *us > facts.from_us);
+        let measured = || interruptions.iter().map(|i| (i.from_us, i.to_us));
         Self {
             is_interruption_known: is_complete && doubtful_us.is_empty() && forgotten_until_us.is_none(),
             forgotten_until_us,
+            interrupted_ms: total_us(measured().chain(doubtful_us.iter().copied())).div_ceil(1000),
+            measured_ms: total_us(measured()).div_ceil(1000),
             doubtful_us,
             is_loss_known,
             cluster: facts.overview.cluster.clone(),
             from_us: facts.from_us,
             to_us: facts.to_us,
-            interrupted_ms: total_us(&interruptions).div_ceil(1000),
             unmeasured: unmeasured.iter().map(|e| format!("{}: {}", utc_seconds(e.time_us), e.text)).collect(),
             interruptions,
             failovers: facts.failovers,
@@ -168,8 +173,8 @@ fn interruptions(facts: &Facts) -> Vec<Interruption> {
         })
     });
     let recovered = facts.recoveries.iter().filter_map(|r| {
-        let (from_us, end_us) = (r.record.outage_from_us()?, r.record.first_write_us);
-        let what = r.what() + if end_us.is_none() { "; no client has written since" } else { "" };
+        let (from_us, end_us) = (r.record.outage_from_us()?, r.record.outage_to_us());
+        let what = r.what();
         Some(Interruption {
             from_us,
             to_us: end_us.unwrap_or(facts.to_us),
@@ -192,8 +197,8 @@ fn interruptions(facts: &Facts) -> Vec<Interruption> {
 }
 
 /// Returns the total time of the interruptions. Counts a time only once if they overlap.
-fn total_us(all: &[Interruption]) -> u64 {
-    let mut ranges: Vec<_> = all.iter().map(|i| (i.from_us, i.to_us)).collect();
+fn total_us(ranges: impl Iterator<Item = (u64, u64)>) -> u64 {
+    let mut ranges: Vec<_> = ranges.collect();
     ranges.sort_unstable();
     let mut total = 0;
     let mut end = 0;
@@ -242,7 +247,7 @@ impl fmt::Display for Report {
             utc_seconds(self.to_us),
             self.cluster
         )?;
-        let (n, total) = (self.interruptions.len(), millis_up(self.interrupted_ms));
+        let (n, total) = (self.interruptions.len(), millis_up(self.measured_ms));
         let count = if n == 1 { "one interruption".to_owned() } else { format!("{n} interruptions") };
         let clients = match (n, self.is_complete() && self.doubtful_us.is_empty()) {
             (0, true) => "The nodes report no time in which clients could not write.".to_owned(),
@@ -456,6 +461,7 @@ mod tests {
             assert!(Report::new(facts(vec![became(100, 2), measured.clone()])).is_interruption_known);
             let report = Report::new(facts(vec![became(100, 2), measured, became(109, 3)]));
             assert!(!report.is_interruption_known && report.plot().contains("????"), "{report}");
+            assert_eq!((report.interrupted_ms, report.measured_ms), (9242, 242));
         }
     }
 

@@ -103,14 +103,18 @@ fn backlog(archive: &Archive) -> Option<Finding> {
 
 /// Warns before `recovery.rpo` is violated.
 fn lag(archive: &Archive) -> Option<Finding> {
-    let ms = archive.repository.lag_ms?;
-    let behind = format!("archive: {} behind", size::millis(ms));
-    match archive.rpo_ms {
-        Some(rpo) => (ms > rpo / 2).then(|| {
-            Finding::new(Kind::RpoAtRisk, format!("{behind}; the objective recovery.rpo allows {}", size::millis(rpo)))
-        }),
-        None => (ms > LAG_MAX_MS).then(|| Finding::new(Kind::ArchiveBehind, behind)),
-    }
+    let behind = |ms| format!("archive: {} behind", size::millis(ms));
+    let (lag_ms, exposure_ms) = (archive.repository.lag_ms, archive.exposure_ms());
+    let at_risk = exposure_ms.or(lag_ms).zip(archive.rpo_ms).filter(|(ms, rpo)| *ms > rpo / 2).map(|(ms, rpo)| {
+        Finding::new(
+            Kind::RpoAtRisk,
+            format!("{}; the objective recovery.rpo allows {}", behind(ms), size::millis(rpo)),
+        )
+    });
+    let lag_max_ms = archive.rpo_ms.map_or(LAG_MAX_MS, |rpo| LAG_MAX_MS.max(rpo / 2));
+    at_risk.or_else(|| {
+        Some(Finding::new(Kind::ArchiveBehind, behind(lag_ms.max(exposure_ms).filter(|ms| *ms > lag_max_ms)?)))
+    })
 }
 
 /// Warns before `recovery.rto` is violated.

@@ -76,8 +76,11 @@ fn the_readme_restores_a_delete_and_reports_a_disaster() {
     let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..]);
     let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
     assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
-    for part in ["restored from file://", "the objective of 5 min is met", "report/report.html"] {
+    for part in ["restored from file://", "the objective of 5 min is met", "audit/report.html"] {
         assert!(report.contains(part), "{part}: {printed}");
+    }
+    for line in report.lines().skip(1).take(2) {
+        assert!(line.contains(" 100 % ") && line.ends_with(" met"), "{printed}");
     }
 }
 

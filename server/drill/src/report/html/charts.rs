@@ -112,22 +112,29 @@ pub(crate) fn timeline(
     writes_per_second: u32,
     faults: &[(f64, [Option<f64>; 3])],
 ) -> anyhow::Result<Markup> {
+    // The texts count from the first fault, too.
+    let origin = faults.first().map_or(0.0, |(at, _)| *at);
+    let (faults, end): (Vec<_>, _) =
+        (faults.iter().map(|(at, lengths)| (at - origin, *lengths)).collect(), end - origin);
     let mut points = Vec::new();
     // Leave out the start of the cluster, before the load.
     let series: Vec<_> = series.iter().skip_while(|step| step.acked == 0).collect();
     for steps in series.chunks(series.len().div_ceil(STEPS_MAX).max(1)) {
         let length_s = steps.len() as f64 * SERIES_STEP_US as f64 / 1e6;
         let rate = steps.iter().map(|step| step.acked).sum::<u64>() as f64 / length_s;
-        points.extend(steps.first().into_iter().flat_map(|step| [(step.at_s, rate), (step.at_s + length_s, rate)]));
+        points.extend(
+            steps.first().map(|step| step.at_s - origin).into_iter().flat_map(|at| [(at, rate), (at + length_s, rate)]),
+        );
     }
-    let start = faults.iter().fold(series.first().map_or(0.0, |step| step.at_s), |start, (at, _)| at.min(start));
+    let start =
+        faults.iter().fold(series.first().map_or(0.0, |step| step.at_s - origin), |start, (at, _)| at.min(start));
     // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
     let top = 2.0 * f64::from(writes_per_second);
     in_two_widths(190, |area, labels| {
         let mut chart = ChartBuilder::on(area);
         chart.margin(10).x_label_area_size(40).y_label_area_size(60);
         let mut chart = chart.build_cartesian_2d(start..end, 0.0..top)?;
-        for (fault, lengths) in faults {
+        for (fault, lengths) in &faults {
             let phases = lengths.iter().copied().zip(PHASES).rev().filter_map(|(length, (_, color))| {
                 Some(Rectangle::new([(*fault, 0.0), ((fault + length?).min(end), top)], color.filled()))
             });
@@ -135,7 +142,7 @@ pub(crate) fn timeline(
         }
         let mut mesh = chart.configure_mesh();
         mesh.x_labels(labels)
-            .x_desc("seconds")
+            .x_desc(if faults.is_empty() { "seconds" } else { "seconds since the first fault" })
             .y_desc("writes per second")
             .y_labels(5)
             .y_label_formatter(&|n| format!("{n:.0}"));

@@ -251,6 +251,7 @@ fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
 fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
     let lengths = run.clocks().into_iter().map(|rto| [rto.first_write_s, rto.sustained_s, rto.reprotected_s]);
     let faults: Vec<_> = run.faults_at_s.iter().copied().zip(lengths).collect();
+    let origin = run.faults_at_s.first().copied().unwrap_or(0.0);
     let end = run.timeline.last().map_or(1.0, |event| event.at_s);
     Ok(html! {
         section {
@@ -265,7 +266,7 @@ fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
             (charts::timeline(&run.series, end, run.load.writes_per_second, &faults)?)
             (steps(&run.steps))
             ul.events {
-                @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s))) } (event.event) } }
+                @for event in run.timeline.iter().take(EVENTS_MAX) { li { b { (seconds(Some(event.at_s - origin))) } (event.event) } }
                 @if run.timeline.len() > EVENTS_MAX { li { "report.json has the later events" } }
             }
         }

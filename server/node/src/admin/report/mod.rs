@@ -117,7 +117,7 @@ pub(super) async fn report(node: &Node) -> v1::StatusResponse {
         no_base: leads && matches!(archive.bases(), Bases::None),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
-        ..archive_status(archive, s, out.commit_lsn)
+        ..archive_status(archive, s)
     });
     if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
         repository::add(node, store, status).await;
@@ -128,7 +128,7 @@ pub(super) async fn report(node: &Node) -> v1::StatusResponse {
 }
 
 /// Returns what the archive knows without the log.
-fn archive_status(archive: &Archive, s: ArchiveStatus, commit_lsn: u64) -> v1::ArchiveStatus {
+fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
     v1::ArchiveStatus {
         diverged: archive.is_ahead_of_log(),
         archived_lsn: archive.archived().get().0,
@@ -138,7 +138,7 @@ fn archive_status(archive: &Archive, s: ArchiveStatus, commit_lsn: u64) -> v1::A
         test_restore: archive.tested().map(test_restore),
         rpo_ms: archive.objectives().0,
         rto_ms: archive.objectives().1,
-        predicted_rto_ms: predicted_rto(archive, commit_lsn),
+        predicted_rto_ms: archive.predicted_ms().unwrap_or(0),
         oldest_restorable_us: archive.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
         address: archive.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
@@ -214,12 +214,6 @@ fn remote_data(r: Remaining) -> v1::RemoteData {
 
 fn test_restore(t: Tested) -> v1::TestRestore {
     v1::TestRestore { ended_us: t.at_us, took_ms: t.ms, percent: t.percent, error: t.error }
-}
-
-/// Returns the predicted time of a restore in milliseconds, or 0 if it is not known.
-fn predicted_rto(archive: &Archive, committed: u64) -> u64 {
-    let time = archive.prediction(Lsn(committed)).map(|(download, replay)| download + replay);
-    time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX).max(1))
 }
 
 /// Sets the identity of the data and the positions in the log.

@@ -1,4 +1,4 @@
-//! The part of the status about audits, the copy, and where the repositories are.
+//! The part of the status about the exposure, audits, the copy, and where the repositories are.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -37,12 +37,26 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
     node.repository_query.query(is_same).await.unwrap_or(false)
 }
 
+async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
+    let mut exposed = node.archive.exposed(&node.driver, store, false);
+    if exposed.is_none() && status.archived_lsn > 0 {
+        let (this, log) = (node.clone(), Arc::clone(store));
+        exposed = node.disk_query.query(move || this.archive.exposed(&this.driver, &log, true)).await;
+    }
+    match exposed {
+        Some(exposed) => v1::Exposure { age_ms: exposed.ts().map(|ts| age_ms(store, ts)), unknown: false },
+        // No exposed write is older than the oldest unarchived record.
+        None => v1::Exposure { age_ms: Some(status.lag_ms).filter(|ms| *ms > 0), unknown: status.lag_ms == 0 },
+    }
+}
+
 pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveStatus) {
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
     out.check = archive.checked().map(|checked| check(store, checked));
     out.left_behind = archive.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
     out.notes = archive.notes();
+    out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };
     let end = copy.end.unwrap_or_default();
     let mut lag_ms = 0;

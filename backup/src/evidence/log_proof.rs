@@ -1,0 +1,248 @@
+//! Proves from the archived log that the objectives were met while no node has left a record, as before a crash.
+//!
+//! A log object has the commit timestamps of its records, and the store says when it received it. The difference bounds the exposure.
+//! The object may contain no write of a client, so the log can never prove a miss.
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use mainstay_engine::TimelineId;
+
+use super::objectives::History;
+use super::objectives::intervals::{Interval, State, flatten};
+use crate::BaseInfo;
+use crate::catalog::history::{bases, history};
+use crate::catalog::log_transfer::fetch_header;
+use crate::catalog::{Catalog, PARALLEL_READS, Piece, TimelineArchive, apart, wal_object};
+use crate::error::Result;
+use crate::names::ObjectName;
+use crate::repository::Repository;
+use crate::repository::access::Access;
+use crate::repository::listing::Listed;
+use crate::restore::speed::Size;
+
+const SECOND_US: u64 = 1_000_000;
+/// Stands in for a missing RPO when uploads are grouped.
+const HORIZON_US: u64 = 60 * SECOND_US;
+/// Up to this number of uploads in a gap, each is read. More are grouped.
+const SINGLE_MAX: usize = 200;
+/// Maximum number of groups to read in one call \[I12\].
+const GROUPS_MAX: usize = 10_000;
+/// A store may date a larger object by the start of its upload.
+const SMALL_BYTES: u64 = 4 << 20;
+
+/// Log objects that follow each other.
+#[derive(Clone, Copy, Debug)]
+pub struct Uploads {
+    /// The commit timestamp of the record before them. `None` if the archive lacks that record.
+    pub prev_us: Option<u64>,
+    /// Those of their first and their last record.
+    pub first_us: u64,
+    /// See `first_us`.
+    pub last_us: u64,
+    /// When the store had received all of them, by its clock.
+    pub written_us: u64,
+    /// What a restore had to fetch after that.
+    pub size: Size,
+}
+
+/// Returns what `uploads`, which are in order, prove about the parts of a period for which `known` has no record.
+#[must_use]
+pub fn prove(known: &History, from_us: u64, to_us: u64, uploads: &[Uploads]) -> History {
+    let to_us = to_us.min(uploads.last().map_or(0, |last| last.last_us));
+    if from_us >= to_us {
+        return History::default();
+    }
+    let [exposure, restore] = known.gaps(from_us, to_us);
+    let in_gaps = |gaps: Vec<(u64, u64)>, objective: usize| {
+        let each = gaps.into_iter().flat_map(|(from_us, to_us)| {
+            let all = intervals(known, from_us, uploads).into_iter();
+            let all = flatten(all.filter_map(|both| both.get(objective)?.within(from_us, to_us)));
+            all.into_iter().filter(|i| i.state == State::Measured)
+        });
+        each.collect()
+    };
+    History { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..History::default() }
+}
+
+/// Returns what each of the uploads says about the RPO and the RTO in a gap that begins at `from_us`.
+fn intervals(known: &History, from_us: u64, uploads: &[Uploads]) -> Vec<[Interval; 2]> {
+    let Some(summary) = known.known_at(from_us, |summary| Some(*summary)) else { return Vec::new() };
+    if summary.is_unrestorable {
+        return Vec::new();
+    }
+    let (speed, behind_us) = (known.known_at(from_us, |summary| summary.speed), store_behind_us(known, from_us));
+    let both = |upload: &Uploads| {
+        let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
+        let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
+            let is_good = ms.is_some_and(|ms| objective_ms.is_none_or(|objective| ms <= objective));
+            let state = if is_good { State::Measured } else { State::Unknown };
+            Interval { worst_ms: ms, is_upper_bound: true, ..Interval::new(start_us, end_us, state, objective_ms) }
+        };
+        let predicted = speed.and_then(|speed| speed.predict_ms(upload.size));
+        let (age_ms, end_us) =
+            (written_us.saturating_sub(upload.first_us).div_ceil(1000), written_us.max(upload.last_us));
+        Some([interval(end_us, Some(age_ms), summary.rpo_ms), interval(end_us, predicted, summary.rto_ms)])
+    };
+    uploads.iter().map_while(both).collect()
+}
+
+/// By how much the clock of the store was behind that of the cluster, as the object of the history next to a time shows it.
+fn store_behind_us(known: &History, time_us: u64) -> u64 {
+    known.known_at(time_us, |summary| Some(summary.time_us.saturating_sub(summary.written_us?))).unwrap_or(0)
+}
+
+/// Returns the latest time of the cluster at which the store can have received an object. S3 states only whole seconds.
+const fn latest_us(written_us: u64, behind_us: u64) -> u64 {
+    written_us + behind_us + if written_us.is_multiple_of(SECOND_US) { SECOND_US } else { 0 }
+}
+
+impl Repository {
+    /// Returns what the archived log proves about the parts of a period for which `known` has no record.
+    ///
+    /// # Errors
+    /// An error of the store, or the document of an epoch or a timeline is damaged.
+    pub fn prove_from_log<'a>(
+        &'a self,
+        known: &'a History,
+        from_us: u64,
+        to_us: u64,
+    ) -> BoxFuture<'a, Result<History>> {
+        Box::pin(async move {
+            let (gaps, mut proved) = (known.gaps(from_us, to_us).concat(), History::default());
+            if gaps.is_empty() || known.summaries.is_empty() {
+                return Ok(proved);
+            }
+            let (catalog, access) = (Catalog::load(self).await?, self.access().await?);
+            let mut search = Search { access: &access, catalog: &catalog, known, groups_left: GROUPS_MAX };
+            for (base, until_us) in starts(&catalog) {
+                let inside = gaps.iter().map(|(from, to)| (base.created_us.max(*from), until_us.min(*to)));
+                let inside: Vec<_> = inside.filter(|(from, to)| from < to).collect();
+                if !inside.is_empty() {
+                    let uploads = search.uploads(&base, &inside).await?;
+                    proved.extend(prove(known, base.created_us.max(from_us), until_us.min(to_us), &uploads));
+                }
+            }
+            Ok(proved)
+        })
+    }
+}
+
+/// Returns each base backup, and until when a restore would have started from it.
+fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
+    let timelines = catalog.ordered_timelines();
+    let of_timeline = |(at, timeline): (usize, &TimelineId)| {
+        // What a replaced cluster goes on writing says nothing about its successor.
+        let next = timelines.get(at + 1).and_then(|next| catalog.timelines.get(next));
+        let mut until_us = next.map_or(u64::MAX, |next| next.created_us);
+        let all = bases(catalog, &history(catalog, *timeline).unwrap_or_default());
+        let own = all.iter().rev().filter(|base| base.timeline == *timeline).map(BaseInfo::from);
+        let with_end = |base: BaseInfo| {
+            let end_us = until_us;
+            until_us = until_us.min(base.created_us);
+            (base, end_us)
+        };
+        own.map(with_end).collect::<Vec<_>>()
+    };
+    timelines.iter().enumerate().flat_map(of_timeline).collect()
+}
+
+/// Reads as little of the log as the gaps need.
+struct Search<'a> {
+    access: &'a Access,
+    catalog: &'a Catalog,
+    known: &'a History,
+    groups_left: usize,
+}
+
+impl Search<'_> {
+    /// Returns the uploads after a base backup that decide the exposure in `gaps`.
+    async fn uploads(&mut self, base: &BaseInfo, gaps: &[(u64, u64)]) -> Result<Vec<Uploads>> {
+        let from_us = gaps.iter().map(|(from, _)| *from).min().unwrap_or(0);
+        let to_us = gaps.iter().map(|(_, to)| *to).max().unwrap_or(0);
+        let rpo_ms = self.known.known_at(from_us, |summary| Some(summary.rpo_ms)).flatten();
+        let horizon_us = rpo_ms.map_or(HORIZON_US, |ms| ms.saturating_mul(1000));
+        let behind_us = store_behind_us(self.known, from_us);
+        let objects = self.list(base, to_us.saturating_add(horizon_us)).await?;
+        // Only the objects that were written during a gap, or soon after it, are grouped closely.
+        let matters = |written_us: u64| {
+            gaps.iter().any(|(from, to)| {
+                latest_us(written_us, behind_us) >= *from && written_us <= to.saturating_add(horizon_us)
+            })
+        };
+        let is_long = objects.iter().filter(|(_, us)| matters(*us)).count() > SINGLE_MAX;
+        let mut groups: Vec<Vec<(Piece, u64)>> = Vec::new();
+        for (piece, us) in objects {
+            let fits = |group: &&mut Vec<(Piece, u64)>| match (group.first(), group.last()) {
+                (Some((_, first_us)), Some((last, last_us))) if last.to.next() >= piece.from => match matters(us) {
+                    true => is_long && matters(*first_us) && us.abs_diff(*first_us) <= horizon_us / 4,
+                    false => !matters(*last_us) && us < from_us,
+                },
+                _ => false,
+            };
+            match groups.last_mut().filter(fits) {
+                Some(group) => group.push((piece, us)),
+                None => groups.push(vec![(piece, us)]),
+            }
+        }
+        groups.truncate(self.groups_left);
+        self.groups_left -= groups.len();
+        self.read(base, &groups).await
+    }
+
+    /// Reads the times of each group, until an object is unusable.
+    async fn read(&self, base: &BaseInfo, groups: &[Vec<(Piece, u64)>]) -> Result<Vec<Uploads>> {
+        let header = |piece: Piece| async move {
+            apart(fetch_header(self.access, self.catalog.repo.cluster, &piece.name).await)
+        };
+        let ends = groups.iter().filter_map(|group| Some((group.first()?.0, group.last()?.0)));
+        let reads = ends.map(|(first, last)| async move {
+            let start = header(first).await?.ok();
+            let end = if first == last { start } else { header(last).await?.ok() };
+            Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts.0, end.max_ts.0)))
+        });
+        let headers: Vec<_> = stream::iter(reads.collect::<Vec<_>>()).buffered(PARALLEL_READS).try_collect().await?;
+        let (mut end, mut size) = ((base.lsn, base.ts.0), Size { base_bytes: base.bytes, ..Size::default() });
+        let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
+            let (from, to, first_us, last_us) = header?;
+            let prev = std::mem::replace(&mut end, (to, last_us));
+            size = group.iter().fold(size, |size, (piece, _)| size.with_log(piece.bytes, 1));
+            let written_us = group.iter().map(|(_, us)| *us).max()?;
+            Some(Uploads { prev_us: (from <= prev.0.next()).then_some(prev.1), first_us, last_us, written_us, size })
+        });
+        Ok(uploads.collect())
+    }
+
+    /// Returns the log objects after a base backup, with the times of their uploads, up to the first one after `until_us`.
+    async fn list(&self, base: &BaseInfo, until_us: u64) -> Result<Vec<(Piece, u64)>> {
+        let archive = self.catalog.archive(base.timeline);
+        let is_enough =
+            |listed: &[Listed]| listed.iter().rev().take(2).all(|l| l.written_us > until_us) && listed.len() > 1;
+        let mut listed = Vec::new();
+        for epoch in archive.epochs.values().filter(|epoch| archive.epoch_end(epoch.epoch) > base.lsn.next()) {
+            if !is_enough(&listed) {
+                listed.extend(self.access.list_log(epoch, base.lsn.next(), is_enough).await?.0);
+            }
+        }
+        listed.sort_unstable();
+        let objects = listed.iter().filter_map(wal_object).collect();
+        let found = TimelineArchive { epochs: archive.epochs.clone(), objects, ..TimelineArchive::default() };
+        let mut pieces: Vec<_> = found.named().filter(|piece| found.is_usable(piece)).collect();
+        // A merged object ends with the same record as one that it replaces. Only that one has the time of the upload.
+        pieces.sort_unstable_by_key(|piece| (piece.to, std::cmp::Reverse(piece.from)));
+        pieces.dedup_by_key(|piece| piece.to);
+        let written_us = |piece: &Piece| {
+            let at = listed.binary_search_by_key(&ObjectName::Wal(piece.name), |l| l.name).ok()?;
+            listed.get(at).map(|l| l.written_us)
+        };
+        let mut timed = Vec::new();
+        for (at, piece) in pieces.iter().enumerate().filter(|(_, piece)| piece.to > base.lsn) {
+            let dated = if piece.bytes > SMALL_BYTES { pieces.get(at + 1) } else { Some(piece) };
+            let Some(us) = dated.and_then(written_us) else { break };
+            timed.push((*piece, us));
+            if us > until_us {
+                break;
+            }
+        }
+        Ok(timed)
+    }
+}

@@ -1,0 +1,68 @@
+//! Sums of what is known during some time. A report has one for each step of its charts, and release 0.5.0 stored its samples so.
+
+use serde::{Deserialize, Serialize};
+
+use super::intervals::{Interval, State};
+
+/// The sums for one objective. The rest of the time is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Track {
+    /// The objective in milliseconds, if there was one.
+    pub objective_ms: Option<u64>,
+    /// The highest value in milliseconds, if there was one.
+    pub worst_ms: Option<u64>,
+    /// For how long there was a value, or nothing could be restored.
+    pub measured_us: u64,
+    /// For how much of that time the objective was met.
+    pub met_us: u64,
+    /// For how much it was missed.
+    pub missed_us: u64,
+    /// For how much nothing could be restored. That misses any objective.
+    pub unrestorable_us: u64,
+}
+
+impl Track {
+    /// Sums up intervals that are in order and do not overlap.
+    pub fn of(intervals: impl IntoIterator<Item = Interval>) -> Self {
+        intervals.into_iter().fold(Self::default(), |sum, interval| {
+            let time_if = |is_so: bool| if is_so { interval.to_us - interval.from_us } else { 0 };
+            Self {
+                objective_ms: interval.objective_ms.or(sum.objective_ms),
+                worst_ms: sum.worst_ms.max(interval.worst_ms),
+                measured_us: sum.measured_us + time_if(interval.state != State::Unknown),
+                met_us: sum.met_us + time_if(interval.is_met() == Some(true)),
+                missed_us: sum.missed_us + time_if(interval.is_met() == Some(false)),
+                unrestorable_us: sum.unrestorable_us + time_if(interval.state == State::Unrestorable),
+            }
+        })
+    }
+}
+
+/// The sums for both objectives between two times, which are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    /// The start.
+    pub from_us: u64,
+    /// The end.
+    pub to_us: u64,
+    /// The exposure.
+    pub rpo: Track,
+    /// The predicted time of a restore.
+    pub rto: Track,
+}
+
+impl Span {
+    /// Returns what one of its tracks proves. It does not say which part of its time was bad, so then none counts as good.
+    pub(super) fn interval(&self, track: &Track) -> Option<Interval> {
+        let (state, length_us) = match *track {
+            Track { unrestorable_us: us @ 1.., .. } => (State::Unrestorable, us.max(track.missed_us)),
+            Track { missed_us: us @ 1.., .. } => (State::Missed, us),
+            Track { measured_us, .. } if measured_us == self.to_us.checked_sub(self.from_us)? => {
+                (State::Measured, measured_us)
+            }
+            _ => return None,
+        };
+        let whole = Interval::new(self.from_us, self.from_us.saturating_add(length_us), state, track.objective_ms);
+        Some(Interval { worst_ms: track.worst_ms, ..whole })
+    }
+}

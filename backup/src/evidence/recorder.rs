@@ -1,0 +1,317 @@
+//! Turns what a node sees into the history of the objectives, and says when to upload it. This is a state machine without I/O.
+//!
+//! Only a confirmed upload proves a good exposure. An observation can only add that things were worse. All times are those of the
+//! cluster, in microseconds since the Unix epoch.
+
+use std::time::Duration;
+
+use super::objectives::intervals::{Interval, State};
+use super::objectives::{Entry, History, Summary};
+use crate::restore::speed::Speed;
+use crate::timers::scaled;
+use crate::upload::archive::Confirmed;
+
+/// Time between two uploads while nothing happens.
+const PERIOD: Duration = Duration::from_secs(3600);
+/// Number of uploads in that time that need not wait. After them, each pause is twice as long as the one before.
+const PROMPT_UPLOADS: u32 = 8;
+/// A repository has this long for its first base backup, before that time counts as missed.
+pub const FIRST_BASE_US: u64 = 60_000_000;
+/// Good intervals are joined up to this length, and up to this fraction of the recorder's age. So a short period has a chart, too.
+const JOINED_US_MAX: u64 = 300_000_000;
+const JOINED_PART: u64 = 60;
+/// Maximum number of intervals of one objective, and of entries, that wait for the repository.
+const INTERVALS_MAX: usize = 4_000;
+const ENTRIES_MAX: usize = 100;
+
+/// Whether a repository can be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backups {
+    /// Yes, from a base backup of this time.
+    Since(u64),
+    /// It has never had a base backup.
+    AwaitsFirst,
+    /// A new timeline has none yet, and it is not known whether it can use that of its parent.
+    AwaitsOwn,
+    /// No: it has disappeared, or is damaged.
+    Unrestorable,
+}
+
+/// What a primary sees at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// The state of the repository.
+    pub backups: Backups,
+    /// The commit timestamp of an acknowledged write of a client that is known to be unarchived.
+    pub exposed_us: Option<u64>,
+    /// The predicted time of a restore in milliseconds.
+    pub predicted_ms: Option<u64>,
+}
+
+/// How far the uploads of this node have proved the exposure.
+#[derive(Clone, Copy, Debug)]
+struct Proved {
+    until_us: u64,
+    /// The last record before its first upload, and when that upload was confirmed. Until then, earlier ones may have been on their way.
+    doubt: Option<(u64, u64)>,
+}
+
+/// The records of one process about one repository.
+#[derive(Debug, Default)]
+pub struct Recorder {
+    began_us: u64,
+    summary: Summary,
+    waiting: History,
+    /// What is being uploaded, or has failed to be.
+    sending: History,
+    proved: Option<Proved>,
+    /// While this node archives: the time for which the next prediction stands.
+    predicted_us: Option<u64>,
+    /// A write counts as exposed only from this time on.
+    exposed_from_us: u64,
+    /// No earlier time was good. `u64::MAX` until the first base backup.
+    good_from_us: u64,
+    /// Since when a base backup is awaited, and since when nothing can be restored.
+    awaited_us: Option<u64>,
+    unrestorable_us: Option<u64>,
+    /// Whether the RPO and the RTO are being missed.
+    is_missed: [bool; 2],
+    has_news: bool,
+    /// The start of the current period, the number of uploads in it, and the time of the last one.
+    uploads: (u64, u32, u64),
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(scaled(time).as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Recorder {
+    /// Creates a recorder for a repository that this process has used since `now_us`.
+    #[must_use]
+    pub fn new(now_us: u64) -> Self {
+        Self { began_us: now_us, ..Self::default() }
+    }
+
+    /// Sets the objectives in milliseconds for all that is recorded from now on.
+    pub const fn set_objectives(&mut self, rpo_ms: Option<u64>, rto_ms: Option<u64>) {
+        (self.summary.rpo_ms, self.summary.rto_ms) = (rpo_ms, rto_ms);
+    }
+
+    /// Notes a new measurement. With it, a report can predict the time of a restore after the last record.
+    pub const fn set_speed(&mut self, speed: Speed) {
+        (self.summary.speed, self.has_news) = (Some(speed), true);
+    }
+
+    /// Adds events, samples of an older release, or what the archived log has proved.
+    pub fn add(&mut self, history: History) {
+        self.has_news |= history != History::default();
+        self.waiting.extend(history);
+        bound(&mut self.waiting);
+    }
+
+    /// Records an upload that was confirmed at `now_us`.
+    pub fn confirm(&mut self, upload: Confirmed, now_us: u64) {
+        let Confirmed { prev, first, last, first_write } = upload;
+        let mut proved = match (self.proved, prev) {
+            (Some(proved), Some(prev)) if self.summary.archived_us == Some(prev.0) => proved,
+            (_, Some(prev)) => Proved { until_us: prev.0, doubt: Some((prev.0, now_us)) },
+            // A cluster may be older than its repository. No objective applied to that time.
+            (_, None) => {
+                self.exposed_from_us = self.began_us;
+                Proved { until_us: first.0.max(self.began_us), doubt: None }
+            }
+        };
+        if self.predicted_us.is_none() {
+            (self.predicted_us, self.has_news) = (Some(proved.until_us), true);
+        }
+        // Without a write, the oldest exposed one is in a later object, which was written after this one.
+        let to_us = first_write.map_or(last.0, |_| now_us).max(proved.until_us);
+        let intervals = self.exposure(proved, to_us, first_write.map(|ts| ts.0));
+        self.set_missed(0, intervals.iter().any(|interval| interval.state == State::Missed));
+        intervals.into_iter().for_each(|interval| self.push(0, interval));
+        proved.until_us = to_us;
+        (self.proved, self.summary.archived_us) = (Some(proved), Some(last.0));
+    }
+
+    /// Returns the exposure from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
+    fn exposure(&self, proved: Proved, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
+        let missed = oldest_us.and_then(|oldest_us| self.miss(oldest_us, to_us));
+        let good_to_us = missed.map_or(to_us, |missed| missed.from_us);
+        let age_us = oldest_us.map_or(0, |us| good_to_us.saturating_sub(us.max(self.exposed_from_us)));
+        let good = Interval {
+            worst_ms: Some(age_us.div_ceil(1000)),
+            ..Interval::new(proved.until_us, good_to_us, State::Measured, self.summary.rpo_ms)
+        };
+        let (after_us, certain_us) = proved.doubt.unwrap_or_default();
+        let doubtful = Interval { after_us: Some(after_us), ..good };
+        [doubtful.within(0, certain_us), good.within(certain_us, to_us), missed].into_iter().flatten().collect()
+    }
+
+    /// Returns the time in which a write was too old, if it was still unarchived at `to_us`.
+    fn miss(&self, written_us: u64, to_us: u64) -> Option<Interval> {
+        let written_us = written_us.max(self.exposed_from_us);
+        let from_us = written_us.saturating_add(self.summary.rpo_ms?.saturating_mul(1000));
+        (from_us < to_us).then(|| Interval {
+            worst_ms: Some((to_us - written_us).div_ceil(1000)),
+            ..Interval::new(from_us, to_us, State::Missed, self.summary.rpo_ms)
+        })
+    }
+
+    /// Records what a primary sees. Call it regularly.
+    pub fn observe(&mut self, seen: Observation, now_us: u64) {
+        if let Some(missed) = seen.exposed_us.and_then(|us| self.miss(us, now_us)) {
+            self.set_missed(0, true);
+            self.push(0, missed);
+        }
+        let is_awaited = matches!(seen.backups, Backups::AwaitsFirst | Backups::AwaitsOwn);
+        self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
+        match seen.backups {
+            Backups::AwaitsFirst => self.good_from_us = u64::MAX,
+            Backups::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
+            _ => {}
+        }
+        let overdue_us = self.awaited_us.filter(|us| now_us > us + FIRST_BASE_US);
+        let bad_from_us = overdue_us.or((seen.backups == Backups::Unrestorable).then_some(now_us));
+        if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
+        {
+            self.push_both(from_us, now_us.max(from_us + 1), State::Unrestorable);
+        }
+        self.has_news |=
+            std::mem::replace(&mut self.summary.is_unrestorable, bad_from_us.is_some()) != bad_from_us.is_some();
+        if let Some((ms, from_us)) = seen.predicted_ms.zip(self.predicted_us).filter(|(_, us)| *us < now_us) {
+            let is_missed = self.summary.rto_ms.is_some_and(|objective| ms > objective);
+            let state = if is_missed { State::Missed } else { State::Measured };
+            self.set_missed(1, is_missed);
+            self.push(1, Interval { worst_ms: Some(ms), ..Interval::new(from_us, now_us, state, self.summary.rto_ms) });
+            self.predicted_us = Some(now_us);
+        }
+    }
+
+    /// Notes an audit that has found no damage.
+    pub fn audited(&mut self, time_us: u64) {
+        self.summary.audited_us = self.summary.audited_us.max(Some(time_us));
+    }
+
+    /// Records that the repository was intact at one time, and had lost something between two later ones.
+    pub fn damaged(&mut self, intact_us: u64, found_us: u64, until_us: u64) {
+        self.push_both(intact_us, found_us, State::Unknown);
+        self.push_both(found_us, until_us, State::Unrestorable);
+        self.has_news = true;
+    }
+
+    /// Notes that this node no longer archives.
+    pub const fn pause(&mut self) {
+        self.has_news |= self.predicted_us.is_some();
+        (self.predicted_us, self.awaited_us, self.unrestorable_us) = (None, None, None);
+    }
+
+    fn set_missed(&mut self, objective: usize, is_missed: bool) {
+        self.has_news |=
+            self.is_missed.get_mut(objective).is_some_and(|was| std::mem::replace(was, is_missed) != is_missed);
+    }
+
+    fn push_both(&mut self, from_us: u64, to_us: u64, state: State) {
+        self.push(0, Interval::new(from_us, to_us, state, self.summary.rpo_ms));
+        self.push(1, Interval::new(from_us, to_us, state, self.summary.rto_ms));
+    }
+
+    /// Adds an interval for the RPO (0) or the RTO (1), or extends the last one that says the same.
+    fn push(&mut self, objective: usize, new: Interval) {
+        let all = if objective == 0 { &mut self.waiting.exposure } else { &mut self.waiting.restore };
+        let longest_us = (new.to_us.saturating_sub(self.began_us) / JOINED_PART).min(JOINED_US_MAX);
+        let continues = |last: &&mut Interval| {
+            (last.objective_ms, last.after_us, last.is_upper_bound) == (new.objective_ms, new.after_us, false)
+                && (last.from_us..=last.to_us).contains(&new.from_us)
+                && (new.state != State::Measured || new.to_us - last.from_us <= longest_us)
+        };
+        match all.iter_mut().rfind(|last| last.state == new.state).filter(continues) {
+            _ if new.from_us >= new.to_us => {}
+            Some(last) => (last.to_us, last.worst_ms) = (last.to_us.max(new.to_us), last.worst_ms.max(new.worst_ms)),
+            None => all.push(new),
+        }
+        bound(&mut self.waiting);
+    }
+
+    /// Whether this node has archived, and has something to upload.
+    #[must_use]
+    pub fn has_records(&self) -> bool {
+        let is_begun = self.good_from_us < u64::MAX || self.is_missed.contains(&true) || self.summary.is_unrestorable;
+        self.proved.is_some()
+            && is_begun
+            && [&self.waiting, &self.sending].iter().any(|part| **part != History::default())
+    }
+
+    /// Whether it is time for an upload.
+    #[must_use]
+    pub fn is_due(&self, now_us: u64) -> bool {
+        let (period_us, uploads, last_us) = self.uploads;
+        let pause_us = uploads.checked_sub(PROMPT_UPLOADS).map_or(0, |more| 1_000_000u64 << more.min(20));
+        let is_prompt = self.has_news || self.sending != History::default();
+        self.has_records()
+            && (now_us.abs_diff(period_us) >= micros(PERIOD) || is_prompt && now_us >= last_us + pause_us)
+    }
+
+    /// Returns the records for an upload. They are part of the next one, too, unless [`Recorder::uploaded`] is called.
+    pub fn take(&mut self, now_us: u64) -> History {
+        self.sending.extend(std::mem::take(&mut self.waiting));
+        bound(&mut self.sending);
+        self.has_news = false;
+        self.finish(self.sending.clone(), now_us)
+    }
+
+    /// Notes that the repository has the records from [`Recorder::take`].
+    pub fn uploaded(&mut self, now_us: u64) {
+        let (period_us, uploads, _) = self.uploads;
+        let is_new_period = now_us.abs_diff(period_us) >= micros(PERIOD);
+        self.uploads = if is_new_period { (now_us, 1, now_us) } else { (period_us, uploads + 1, now_us) };
+        self.sending = History::default();
+    }
+
+    /// Returns all that the repository lacks. `exposed_us` is known if this node can say whether a write of a client is unarchived,
+    /// and is then at most the commit timestamp of the oldest one.
+    #[must_use]
+    pub fn unsent(&self, exposed_us: Option<Option<u64>>, now_us: u64) -> History {
+        let mut all = self.sending.clone();
+        all.extend(self.waiting.clone());
+        if let Some((proved, oldest_us)) = self.proved.filter(|_| self.predicted_us.is_some()).zip(exposed_us) {
+            let good = self.exposure(proved, now_us, oldest_us).into_iter().filter(|i| i.state == State::Measured);
+            all.exposure.extend(good);
+        }
+        self.finish(all, now_us)
+    }
+
+    fn finish(&self, mut history: History, now_us: u64) -> History {
+        let counted = |interval: &Interval| match interval.state {
+            State::Measured if !interval.is_upper_bound => interval.within(self.good_from_us, u64::MAX),
+            _ => Some(*interval),
+        };
+        for all in [&mut history.exposure, &mut history.restore] {
+            *all = all.iter().filter_map(counted).collect();
+        }
+        history.summaries.extend(self.proved.map(|_| Summary { time_us: now_us, ..self.summary }));
+        history
+    }
+}
+
+/// Drops the oldest of too many records \[I12\]. A good time only becomes unknown, but two others become one that is as bad as both.
+fn bound(history: &mut History) {
+    for all in [&mut history.exposure, &mut history.restore] {
+        while all.len() > INTERVALS_MAX {
+            if let Some(at) = all.iter().position(|interval| interval.state == State::Measured) {
+                all.remove(at);
+            } else if let [a, b, ..] = all.as_mut_slice() {
+                let (from_us, to_us) = (a.from_us.min(b.from_us), a.to_us.max(b.to_us));
+                *b = Interval {
+                    from_us,
+                    to_us,
+                    state: a.state.max(b.state),
+                    worst_ms: a.worst_ms.max(b.worst_ms),
+                    ..*b
+                };
+                all.remove(0);
+            }
+        }
+    }
+    let entries: &mut Vec<Entry> = &mut history.entries;
+    entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
+}

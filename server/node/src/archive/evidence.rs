@@ -1,0 +1,210 @@
+//! Feeds the [`Recorder`] with what this node sees, and uploads its records to the repository.
+//!
+//! The records belong to the process, not to a term. So a node that is no longer the primary still uploads what it has proved.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_backup::Repository;
+use mainstay_backup::evidence::objectives::History;
+use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::supervisor::LossTimes;
+use mainstay_backup::timers::scaled;
+use mainstay_backup::upload::archive::{ArchiverState, Confirmed, Observer};
+use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::store::Store;
+use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
+use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_status::period;
+use parking_lot::{MappedMutexGuard, MutexGuard};
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+
+use super::{Archive, Bases, Exposed};
+use crate::events;
+use crate::service::is_client_write;
+use crate::service::system_keys::{SystemKey, read_json};
+
+/// Where release 0.5.0 kept the history that it had not uploaded.
+const OLD_KEY: &[u8] = &[SystemKey::Objectives as u8];
+/// Time between two observations.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks whether an upload is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Pause after the repository has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time for which the last upload delays a stop.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// A new primary waits this long for the last records of the one before.
+const HAND_OVER_TIME: Duration = Duration::from_secs(15);
+
+/// What this process has recorded about its repository.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    address: String,
+    recorder: Recorder,
+    /// The time of the first event that is not recorded.
+    events_from_us: u64,
+    /// The last loss that is recorded.
+    loss: Option<LossTimes>,
+}
+
+/// The record of release 0.5.0.
+#[derive(Deserialize)]
+struct OldRecord {
+    cluster: String,
+    history: History,
+}
+
+impl Archive {
+    pub(super) fn recorder(&self) -> MappedMutexGuard<'_, Recorder> {
+        MutexGuard::map(self.inner.evidence.lock(), |evidence| &mut evidence.recorder)
+    }
+
+    /// Prepares the recorder for the active settings.
+    pub(super) fn begin_records(&self, store: &Store, repository: &Repository) {
+        let ((rpo_ms, rto_ms), address) = (self.objectives(), repository.address().to_owned());
+        let mut evidence = self.inner.evidence.lock();
+        if evidence.address != address {
+            *evidence = Evidence { address, recorder: Recorder::new(store.time().0), ..Evidence::default() };
+            self.inner.speed.lock().take();
+        }
+        evidence.recorder.set_objectives((rpo_ms > 0).then_some(rpo_ms), (rto_ms > 0).then_some(rto_ms));
+    }
+
+    /// Returns what records the uploads of an archiver.
+    pub(super) fn observer(&self, store: &Arc<Store>) -> Observer {
+        let (this, store) = (self.clone(), Arc::clone(store));
+        let confirmed = move |upload: Confirmed| {
+            let first_write = upload.first_write.map(|ts| CommitTs(unslowed_us(&store, ts)));
+            this.recorder().confirm(Confirmed { first_write, ..upload }, store.time().0);
+        };
+        Observer { is_client_write, confirmed: Arc::new(confirmed) }
+    }
+
+    /// Returns the records that the repository lacks, up to this moment.
+    #[must_use]
+    pub fn unsent_records(&self, driver: &Driver, store: &Store) -> History {
+        let now_us = store.time().0;
+        let exposed = self.exposed(driver, store, false);
+        self.observe(driver, store, exposed);
+        self.recorder().unsent(exposed.map(|exposed| exposed.ts().map(|ts| unslowed_us(store, ts))), now_us)
+    }
+
+    /// Records what this node sees, if it archives or has found its repository gone.
+    pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<Exposed>) {
+        let is_gone = self.status().is_some_and(|(_, status)| status.state == ArchiverState::NoRepository);
+        if self.term().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
+            return;
+        }
+        let checked = self.checked().unwrap_or_default();
+        let backups = match self.bases() {
+            _ if is_gone || checked.damage.is_some() => Backups::Unrestorable,
+            Bases::Newest(base) | Bases::Inherited(base) => Backups::Since(base.created_us),
+            _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Backups::AwaitsOwn,
+            _ => Backups::AwaitsFirst,
+        };
+        let exposed_us = if let Some(Exposed::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
+        let seen = Observation { backups, exposed_us, predicted_ms: self.predicted_ms() };
+        let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
+        let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
+
+        let Evidence { recorder, events_from_us, loss, .. } = &mut *self.inner.evidence.lock();
+        recorder.observe(seen, now_us);
+        checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
+        if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
+            recorder.damaged(in_cluster(times.intact), in_cluster(times.found), in_cluster(times.until));
+        }
+        let events = events::since(*events_from_us);
+        *events_from_us = events.iter().map(|event| event.time_us + 1).fold(*events_from_us, u64::max);
+        recorder.add(History { entries: events.iter().filter_map(period::entry).collect(), ..History::default() });
+    }
+
+    /// Observes and uploads until the future is dropped.
+    pub(super) async fn keep_records(&self, driver: &Arc<Driver>, store: &Arc<Store>, repository: &Repository) {
+        let observing = async {
+            loop {
+                sleep(INTERVAL).await;
+                let (this, nodes, log) = (self.clone(), Arc::clone(driver), Arc::clone(store));
+                let exposed = tokio::task::spawn_blocking(move || this.exposed(&nodes, &log, true)).await;
+                self.observe(driver, store, exposed.ok().flatten());
+            }
+        };
+        let uploading = async {
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                let is_due = self.recorder().is_due(store.time().0);
+                if is_due && timeout(UPLOAD_TIMEOUT, self.upload_records(store, repository)).await != Ok(true) {
+                    sleep(scaled(RETRY_PAUSE)).await;
+                }
+            }
+        };
+        tokio::join!(observing, uploading);
+    }
+
+    /// Uploads the rest, because the node stops or changes its settings.
+    pub(super) async fn finish_records(&self, store: &Store, repository: &Repository) {
+        let has_records = self.recorder().has_records();
+        if has_records {
+            let _ = timeout(LAST_UPLOAD_TIMEOUT, self.upload_records(store, repository)).await;
+        }
+    }
+
+    async fn upload_records(&self, store: &Store, repository: &Repository) -> bool {
+        let history = self.recorder().take(store.time().0);
+        let added = repository.add_history(store.identity().cluster, &history).await;
+        match &added {
+            Ok(()) => self.recorder().uploaded(store.time().0),
+            Err(error) => tracing::debug!(%error, "cannot upload the history of the objectives"),
+        }
+        added.is_ok()
+    }
+
+    /// Adds to the history what earlier primaries have not uploaded. The log proves that only until its objects are merged or pruned.
+    pub(super) async fn complete_records(self, store: Arc<Store>, epoch: Epoch, repository: Repository) {
+        let _ = self.archived().reached(Lsn(1)).await;
+        while self.move_old_history(&store, epoch, &repository).await.is_none() {
+            sleep(scaled(RETRY_PAUSE)).await;
+        }
+        let began_us = store.time().0;
+        let prove = || async {
+            let mut stored = repository.history(began_us).await?;
+            stored.history.extend(self.recorder().unsent(None, store.time().0));
+            // Before the first record, there may have been no repository at all.
+            let first_us = stored.history.proved().iter().filter_map(|all| Some(all.first()?.from_us)).min();
+            repository
+                .prove_from_log(&stored.history, stored.complete_from_us.max(first_us.unwrap_or(0)), began_us)
+                .await
+        };
+        loop {
+            sleep(scaled(HAND_OVER_TIME)).await;
+            match prove().await {
+                Ok(proved) => return self.recorder().add(proved),
+                Err(error) if error.is_transient() => {}
+                Err(error) => {
+                    return tracing::warn!(%error, "cannot complete the history of the objectives from the log");
+                }
+            }
+        }
+    }
+
+    /// Moves the history of release 0.5.0 from the data into the repository.
+    async fn move_old_history(&self, store: &Arc<Store>, epoch: Epoch, repository: &Repository) -> Option<()> {
+        let Some(old) = read_json::<OldRecord>(store, OLD_KEY).await.ok()? else { return Some(()) };
+        // Data with a new cluster ID has the history of another cluster.
+        let cluster = store.identity().cluster;
+        if old.cluster == cluster.to_string() {
+            repository.add_history(cluster, &old.history).await.ok()?;
+        }
+        let (store, mut batch) = (Arc::clone(store), Batch::new());
+        batch.delete_in(Keyspace::SYSTEM, OLD_KEY).ok()?;
+        tokio::task::spawn_blocking(move || store.append(epoch, &batch, &[])).await.ok()?.ok().map(drop)
+    }
+}
+
+/// Returns a commit timestamp as it would be if the clock of the cluster had not run slow since.
+fn unslowed_us(store: &Store, ts: CommitTs) -> u64 {
+    let age_us = u64::try_from(store.time_since(ts).as_micros()).unwrap_or(u64::MAX);
+    store.time().0.saturating_sub(age_us).min(ts.0)
+}

@@ -1,0 +1,69 @@
+//! Finds the oldest acknowledged write of a client that is not archived. Its age is the exposure.
+
+use mainstay_engine::store::Store;
+use mainstay_engine::{CommitTs, Lsn};
+use mainstay_replication::driver::Driver;
+
+use super::Archive;
+use crate::service::is_client_write;
+
+/// One search reads at most this many parts of the log, of this size. The next one continues.
+const PARTS_MAX: usize = 64;
+const PART_BYTES: usize = 64 << 10;
+
+/// The oldest write that a restore would lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exposed {
+    /// There is none.
+    Nothing,
+    /// It has this commit timestamp.
+    Write(CommitTs),
+    /// If there is one, it is later than this.
+    After(CommitTs),
+}
+
+impl Exposed {
+    /// Its earliest commit timestamp.
+    #[must_use]
+    pub const fn ts(self) -> Option<CommitTs> {
+        if let Self::Write(ts) | Self::After(ts) = self { Some(ts) } else { None }
+    }
+}
+
+/// How far the unarchived log was searched.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Searched {
+    /// The last record that was read. No unarchived one before it is a write of a client.
+    last: Lsn,
+    /// Its commit timestamp, if it is one.
+    write: Option<CommitTs>,
+}
+
+impl Archive {
+    /// Returns the oldest exposed write. Without `may_read`, this does not use the disk. `None` if it is not known.
+    #[must_use]
+    pub fn exposed(&self, driver: &Driver, store: &Store, may_read: bool) -> Option<Exposed> {
+        let (term, acknowledged) = (self.term()?, driver.acknowledged().get().max(store.committed().get()));
+        let archived = Some(self.archived().get()).filter(|lsn| *lsn > Lsn::ZERO)?;
+        let Searched { last, write } = *term.searched.lock();
+        if let Some(ts) = write.filter(|_| last > archived) {
+            return Some(Exposed::Write(ts));
+        } else if last.max(archived) >= acknowledged {
+            return Some(Exposed::Nothing);
+        }
+        let (mut reader, mut after) = (may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?, None);
+        for _ in 0..PARTS_MAX {
+            let chunk = reader.next(acknowledged, PART_BYTES).ok()??;
+            let found = chunk.records().flatten().find(is_client_write);
+            let header =
+                found.as_ref().map(|record| record.header).or(chunk.records().flatten().last().map(|r| r.header))?;
+            let write = found.map(|_| header.ts);
+            *term.searched.lock() = Searched { last: header.lsn, write };
+            if write.is_some() || header.lsn >= acknowledged {
+                return Some(write.map_or(Exposed::Nothing, Exposed::Write));
+            }
+            after = Some(header.ts);
+        }
+        after.map(Exposed::After)
+    }
+}

@@ -1,0 +1,48 @@
+//! Describes the backups as they are when the report is made.
+
+use mainstay_backup::catalog::settings::KEEP;
+use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::{Catalog, Repository, coverage};
+use mainstay_engine::CommitTs;
+use mainstay_node::config::{COPY, default_text};
+use serde::Serialize;
+
+/// What is absent is not known.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Backups {
+    /// Size of the newest base backup.
+    pub(super) data_bytes: Option<u64>,
+    /// The first and the last moment that can be restored.
+    pub(super) restorable_us: Option<(u64, u64)>,
+    /// Number of gaps between them, since the start of the period.
+    pub(super) gaps: usize,
+    /// Why these are not known.
+    pub(super) error: Option<String>,
+    /// The retention policy. Empty if nothing is deleted.
+    pub(super) keep: Option<String>,
+    pub(super) is_encrypted: bool,
+    /// The second repository. Empty if there is none.
+    pub(super) copy: Option<String>,
+}
+
+impl Backups {
+    pub(super) async fn read(repository: &Repository, is_encrypted: bool, since_us: u64) -> Self {
+        let (covered, catalog) = tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load(repository));
+        let settings = catalog.ok().and_then(|catalog| catalog.settings());
+        let value = |path: &str| {
+            let settings = settings.as_ref()?;
+            let text = settings.values.get(path).map_or(default_text(path), String::as_str);
+            Some(if settings.unapplied.contains(path) || text == "all" { "" } else { text })
+        };
+        let (error, covered) = (covered.as_ref().err().map(ToString::to_string), covered.unwrap_or_default());
+        Self {
+            data_bytes: covered.bases.last().map(|base| base.bytes),
+            restorable_us: covered.window_us,
+            gaps: covered.gaps.len(),
+            error,
+            keep: value(KEEP).map(str::to_owned),
+            is_encrypted,
+            copy: value(COPY).map(|url| Place::of(url).path.to_owned()),
+        }
+    }
+}

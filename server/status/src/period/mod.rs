@@ -1,0 +1,417 @@
+//! Judges whether a cluster has met its recovery objectives during a period. This is a pure function of its records.
+//!
+//! An objective is met only if that is proved for every moment. Any other time is unknown, and so is a recovery whose bounds leave it
+//! open \[I16\]. `model.rs` compares the result with a ledger.
+
+#[cfg(test)]
+mod model;
+
+use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten, gaps};
+use mainstay_backup::evidence::objectives::spans::{Span, Track};
+use mainstay_backup::evidence::objectives::{Entry, History};
+use mainstay_backup::evidence::recorder::FIRST_BASE_US;
+use mainstay_backup::evidence::recovery::Achieved;
+use serde::Serialize;
+
+use super::recovery::Described;
+use crate::events::{Event, Kind};
+use crate::format::size::millis_up;
+use crate::format::time::utc_seconds;
+
+/// A period that ends now ends with the newest evidence instead, unless that is older than this.
+const FRESH_US: u64 = 60_000_000;
+/// Number of steps of a chart.
+const STEPS: u64 = 360;
+const TEXT_CHARS_MAX: usize = 300;
+const FAILOVERS: [Kind; 5] =
+    [Kind::TookOver, Kind::RoleChanged, Kind::Resumed, Kind::FailedOverWithLoss, Kind::LossMeasured];
+const TESTS: [Kind; 4] = [Kind::TestRestoreSucceeded, Kind::TestRestoreFailed, Kind::DrillFinished, Kind::DrillFailed];
+const DAMAGE: [Kind; 2] = [Kind::RepositoryDamaged, Kind::RepositoryRepaired];
+
+/// Returns the entry of an event, if it belongs in the history.
+#[must_use]
+pub fn entry(event: &Event) -> Option<Entry> {
+    let Event { time_us, node, details, .. } = *event;
+    let mut kinds = FAILOVERS.iter().chain(&TESTS).chain(&DAMAGE).chain(&[Kind::BackupFailed]);
+    let text = match kinds.find(|kind| kind.as_str() == event.event)? {
+        Kind::RoleChanged if details.primary != Some(node) || details.epoch <= Some(1) => return None,
+        Kind::RoleChanged => format!("node {node} became the primary, and does not know how long writes had waited"),
+        _ => event.text.replace("this node", &format!("node {node}")).chars().take(TEXT_CHARS_MAX).collect(),
+    };
+    let (rpo_ms, rto_ms) = (details.loss_ms, details.took_ms.or(details.interrupted_ms));
+    let (epoch, is_only_listed) = (details.epoch, details.is_only_listed);
+    Some(Entry { time_us, node, event: event.event.clone(), text, epoch, rpo_ms, rto_ms, is_only_listed })
+}
+
+/// Whether an entry is of one of these kinds.
+#[must_use]
+pub fn is(entry: &Entry, kinds: &[Kind]) -> bool {
+    kinds.iter().any(|kind| kind.as_str() == entry.event)
+}
+
+/// How one objective has fared.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Outcome {
+    /// The objective at the end of the period, in milliseconds. Each measurement is compared with that of its own time.
+    pub objective_ms: Option<u64>,
+    /// The highest value.
+    pub worst_ms: Option<u64>,
+    /// Whether that is only an upper bound.
+    pub worst_is_upper_bound: bool,
+    /// Where it comes from: `monitoring`, `drill` or `recovery`.
+    pub worst_source: Option<&'static str>,
+    /// For how long nothing could be restored.
+    pub unrestorable_ms: u64,
+    /// The share of the period in which it was met, from 0 to 1.
+    pub met_share: f64,
+    /// The share in which it was missed.
+    pub missed_share: f64,
+    /// The rest, which had no evidence or no objective.
+    pub unknown_share: f64,
+    /// `None` without an objective, and if it is not proved either way.
+    pub is_met: Option<bool>,
+    /// Why it is not simply met.
+    pub reasons: Vec<String>,
+}
+
+/// The period that a user has asked for. Times are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct Request {
+    /// Its start.
+    pub from_us: u64,
+    /// Its end, which must be later.
+    pub to_us: u64,
+    /// Whether that is just the present moment, about which there is no evidence yet.
+    pub ends_now: bool,
+    /// When the repository was created.
+    pub created_us: u64,
+}
+
+/// What has happened during a period.
+#[derive(Debug, Serialize)]
+pub struct Period {
+    /// Its start, in microseconds since the Unix epoch.
+    pub from_us: u64,
+    /// Its end.
+    pub to_us: u64,
+    /// Whether it begins later than was asked for, because the backups of the cluster began only then.
+    pub begins_with_backups: bool,
+    /// The verdict on `recovery.rpo`.
+    pub rpo: Outcome,
+    /// The verdict on `recovery.rto`.
+    pub rto: Outcome,
+    /// The last audit that is known to have found no damage. Later damage may be undiscovered.
+    pub audited_us: Option<u64>,
+    /// The recoveries that have replaced a cluster.
+    pub recoveries: Vec<Described>,
+    /// The other changes of the primary.
+    pub failovers: Vec<Entry>,
+    /// The test restores, and the drills of the backups.
+    pub tests: Vec<Entry>,
+    /// The first of each series of failed base backups.
+    pub failed_backups: Vec<Entry>,
+    /// What the repositories have lost, and when that was repaired.
+    pub losses_of_objects: Vec<Entry>,
+    /// The evidence in steps of equal length.
+    pub steps: Vec<Span>,
+}
+
+/// Where the figures of one objective are.
+struct Figures {
+    drilled: fn(&Entry) -> Option<u64>,
+    achieved: fn(&Described) -> Achieved,
+    /// What it means if the evidence misses the objective.
+    miss: &'static str,
+}
+
+const RPO: Figures =
+    Figures { drilled: |entry| entry.rpo_ms, achieved: |r| r.rpo, miss: "writes reached the repository too late" };
+const RTO: Figures =
+    Figures { drilled: |entry| entry.rto_ms, achieved: |r| r.rto, miss: "a restore would have taken too long" };
+
+impl Period {
+    /// Judges a period. `recoveries` are in order.
+    #[must_use]
+    pub fn new(request: Request, history: History, mut recoveries: Vec<Described>) -> Self {
+        let explained: Vec<_> = recoveries.iter().map(|r| r.record.epoch.0).collect();
+        recoveries.retain(|r| r.record.successor_us.is_some());
+        let ends = outage_ends(&recoveries, request.to_us);
+        let [rpo, rto] = history.proved();
+        let from_us = start_us(request, [&rpo, &rto]);
+        let with_outages = |figures: &Figures, proved: &[Interval]| {
+            flatten(proved.iter().copied().chain(recoveries.iter().zip(&ends).map(|(r, end)| figures.outage(r, *end))))
+        };
+        let whole = [with_outages(&RPO, &rpo), with_outages(&RTO, &rto)];
+        let to_us = end_us(request, from_us, &whole);
+        let mut ends = ends.into_iter();
+        recoveries.retain(|r| ends.next().is_some_and(|end_us| from_us <= end_us) && r.start_us() <= to_us);
+
+        let audited_us = history.summaries.iter().filter_map(|summary| summary.audited_us).max();
+        let mut entries = history.entries;
+        entries.retain(|entry| (from_us..=to_us).contains(&entry.time_us));
+        entries.sort();
+        entries.dedup();
+        let of = |kinds: &[Kind]| entries.iter().filter(|e| is(e, kinds)).cloned().collect::<Vec<_>>();
+        let explained = [explained, of(&[Kind::TookOver]).iter().filter_map(|e| e.epoch).collect()].concat();
+        let mut failovers = of(&FAILOVERS);
+        failovers.retain(|e| !is(e, &[Kind::RoleChanged]) || e.epoch.is_none_or(|epoch| !explained.contains(&epoch)));
+        let tests = of(&TESTS);
+        let judge = |figures: &Figures, proved: &[Interval], whole: &[Interval]| {
+            let [proved, whole] = [proved, whole].map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
+            figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries)
+        };
+        Self {
+            from_us,
+            to_us,
+            begins_with_backups: from_us > request.from_us,
+            rpo: judge(&RPO, &rpo, &whole[0]),
+            rto: judge(&RTO, &rto, &whole[1]),
+            audited_us,
+            recoveries,
+            failovers,
+            tests,
+            failed_backups: of(&[Kind::BackupFailed]),
+            losses_of_objects: of(&DAMAGE),
+            steps: steps(from_us, to_us, &whole),
+        }
+    }
+
+    /// `None` unless an objective is missed, or there is one and all are met.
+    #[must_use]
+    pub fn is_met(&self) -> Option<bool> {
+        let set = || [&self.rpo, &self.rto].into_iter().filter(|o| o.objective_ms.is_some()).map(|o| o.is_met);
+        set().find(|is_met| *is_met == Some(false)).or_else(|| set().min()).flatten()
+    }
+}
+
+/// Returns when each outage ended. One that never did lasts until the next one.
+fn outage_ends(recoveries: &[Described], to_us: u64) -> Vec<u64> {
+    let next = recoveries.iter().skip(1).map(|next| next.record.began_us).chain([to_us]);
+    recoveries.iter().zip(next).map(|(r, next_us)| r.record.outage_to_us().unwrap_or(next_us)).collect()
+}
+
+/// Returns the start of a period, which is no earlier than the first backups.
+fn start_us(request: Request, proved: [&[Interval]; 2]) -> u64 {
+    let first_us = proved.iter().filter_map(|all| Some(all.first()?.from_us)).min();
+    // Records that begin much later have been pruned or lost.
+    let began_us = first_us.filter(|us| *us <= request.created_us.saturating_add(FIRST_BASE_US));
+    Some(began_us.unwrap_or(request.created_us)).filter(|us| *us < request.to_us).unwrap_or(0).max(request.from_us)
+}
+
+/// Returns the end of a period. Evidence takes a moment to arrive, so the present is left out, unless something bad is known about it.
+fn end_us(request: Request, from_us: u64, whole: &[Vec<Interval>; 2]) -> u64 {
+    let Request { to_us, ends_now, .. } = request;
+    let lasts = whole.iter().filter_map(|all| within(all, from_us, to_us).last());
+    let end_us = lasts.filter(|last| last.objective_ms.is_some()).map(|last| last.to_us).min().unwrap_or(to_us);
+    let is_quiet = whole.iter().flat_map(|all| within(all, end_us, to_us)).all(|later| later.state == State::Measured);
+    if ends_now && is_quiet && to_us - end_us <= FRESH_US { end_us } else { to_us }
+}
+
+/// Returns the parts of `sorted` between two times.
+fn within(sorted: &[Interval], from_us: u64, to_us: u64) -> impl Iterator<Item = Interval> {
+    let later = sorted.iter().skip(sorted.partition_point(|interval| interval.to_us <= from_us));
+    later.map_while(move |interval| interval.within(from_us, to_us))
+}
+
+/// Says for how long and when something was so, or returns `None` if it never was. The ranges are in order.
+fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<String> {
+    let ranges: Vec<_> = ranges.into_iter().collect();
+    let (from_us, to_us) = (ranges.first()?.0, ranges.last()?.1);
+    let length = millis_up(ranges.iter().map(|(from, to)| to - from).sum::<u64>().div_ceil(1000));
+    Some(format!(
+        "{what} for {length} between {} and {}",
+        utc_seconds(from_us),
+        utc_seconds(to_us.next_multiple_of(1_000_000))
+    ))
+}
+
+impl Figures {
+    /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
+    fn outage(&self, recovery: &Described, to_us: u64) -> Interval {
+        let Achieved { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);
+        let state = match is_met {
+            Some(false) => State::Missed,
+            None if objective_ms.is_some() => State::Unknown,
+            _ => State::Measured,
+        };
+        let sign_us = if state == State::Measured { recovery.record.last_sign_us } else { u64::MAX };
+        Interval {
+            worst_ms: ms.filter(|_| state == State::Measured),
+            is_upper_bound: true,
+            ..Interval::new(recovery.start_us().min(sign_us), to_us, state, objective_ms)
+        }
+    }
+
+    /// `proved` is the evidence of the period, and `whole` the same with the outages.
+    fn judge(
+        &self,
+        (from_us, to_us): (u64, u64),
+        proved: &[Interval],
+        whole: &[Interval],
+        tests: &[Entry],
+        recoveries: &[Described],
+    ) -> Outcome {
+        let total = Track::of(whole.iter().copied());
+        let achieved: Vec<_> = recoveries.iter().map(self.achieved).collect();
+        let objective_ms = total.objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
+        let objective_at =
+            |time_us| whole.iter().rfind(|i| i.from_us <= time_us).map_or(objective_ms, |i| i.objective_ms);
+        let tests = || tests.iter().filter(|entry| !entry.is_only_listed);
+        // A test restore is slowed down on purpose, so only a drill measures the time.
+        let drills = tests().filter(|entry| is(entry, &[Kind::DrillFinished]));
+        let drills: Vec<_> = drills.filter_map(|e| Some(((self.drilled)(e)?, objective_at(e.time_us)))).collect();
+        let values = whole
+            .iter()
+            .filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms))
+            .filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
+        let values = values.chain(drills.iter().map(|(ms, _)| (*ms, false, "drill")));
+        let of_recovery =
+            |a: &Achieved| (a.ms.unwrap_or(a.at_least_ms), a.is_upper_bound && a.ms.is_some(), "recovery");
+        let worst =
+            values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max();
+
+        let times = |what: &str, all: &[Interval], is_so: &dyn Fn(&Interval) -> bool| {
+            when(what, all.iter().filter(|i| is_so(i)).map(|i| (i.from_us, i.to_us)))
+        };
+        let is_miss = |i: &Interval, state| i.state == state && i.objective_ms.is_some();
+        let say = |holds: bool, why: &str| holds.then(|| why.to_owned());
+        let misses = [
+            times("the repository could not be restored", proved, &|i| is_miss(i, State::Unrestorable)),
+            times(self.miss, proved, &|i| is_miss(i, State::Missed)),
+            say(drills.iter().any(|(ms, objective)| objective.is_some_and(|o| *ms > o)), "a drill missed it"),
+            say(achieved.iter().any(|a| a.is_met == Some(false)), "a recovery missed it"),
+        ];
+        let doubts = [
+            when("there is no evidence", gaps(whole, from_us, to_us)),
+            times("the repository may have been damaged", proved, &|i| i.state == State::Unknown),
+            times("no objective was set", whole, &|i| i.objective_ms.is_none()),
+            say(tests().any(|e| is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed])), "a restore failed in a test"),
+            say(achieved.iter().any(|a| a.is_met.is_none()), "it cannot be checked for a recovery"),
+        ];
+        let (is_missed, is_certain) = (misses.iter().any(Option::is_some), doubts.iter().all(Option::is_none));
+        debug_assert!(
+            is_missed || !is_certain || total.met_us == to_us - from_us,
+            "a time is neither met nor explained"
+        );
+        let share = |us: u64| us as f64 / (to_us - from_us) as f64;
+        Outcome {
+            objective_ms,
+            worst_ms: worst.map(|(ms, ..)| ms),
+            worst_is_upper_bound: worst.is_some_and(|(_, is_upper_bound, _)| is_upper_bound),
+            worst_source: worst.map(|(.., source)| source),
+            unrestorable_ms: total.unrestorable_us.div_ceil(1000),
+            met_share: share(total.met_us),
+            missed_share: share(total.missed_us),
+            unknown_share: share(to_us - from_us - total.met_us - total.missed_us),
+            is_met: if is_missed { Some(false) } else { (objective_ms.is_some() && is_certain).then_some(true) },
+            reasons: match objective_ms {
+                Some(_) => misses.into_iter().chain(doubts).flatten().collect(),
+                None => vec!["no objective is recorded for this period".to_owned()],
+            },
+        }
+    }
+}
+
+/// Divides a period into steps.
+fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<Span> {
+    let length_us = (to_us - from_us).div_ceil(STEPS);
+    let step = |from_us: u64| {
+        let to_us = to_us.min(from_us + length_us);
+        Span {
+            from_us,
+            to_us,
+            rpo: Track::of(within(rpo, from_us, to_us)),
+            rto: Track::of(within(rto, from_us, to_us)),
+        }
+    };
+    (0..STEPS).map(|n| from_us + n * length_us).take_while(|us| *us < to_us).map(step).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_backup::evidence::recovery::{Lost, Recovery};
+
+    use super::*;
+
+    const S: u64 = 1_000_000;
+    const ALL: Request = Request { from_us: 0, to_us: 1000 * S, ends_now: false, created_us: 0 };
+
+    /// The RPO is 10 s, and the RTO is not set.
+    fn span(from: u64, to: u64, state: State, ms: u64) -> Interval {
+        Interval { worst_ms: Some(ms), ..Interval::new(from * S, to * S, state, Some(10_000)) }
+    }
+
+    fn good(from: u64, to: u64) -> Interval {
+        span(from, to, State::Measured, 900)
+    }
+
+    fn entry(kind: Kind, rpo_ms: Option<u64>) -> Entry {
+        Entry { time_us: 500 * S, event: kind.as_str().to_owned(), rpo_ms, epoch: Some(2), ..Entry::default() }
+    }
+
+    fn recovery(failed: Option<u64>, is_successor: bool) -> Vec<Described> {
+        vec![Described::new(Recovery {
+            kept_until_us: 500 * S,
+            last_sign_us: 500 * S,
+            failed_us: failed.map(|s| s * S),
+            lost: Some(Lost { writes: 1, first_us: 500 * S, last_us: 500 * S }),
+            began_us: 570 * S,
+            ended_us: 571 * S,
+            successor_us: is_successor.then_some(572 * S),
+            rpo_objective_ms: Some(10_000),
+            ..Recovery::default()
+        })]
+    }
+
+    #[test]
+    fn only_a_period_that_is_proved_throughout_is_met() {
+        let (all, around) = (|| vec![good(0, 1000)], || vec![good(0, 500), good(572, 1000)]);
+        let and = |other| vec![good(0, 1000), other];
+        let listed = |entry| vec![Entry { is_only_listed: true, ..entry }];
+        for (what, exposure, entries, recoveries, is_met, worst_ms) in [
+            ("all is well", all(), vec![], vec![], Some(true), Some(900)),
+            ("nothing is known", vec![], vec![], vec![], None, None),
+            ("a second is not", vec![good(0, 500), good(501, 1000)], vec![], vec![], None, Some(900)),
+            ("a lag", and(span(7, 8, State::Missed, 10_001)), vec![], vec![], Some(false), Some(10_001)),
+            ("a later lag", and(span(1000, 1001, State::Missed, 99_000)), vec![], vec![], Some(true), Some(900)),
+            ("damage", and(span(7, 8, State::Unrestorable, 0)), vec![], vec![], Some(false), Some(900)),
+            ("the time before it", and(span(7, 8, State::Unknown, 0)), vec![], vec![], None, Some(900)),
+            ("a drill", all(), vec![entry(Kind::DrillFinished, Some(11_000))], vec![], Some(false), Some(11_000)),
+            ("one of a copy", all(), listed(entry(Kind::DrillFinished, Some(11_000))), vec![], Some(true), Some(900)),
+            ("one that could not start", all(), listed(entry(Kind::DrillFailed, None)), vec![], Some(true), Some(900)),
+            ("a failed test", all(), vec![entry(Kind::TestRestoreFailed, None)], vec![], None, Some(900)),
+            ("a bound", around(), vec![], recovery(None, true), None, Some(70_000)),
+            ("a good recovery", around(), vec![], recovery(Some(503), true), Some(true), Some(3000)),
+            ("a bad one", around(), vec![], recovery(Some(560), true), Some(false), Some(60_000)),
+            ("a trial", all(), vec![], recovery(Some(560), false), Some(true), Some(900)),
+        ] {
+            let period = Period::new(ALL, History { exposure, entries, ..History::default() }, recoveries);
+            assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");
+            assert_eq!(period.rpo.reasons.is_empty(), is_met == Some(true), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_period_begins_with_the_backups_and_ends_with_fresh_evidence() {
+        for (exposure, ends_now, expected) in [
+            (vec![good(101, 990)], true, (101, 990, Some(true))),
+            (vec![good(101, 990)], false, (101, 1000, None)),
+            (vec![good(101, 900)], true, (101, 1000, None)),
+            (vec![good(200, 1000)], true, (100, 1000, None)),
+        ] {
+            let history = History { exposure, ..History::default() };
+            let period = Period::new(Request { ends_now, created_us: 100 * S, ..ALL }, history, vec![]);
+            assert_eq!((period.from_us / S, period.to_us / S, period.is_met()), expected);
+        }
+    }
+
+    #[test]
+    fn the_steps_show_where_nothing_is_known_and_a_failover_is_listed_once() {
+        let entries = vec![entry(Kind::RoleChanged, None), entry(Kind::TookOver, None)];
+        let history = History { exposure: vec![good(0, 1), good(3, 6)], entries, ..History::default() };
+        let period = Period::new(Request { to_us: 720 * S, ..ALL }, history, vec![]);
+        let measured: Vec<_> = period.steps.iter().map(|step| step.rpo.measured_us / S).collect();
+        assert_eq!((&measured[..4], measured.iter().sum()), (&[1, 1, 2, 0][..], 4));
+        assert_eq!(period.failovers, [entry(Kind::TookOver, None)]);
+    }
+}
