@@ -315,3 +315,69 @@ fn bound(history: &mut History) {
     let entries: &mut Vec<Entry> = &mut history.entries;
     entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstay_engine::CommitTs;
+
+    use super::*;
+
+    const S: u64 = 1_000_000;
+
+    fn recorder(now_us: u64) -> Recorder {
+        let mut recorder = Recorder::new(now_us);
+        recorder.set_objectives(Some(1000), None);
+        recorder
+    }
+
+    /// An upload of one write.
+    fn upload(prev_us: Option<u64>, us: u64) -> Confirmed {
+        Confirmed {
+            prev: prev_us.map(CommitTs),
+            first: CommitTs(us),
+            last: CommitTs(us),
+            first_write: Some(CommitTs(us)),
+        }
+    }
+
+    fn seen(backups: Backups) -> Observation {
+        Observation { backups, exposed_us: None, predicted_ms: None }
+    }
+
+    fn states(history: &History) -> Vec<(u64, u64, State)> {
+        history.proved()[0].iter().map(|i| (i.from_us / S, i.to_us / S, i.state)).collect()
+    }
+
+    #[test]
+    fn a_new_repository_counts_from_its_first_base_backup_unless_that_is_late() {
+        for (base, expected) in [(150, (150, 200, State::Measured)), (170, (100, 170, State::Unrestorable))] {
+            let mut recorder = recorder(100 * S);
+            recorder.observe(seen(Backups::AwaitsFirst), 100 * S);
+            // The cluster is older than its repository.
+            recorder.confirm(upload(None, S), 101 * S);
+            assert!(!recorder.is_due(101 * S));
+            recorder.observe(seen(Backups::AwaitsFirst), (base - 1) * S);
+            recorder.observe(seen(Backups::Since(base * S)), base * S);
+            recorder.confirm(upload(Some(S), 200 * S), 200 * S);
+            assert!(recorder.is_due(200 * S));
+            assert_eq!(states(&recorder.take(200 * S))[0], expected);
+        }
+    }
+
+    #[test]
+    fn an_objective_that_is_missed_again_and_again_causes_few_uploads_and_loses_no_miss() {
+        let (mut recorder, mut uploaded, mut uploads) = (recorder(0), History::default(), 0);
+        for n in 1..=900u64 {
+            let now_us = n * 4 * S + n % 2 * 2 * S;
+            recorder.confirm(upload((n > 1).then(|| (n - 1) * 4 * S), n * 4 * S), now_us);
+            if recorder.is_due(now_us) {
+                uploaded.extend(recorder.take(now_us));
+                recorder.uploaded(now_us);
+                uploads += 1;
+            }
+        }
+        uploaded.extend(recorder.unsent(None, 3600 * S));
+        assert!((PROMPT_UPLOADS..25).contains(&uploads), "{uploads}");
+        assert_eq!(states(&uploaded).iter().filter(|(.., state)| *state == State::Missed).count(), 450);
+    }
+}

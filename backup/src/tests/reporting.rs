@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use mainstay_engine::clock::SimClock;
 use mainstay_engine::record::{Kind, Record};
-use mainstay_engine::{Lsn, TimelineId};
+use mainstay_engine::{CommitTs, Env, Lsn, TimelineId};
 
-use super::{archive_all, opaque_base, primary};
-use crate::WriterId;
+use super::{archive_all, archiver, base, drain, opaque_base, options, primary};
 use crate::evidence::objectives::intervals::{Interval, State};
-use crate::evidence::objectives::{self, Stored};
+use crate::evidence::objectives::{self, Stored, Summary};
 use crate::evidence::recovery::Recovery;
-use crate::testing::{CLUSTER, FaultStore, History, T1, WRITER, damage, names, repository};
+use crate::testing::{CLUSTER, FaultStore, History, MemoryLog, T1, WRITER, damage, names, repository, repository_with};
 use crate::upkeep::copy::{Copier, CopyProgress, Scope};
 use crate::upkeep::prune::prune;
+use crate::{Merger, WriterId};
 
 const T2: TimelineId = TimelineId(0x72);
 const T3: TimelineId = TimelineId(0x73);
@@ -85,4 +86,35 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
         assert_eq!(names(&store, "objectives").await.len(), objects);
     }
     assert_eq!(first.recoveries().await.unwrap().0, [found]);
+}
+
+#[tokio::test]
+async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_upload() {
+    const S: u64 = 1_000_000;
+    // The longer log is merged, and is read in groups of a quarter of the RPO.
+    for (seconds, merged, late_until) in [(100, 0, 72), (600, 1, 74)] {
+        let store = FaultStore::new(1);
+        let repository = repository_with(&store, Env { clock: SimClock::new(CommitTs(S)), ..Env::real() });
+        let log = (0..seconds).fold(History::new().epoch(1, 1), |log, _| log.pause(Duration::from_secs(1)).epoch(1, 1));
+        base(&repository, &log, 1, WRITER).await;
+        let mut archiving = archiver(&store, &MemoryLog::new(&log), WRITER, Lsn::ZERO, options(1));
+        for lsn in 1..=log.end().lsn.0 {
+            // The store dates an object one second after this time. It is down for 20 s.
+            store.set_time(Duration::from_secs(if (50..70).contains(&lsn) { 70 } else { lsn }));
+            archiving.committed.raise(Lsn(lsn));
+            drain(&mut archiving.archiver).await.unwrap();
+        }
+        store.advance(DAY / 24);
+        assert_eq!(Merger::new(repository.clone(), WRITER).run().await.unwrap().created, merged);
+        let known = objectives::History {
+            exposure: vec![Interval::new(0, 10 * S, State::Measured, Some(10_000))],
+            summaries: vec![Summary { time_us: 10 * S, rpo_ms: Some(10_000), ..Summary::default() }],
+            ..objectives::History::default()
+        };
+        let mut proved = repository.prove_from_log(&known, 0, u64::MAX).await.unwrap();
+        assert!(proved.exposure.iter().all(|interval| interval.is_upper_bound && interval.worst_ms <= Some(10_000)));
+        proved.extend(known);
+        let gaps: Vec<_> = proved.gaps(0, u64::MAX)[0].iter().map(|(from, to)| (from / S, to / S)).collect();
+        assert_eq!(gaps, [(49, late_until), (seconds + 1, u64::MAX / S)]);
+    }
 }

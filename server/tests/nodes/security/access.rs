@@ -361,10 +361,19 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
 
     place.node.data = scratch.join("restored");
     succeed(&["restore", "--to-latest", "--repository", &bucket, "--data", place.node.data.to_str().unwrap()]);
+    place.node.args.push("--take-over".to_owned());
     place.node.start();
     until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
     refused("a user after a restore", "UNAUTHENTICATED", app.get("key").await);
     assert!(place.run(&["user", "list"]).contains("suspended"));
+    // The write of an administrator does not end the outage.
+    place.admin.put("test", "1").await.unwrap();
+    let recovery = async || {
+        serde_json::from_str::<serde_json::Value>(&place.run(&["cluster", "lost-writes", "-o", "json"])).unwrap()["recoveries"][0].take()
+    };
+    let open = until("the recovery", recovery, |r| r["first_write_us"].is_u64() && r["successor_us"].is_u64()).await;
+    assert!(open["rto"]["ms"].is_null(), "{open:#}");
     place.run(&["user", "confirm", "--yes"]);
     app.get("key").await.unwrap();
+    until("the end of the outage", recovery, |r| r["rto"]["ms"].is_u64()).await;
 }

@@ -1,0 +1,188 @@
+//! What a cluster has proved about its objectives is in the repository, and nothing takes it back.
+
+use mainstay_backup::timers;
+use mainstay_bucket::{Answer, Bucket};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::support::{Scratch, TestNode, json, mainstay, succeed, until};
+
+fn node(scratch: &Scratch, id: u64, url: &str, rpo: &str) -> TestNode {
+    let rpo = format!("recovery.rpo={rpo}");
+    TestNode::new(
+        scratch,
+        id,
+        &["--repository", url, "--archive-interval-ms", "50", "--set", &rpo, "--set", "recovery.rto=20m"],
+    )
+}
+
+fn report(scratch: &Scratch, url: &str, node: &TestNode, period: &[&str]) -> Value {
+    let dir = scratch.join("report").display().to_string();
+    json(&[&["report", &dir, "--repository", url, "--endpoints", &node.client], period].concat(), &[0, 4])
+}
+
+fn status(node: &TestNode) -> Value {
+    json(&["status", "--endpoints", &node.client], &[0, 3])
+}
+
+fn put(node: &TestNode, key: &str) -> String {
+    json(&["put", key, "1", "--ack", "archived", "--timeout", "60s", "--endpoints", &node.client], &[0])["lsn"]
+        .to_string()
+}
+
+fn moment(us: &Value) -> String {
+    mainstay_status::format::time::utc(us.as_u64().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_miss_outlives_a_restart_and_a_rollback() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let url = bucket.url();
+    let mut old = node(&scratch, 1, &url, "1s");
+    old.start();
+    let before = put(&old, "before");
+    bucket.answer(|_| Some(Answer::refusal(503, "ServiceUnavailable", "down")));
+    succeed(&["put", "late", "1", "--endpoints", &old.client]);
+    until("a missed RPO", async || status(&old), |status| status["rpo_met"] == false).await;
+    // Only the next process can upload the write, and so only that one can record how late it was.
+    old.kill();
+    bucket.answer(|_| None);
+    old.start();
+    put(&old, "after");
+    old.stop();
+    let mut new = node(&scratch, 2, &url, "1s");
+    new.args.push("--take-over".to_owned());
+    succeed(&["restore", "--repository", &url, "--data", new.data.to_str().unwrap(), "--to-lsn", &before]);
+    new.start();
+    put(&new, "new");
+    let rpo = report(&scratch, &url, &new, &[])["rpo"].take();
+    assert!(
+        rpo["is_met"] == false && rpo["reasons"][0].to_string().contains("reached the repository too late"),
+        "{rpo:#}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
+    let scratch = Scratch::new();
+    let url = scratch.bucket();
+    let mut node = node(&scratch, 1, &url, "10m");
+    for stop in [TestNode::stop, TestNode::kill, TestNode::stop, TestNode::kill] {
+        node.start();
+        put(&node, "first");
+        until("a prediction", async || status(&node), |status| status["rto_met"] == true).await;
+        put(&node, "last");
+        stop(&mut node);
+    }
+    let first = report(&scratch, &url, &node, &[]);
+    assert!(first["verdict"] == "met" && first["rto"]["met_share"] == 1.0, "{:#}", first["rto"]);
+    assert!(first["backups"]["data_bytes"].is_u64() && first["audited_us"].is_u64() && first["backups"]["keep"] == "");
+    let command: Vec<_> = first["command"].as_str().unwrap().split(' ').collect();
+    let again = report(&scratch, &url, &node, &command[3..7]);
+    assert_eq!([&again["rpo"], &again["rto"], &again["steps"]], [&first["rpo"], &first["rto"], &first["steps"]]);
+    let silent = report(&scratch, &url, &node, &["--until", "now"]);
+    assert!(
+        silent["verdict"] == "unknown" && silent["rpo"]["reasons"].to_string().contains("no evidence"),
+        "{:#}",
+        silent["rpo"]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_misses_both_objectives_and_a_drill_of_a_copy_does_not_count() {
+    let scratch = Scratch::new();
+    let (url, offline) = (scratch.bucket(), format!("file://{}", scratch.join("offline").display()));
+    let mut node = node(&scratch, 1, &url, "10m");
+    node.start();
+    put(&node, "key");
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    succeed(&["backup", "copy", "--repository", &url, "--to", &offline]);
+    let work = scratch.join("work").display().to_string();
+    let drill = json(
+        &["drill", "run", "restore", "--repository", &offline, "--dir", &work, "--endpoints", &node.client],
+        &[0, 3],
+    );
+    assert_eq!([&drill["restore"]["is_recorded"], &drill["restore"]["is_only_listed"]], [true, true]);
+    let is_listed = |r: &Value| r["verdict"] == "met" && r["tests"].to_string().contains(r#""is_only_listed":true"#);
+    until("a good report", async || report(&scratch, &url, &node, &[]), is_listed).await;
+
+    std::fs::remove_dir_all(scratch.join("bucket/manifest")).unwrap();
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    node.stop();
+    let damaged = report(&scratch, &url, &node, &[]);
+    for outcome in [&damaged["rpo"], &damaged["rto"]] {
+        assert!(outcome["is_met"] == false && outcome["unknown_share"].as_f64() > Some(0.0), "{outcome:#}");
+    }
+    assert_eq!(damaged["losses_of_objects"][0]["event"], "repository_damaged");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_try_that_is_given_up_belongs_to_the_same_outage() {
+    // The second try keeps less than the first one, or continues it.
+    for continues in [false, true] {
+        let scratch = Scratch::new();
+        let url = scratch.bucket();
+        let mut last = node(&scratch, 1, &url, "10m");
+        last.start();
+        let lsns = ["a", "b", "c"].map(|key| put(&last, key));
+        let second = if continues { vec!["--to-latest"] } else { vec!["--to-lsn", &lsns[0]] };
+        let mut found = Vec::new();
+        for (id, target) in [(2, vec!["--to-lsn", &lsns[1], "--failed-at", "now"]), (3, second)] {
+            last.stop();
+            last = node(&scratch, id, &url, "10m");
+            last.args.push("--take-over".to_owned());
+            succeed(&[&["restore", "--repository", &url, "--data", last.data.to_str().unwrap()], &target[..]].concat());
+            last.start();
+            let is_stored = |all: &Value| {
+                all.as_array().unwrap().len() == 1
+                    && all[0]["is_archive_read"] == true
+                    && all[0]["tries"].is_null() == (id == 2)
+            };
+            let nobody = TestNode::new(&scratch, 9, &[]);
+            found.push(
+                until("one recovery", async || report(&scratch, &url, &nobody, &[])["recoveries"].take(), is_stored)
+                    .await[0]
+                    .take(),
+            );
+        }
+        let [first, whole] = [&found[0], &found[1]];
+        assert_eq!([&whole["failed_us"], &whole["began_us"]], [&first["failed_us"], &first["began_us"]], "{whole:#}");
+        assert!(whole["rto"]["ms"].as_u64() > first["rto"]["ms"].as_u64(), "{whole:#}");
+        assert_eq!(whole["lost_writes_at_least"], if continues { 1 } else { 2 }, "{whole:#}");
+        let later = moment(&(whole["ready_us"].as_u64().unwrap() + 1).into());
+        let is_good = |r: &Value| r["verdict"] == "met" && r["recoveries"][0].is_null();
+        until("a later period", async || report(&scratch, &url, &last, &["--since", &later]), is_good).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_loss_is_counted_again_when_the_old_cluster_goes_on() {
+    let scratch = Scratch::new();
+    let url = scratch.bucket();
+    let (mut old, mut new) = (node(&scratch, 1, &url, "10m"), node(&scratch, 2, &url, "10m"));
+    new.args.push("--standby".to_owned());
+    new.env.push((timers::VARIABLE.to_owned(), "1".to_owned()));
+    old.start();
+    put(&old, "kept");
+    new.start();
+    until(
+        "a standby",
+        async || mainstay(&["get", "kept", "--stale", "--endpoints", &new.client]),
+        |out| out.status.success(),
+    )
+    .await;
+    old.signal(Signal::STOP);
+    succeed(&["cluster", "promote", "--accept-loss", "--yes", "--node", &new.client, "--endpoints", &new.client]);
+    put(&new, "new");
+    let stored = async || report(&scratch, &url, &TestNode::new(&scratch, 9, &[]), &[])["recoveries"][0].take();
+    let before = until("the recovery", stored, |r| r["is_archive_read"] == true).await;
+    old.signal(Signal::CONT);
+    for key in ["a", "b"] {
+        succeed(&["put", key, "1", "--endpoints", &old.client]);
+    }
+    let after = until("the new count", stored, |r| r["lost_writes_at_least"] == 2).await;
+    assert!(
+        after["rto"] == before["rto"] && after["rpo"]["ms"].as_u64() > before["rpo"]["ms"].as_u64(),
+        "{before:#} {after:#}"
+    );
+}
