@@ -137,6 +137,7 @@ impl Period {
         recoveries.retain(|r| r.record.successor_us.is_some());
         let ends = outage_ends(&recoveries, request.to_us);
         let [rpo, rto] = history.proved();
+        let rto = flatten(ends.iter().filter_map(|end_us| first_prediction(&rto, *end_us)).chain(rto.iter().copied()));
         let from_us = start_us(request, [&rpo, &rto]);
         let with_outages = |figures: &Figures, proved: &[Interval]| {
             flatten(proved.iter().copied().chain(recoveries.iter().zip(&ends).map(|(r, end)| figures.outage(r, *end))))
@@ -188,6 +189,12 @@ impl Period {
 fn outage_ends(recoveries: &[Described], to_us: u64) -> Vec<u64> {
     let next = recoveries.iter().skip(1).map(|next| next.record.began_us).chain([to_us]);
     recoveries.iter().zip(next).map(|(r, next_us)| r.record.outage_to_us().unwrap_or(next_us)).collect()
+}
+
+/// A new timeline takes a moment for its first base backup. Returns the prediction from that one for the time since the outage ended.
+fn first_prediction(predictions: &[Interval], end_us: u64) -> Option<Interval> {
+    let first = within(predictions, end_us, end_us.saturating_add(FIRST_BASE_US)).next()?;
+    (first.state == State::Measured).then_some(Interval { from_us: end_us, ..first })
 }
 
 /// Returns the start of a period, which is no earlier than the first backups.
@@ -388,6 +395,16 @@ mod tests {
             let period = Period::new(ALL, History { exposure, entries, ..History::default() }, recoveries);
             assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");
             assert_eq!(period.rpo.reasons.is_empty(), is_met == Some(true), "{what}");
+        }
+    }
+
+    #[test]
+    fn the_first_prediction_after_an_outage_counts_from_its_end_unless_it_is_late() {
+        for (predicted, is_met) in [(573, Some(true)), (640, None)] {
+            let mut record = recovery(Some(503), true).remove(0).record;
+            record.rto_objective_ms = Some(100_000);
+            let history = History { restore: vec![good(0, 500), good(predicted, 1000)], ..History::default() };
+            assert_eq!(Period::new(ALL, history, vec![Described::new(record)]).rto.is_met, is_met);
         }
     }
 
