@@ -9,7 +9,8 @@ use mainstay_engine::TimelineId;
 
 use super::objectives::History;
 use super::objectives::intervals::{Interval, State, flatten};
-use crate::BaseInfo;
+use super::speed::Size;
+use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::{Catalog, PARALLEL_READS, Piece, TimelineArchive, apart, wal_object};
@@ -18,7 +19,6 @@ use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::listing::Listed;
-use crate::restore::speed::Size;
 
 const SECOND_US: u64 = 1_000_000;
 /// Stands in for a missing RPO when uploads are grouped.

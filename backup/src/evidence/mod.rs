@@ -4,3 +4,4 @@ pub mod log_proof;
 pub mod objectives;
 pub mod recorder;
 pub mod recovery;
+pub mod speed;

@@ -10,12 +10,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::ClusterId;
 use serde::{Deserialize, Serialize};
 
+use super::speed::Speed;
 use crate::catalog::{PARALLEL_READS, apart};
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName};
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::{Repository, create_document, read_document};
-use crate::restore::speed::Speed;
 use intervals::{Interval, flatten, gaps};
 use spans::Span;
 

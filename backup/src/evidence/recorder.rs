@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::objectives::intervals::{Interval, State};
 use super::objectives::{Entry, History, Summary};
-use crate::restore::speed::Speed;
+use super::speed::Speed;
 use crate::timers::scaled;
 use crate::upload::archive::Confirmed;
 

@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 
 use crate::catalog::owners::BaseRef;
 use crate::error::Error;
+use crate::evidence::speed::Size;
 use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
-use crate::restore::speed::Size;
 use crate::timers::scaled;
 use crate::upkeep::audit::{AUDIT_INTERVAL, Audit, Auditor, Damage, SHORT_AUDIT_INTERVAL};
 

@@ -4,7 +4,8 @@ use mainstay_engine::Options;
 
 use super::archive_all;
 use crate::create_base;
-use crate::restore::speed::{Size, measure};
+use crate::evidence::speed::Size;
+use crate::restore::speed::measure;
 use crate::testing::{FaultStore, History, T1, WRITER, repository};
 
 #[tokio::test]

@@ -8,11 +8,11 @@ use futures::future::BoxFuture;
 
 use super::RestorePlan;
 use crate::error::Result;
+use crate::evidence::speed::ROUND_TRIPS;
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::in_flight::{BYTES_MAX, InFlight, REQUESTS_MAX, ranges};
 use crate::repository::probe::latency;
-use crate::restore::speed::ROUND_TRIPS;
 
 /// If the first, small sample takes longer, the line is the limit, and a large sample would only take more time.
 const SLOW: Duration = Duration::from_secs(2);

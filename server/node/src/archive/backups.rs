@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use mainstay_backup::restore::speed::{Size, measure};
+use mainstay_backup::evidence::speed::Size;
+use mainstay_backup::restore::speed::measure;
 use mainstay_backup::supervisor::{Host, News};
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::upkeep::prune::Pruned;

@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mainstay_backup::evidence::speed::Speed;
 use mainstay_backup::owner::Verdict;
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
 use mainstay_backup::restore::remote::{Fetching, Remaining};
-use mainstay_backup::restore::speed::Speed;
 use mainstay_backup::supervisor::{Retained, of_store};
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId};
