@@ -42,7 +42,7 @@ pub struct Entry {
     /// What it has measured as the time of a restore or a failover.
     pub rto_ms: Option<u64>,
     /// With a drill: it says nothing about the first repository, so it changes no verdict.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_only_listed: bool,
 }
 
@@ -69,7 +69,7 @@ pub struct Summary {
     pub written_us: Option<u64>,
 }
 
-/// A part of the history.
+/// A part of the history. A document must encode to the bytes that were read, so what release 0.5.0 lacked is left out if it is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
@@ -78,10 +78,13 @@ pub struct History {
     /// The events.
     pub entries: Vec<Entry>,
     /// What is proved about the exposure.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposure: Vec<Interval>,
     /// What is known about the time of a restore.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub restore: Vec<Interval>,
     /// One for each object and each node that this part comes from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub summaries: Vec<Summary>,
 }
 
@@ -101,10 +104,14 @@ impl History {
         let mut ends: Vec<_> = self.summaries.iter().filter_map(|summary| summary.archived_us).collect();
         ends.sort_unstable();
         let holds = |interval: &Interval| interval.after_us.is_none_or(|us| ends.binary_search(&us).is_ok());
+        let judged = |interval: Interval| match interval.written_us {
+            Some(us) => interval.judged(self.known_at(us, |summary| Some(summary.rpo_ms))?),
+            None => Some(interval),
+        };
         let rpo = self.spans.iter().filter_map(|span| span.interval(&span.rpo));
         let rto = self.spans.iter().filter_map(|span| span.interval(&span.rto));
         [
-            flatten(self.exposure.iter().copied().filter(holds).chain(rpo)),
+            flatten(self.exposure.iter().copied().filter(holds).filter_map(judged).chain(rpo)),
             flatten(self.restore.iter().copied().chain(rto)),
         ]
     }

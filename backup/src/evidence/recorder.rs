@@ -42,6 +42,8 @@ pub enum Backups {
 pub struct Observation {
     /// The state of the repository.
     pub backups: Backups,
+    /// Whether the last request of the archiver has failed.
+    pub is_failing: bool,
     /// The commit timestamp of an acknowledged write of a client that is known to be unarchived.
     pub exposed_us: Option<u64>,
     /// The predicted time of a restore in milliseconds.
@@ -61,6 +63,8 @@ struct Proved {
 pub struct Recorder {
     began_us: u64,
     summary: Summary,
+    /// Since when the RPO of the summary is known to apply.
+    rpo_set_us: u64,
     waiting: History,
     /// What is being uploaded, or has failed to be.
     sending: History,
@@ -71,8 +75,9 @@ pub struct Recorder {
     exposed_from_us: u64,
     /// No earlier time was good. `u64::MAX` until the first base backup.
     good_from_us: u64,
-    /// Since when a base backup is awaited, and since when nothing can be restored.
+    /// Since when a base backup is awaited, the repository fails, and nothing can be restored.
     awaited_us: Option<u64>,
+    failing_us: Option<u64>,
     unrestorable_us: Option<u64>,
     /// Whether the RPO and the RTO are being missed.
     is_missed: [bool; 2],
@@ -89,11 +94,14 @@ impl Recorder {
     /// Creates a recorder for a repository that this process has used since `now_us`.
     #[must_use]
     pub fn new(now_us: u64) -> Self {
-        Self { began_us: now_us, ..Self::default() }
+        Self { began_us: now_us, rpo_set_us: now_us, ..Self::default() }
     }
 
     /// Sets the objectives in milliseconds for all that is recorded from now on.
-    pub const fn set_objectives(&mut self, rpo_ms: Option<u64>, rto_ms: Option<u64>) {
+    pub fn set_objectives(&mut self, rpo_ms: Option<u64>, rto_ms: Option<u64>, now_us: u64) {
+        if rpo_ms != self.summary.rpo_ms {
+            self.rpo_set_us = now_us;
+        }
         (self.summary.rpo_ms, self.summary.rto_ms) = (rpo_ms, rto_ms);
     }
 
@@ -126,42 +134,56 @@ impl Recorder {
         }
         // Without a write, the oldest exposed one is in a later object, which was written after this one.
         let to_us = first_write.map_or(last.0, |_| now_us).max(proved.until_us);
-        let intervals = self.exposure(proved, to_us, first_write.map(|ts| ts.0));
-        self.set_missed(0, intervals.iter().any(|interval| interval.state == State::Missed));
-        intervals.into_iter().for_each(|interval| self.push(0, interval));
+        self.good(proved, to_us, first_write.map(|ts| ts.0)).into_iter().for_each(|good| self.push(0, good));
+        let is_missed = first_write.is_some_and(|ts| self.miss(ts.0, to_us));
+        self.set_missed(0, is_missed);
         proved.until_us = to_us;
         (self.proved, self.summary.archived_us) = (Some(proved), Some(last.0));
     }
 
-    /// Returns the exposure from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
-    fn exposure(&self, proved: Proved, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
-        let missed = oldest_us.and_then(|oldest_us| self.miss(oldest_us, to_us));
-        let good_to_us = missed.map_or(to_us, |missed| missed.from_us);
-        let age_us = oldest_us.map_or(0, |us| good_to_us.saturating_sub(us.max(self.exposed_from_us)));
-        let good = Interval {
-            worst_ms: Some(age_us.div_ceil(1000)),
-            ..Interval::new(proved.until_us, good_to_us, State::Measured, self.summary.rpo_ms)
-        };
+    /// Returns the good time from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
+    fn good(&self, proved: Proved, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
+        let good =
+            self.exposure(Interval::new(proved.until_us, to_us, State::Measured, self.summary.rpo_ms), oldest_us);
         let (after_us, certain_us) = proved.doubt.unwrap_or_default();
-        let doubtful = Interval { after_us: Some(after_us), ..good };
-        [doubtful.within(0, certain_us), good.within(certain_us, to_us), missed].into_iter().flatten().collect()
+        let parts = |good: Interval| {
+            [Interval { after_us: Some(after_us), ..good }.within(0, certain_us), good.within(certain_us, to_us)]
+        };
+        good.into_iter().flat_map(parts).flatten().collect()
     }
 
-    /// Returns the time in which a write was too old, if it was still unarchived at `to_us`.
-    fn miss(&self, written_us: u64, to_us: u64) -> Option<Interval> {
-        let written_us = written_us.max(self.exposed_from_us);
-        let from_us = written_us.saturating_add(self.summary.rpo_ms?.saturating_mul(1000));
-        (from_us < to_us).then(|| Interval {
-            worst_ms: Some((to_us - written_us).div_ceil(1000)),
-            ..Interval::new(from_us, to_us, State::Missed, self.summary.rpo_ms)
-        })
+    /// Records the time in which a write was too old, if it was still unarchived at `to_us`. Returns whether it is too old now.
+    fn miss(&mut self, written_us: u64, to_us: u64) -> bool {
+        let waited = Interval::new(written_us, to_us, State::Missed, self.summary.rpo_ms);
+        let Some(missed) = self.exposure(waited, Some(written_us)) else { return false };
+        self.push(0, missed);
+        missed.judged(self.summary.rpo_ms).is_some()
+    }
+
+    /// Adds the oldest write to an interval. That of an earlier objective is left for the report to judge.
+    fn exposure(&self, interval: Interval, oldest_us: Option<u64>) -> Option<Interval> {
+        let written_us = oldest_us.map(|us| us.max(self.exposed_from_us));
+        let open = Interval { worst_ms: Some(0), written_us, ..interval };
+        if written_us.is_some_and(|us| us < self.rpo_set_us) { Some(open) } else { open.judged(self.summary.rpo_ms) }
+    }
+
+    /// Records the time since the last upload, because the primary stops. `oldest_us` is as in [`Recorder::unsent`].
+    pub fn close(&mut self, oldest_us: Option<u64>, now_us: u64) {
+        let Some(proved) = self.proved.filter(|_| self.predicted_us.is_some()) else { return };
+        self.good(proved, now_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
     }
 
     /// Records what a primary sees. Call it regularly.
     pub fn observe(&mut self, seen: Observation, now_us: u64) {
-        if let Some(missed) = seen.exposed_us.and_then(|us| self.miss(us, now_us)) {
+        if seen.exposed_us.is_some_and(|us| self.miss(us, now_us)) {
             self.set_missed(0, true);
-            self.push(0, missed);
+        }
+        // Others may still reach the repository, so this is no miss.
+        self.failing_us = seen.is_failing.then(|| self.failing_us.unwrap_or(now_us));
+        if let Some((from_us, rto_ms)) = self.failing_us.zip(self.summary.rto_ms)
+            && now_us.saturating_sub(from_us) / 1000 > rto_ms
+        {
+            self.push(1, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
         }
         let is_awaited = matches!(seen.backups, Backups::AwaitsFirst | Backups::AwaitsOwn);
         self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
@@ -202,7 +224,7 @@ impl Recorder {
     /// Notes that this node no longer archives.
     pub const fn pause(&mut self) {
         self.has_news |= self.predicted_us.is_some();
-        (self.predicted_us, self.awaited_us, self.unrestorable_us) = (None, None, None);
+        (self.predicted_us, self.awaited_us, self.failing_us, self.unrestorable_us) = (None, None, None, None);
     }
 
     fn set_missed(&mut self, objective: usize, is_missed: bool) {
@@ -221,6 +243,7 @@ impl Recorder {
         let longest_us = (new.to_us.saturating_sub(self.began_us) / JOINED_PART).min(JOINED_US_MAX);
         let continues = |last: &&mut Interval| {
             (last.objective_ms, last.after_us, last.is_upper_bound) == (new.objective_ms, new.after_us, false)
+                && last.written_us == new.written_us
                 && (last.from_us..=last.to_us).contains(&new.from_us)
                 && (new.state != State::Measured || new.to_us - last.from_us <= longest_us)
         };
@@ -274,8 +297,7 @@ impl Recorder {
         let mut all = self.sending.clone();
         all.extend(self.waiting.clone());
         if let Some((proved, oldest_us)) = self.proved.filter(|_| self.predicted_us.is_some()).zip(exposed_us) {
-            let good = self.exposure(proved, now_us, oldest_us).into_iter().filter(|i| i.state == State::Measured);
-            all.exposure.extend(good);
+            all.exposure.extend(self.good(proved, now_us, oldest_us));
         }
         self.finish(all, now_us)
     }
@@ -306,6 +328,7 @@ fn bound(history: &mut History) {
                     to_us,
                     state: a.state.max(b.state),
                     worst_ms: a.worst_ms.max(b.worst_ms),
+                    written_us: a.written_us.min(b.written_us),
                     ..*b
                 };
                 all.remove(0);
@@ -326,7 +349,7 @@ mod tests {
 
     fn recorder(now_us: u64) -> Recorder {
         let mut recorder = Recorder::new(now_us);
-        recorder.set_objectives(Some(1000), None);
+        recorder.set_objectives(Some(1000), None, now_us);
         recorder
     }
 
@@ -341,7 +364,7 @@ mod tests {
     }
 
     fn seen(backups: Backups) -> Observation {
-        Observation { backups, exposed_us: None, predicted_ms: None }
+        Observation { backups, is_failing: false, exposed_us: None, predicted_ms: None }
     }
 
     fn states(history: &History) -> Vec<(u64, u64, State)> {
@@ -361,6 +384,44 @@ mod tests {
             recorder.confirm(upload(Some(S), 200 * S), 200 * S);
             assert!(recorder.is_due(200 * S));
             assert_eq!(states(&recorder.take(200 * S))[0], expected);
+        }
+    }
+
+    #[test]
+    fn a_write_is_judged_by_the_objective_of_its_time() {
+        for (before, after, worst) in [(4, 60, State::Missed), (60, 4, State::Measured)] {
+            let (mut old, mut new) = (Recorder::new(0), Recorder::new(20 * S));
+            old.set_objectives(Some(before * 1000), None, 0);
+            old.confirm(upload(None, S), S);
+            let mut history = old.take(2 * S);
+            new.set_objectives(Some(after * 1000), None, 20 * S);
+            new.confirm(upload(Some(S), 10 * S), 22 * S);
+            history.extend(new.take(22 * S));
+            let last = history.proved()[0].pop().unwrap();
+            assert_eq!((last.state, last.objective_ms, last.worst_ms), (worst, Some(before * 1000), Some(12_000)));
+        }
+    }
+
+    #[test]
+    fn a_stop_proves_the_idle_time_before_it() {
+        let mut recorder = recorder(0);
+        recorder.confirm(upload(None, S), S);
+        recorder.close(None, 20 * S);
+        recorder.pause();
+        assert_eq!(states(&recorder.take(20 * S)), [(1, 20, State::Measured)]);
+    }
+
+    #[test]
+    fn a_repository_that_fails_for_longer_than_the_rto_leaves_that_unknown() {
+        for (seconds, is_met) in [(5, true), (20, false)] {
+            let mut recorder = recorder(0);
+            recorder.set_objectives(None, Some(10_000), 0);
+            recorder.confirm(upload(None, 0), 0);
+            for s in 1..30 {
+                let good = Observation { predicted_ms: Some(1), ..seen(Backups::Since(0)) };
+                recorder.observe(Observation { is_failing: s <= seconds, ..good }, s * S);
+            }
+            assert_eq!(recorder.take(30 * S).proved()[1].iter().all(|i| i.is_met() == Some(true)), is_met);
         }
     }
 

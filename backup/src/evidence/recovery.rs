@@ -153,11 +153,14 @@ pub struct Recovery {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
     /// Whether `ready_us` will be set. Release 0.5.0 did not look at the users.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub notes_ready: bool,
     /// Since when the node was the successor, accepted writes, and had no suspended users.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_us: Option<u64>,
+    /// A time at which users were still suspended, although the RTO had passed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overdue_us: Option<u64>,
     /// The earlier tries, if there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tries: Option<Tries>,
@@ -303,7 +306,7 @@ impl Recovery {
         let us = self.outage_to_us().zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
         let stopped = self.corrected(self.last_sign_us).filter(|sign| *sign <= self.began_us && self.is_archive_read);
         let latest_start = self.failed_us.or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
-        let earliest_end = self.ready_us.max(self.successor_us).unwrap_or(0).max(self.serving_us);
+        let earliest_end = self.ready_us.or(self.overdue_us).max(self.successor_us).unwrap_or(0).max(self.serving_us);
         let at_least_us = latest_start.map_or(0, |start| earliest_end.saturating_sub(start));
         Achieved::new(at_least_us, us, self.failed_us.is_none(), self.rto_objective_ms)
     }
@@ -318,6 +321,7 @@ impl Recovery {
     /// Adds what another version of the record knows.
     pub fn merge(&mut self, other: &Self) {
         self.ready_us = earliest(self.ready_us, other.ready_us);
+        self.overdue_us = self.overdue_us.max(other.overdue_us);
         self.notes_ready |= other.notes_ready;
         self.tries = self.tries.take().max(other.tries.clone());
         self.old_end = self.old_end.max(other.old_end);

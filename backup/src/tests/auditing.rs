@@ -21,8 +21,13 @@ async fn audited(repository: &Repository, released: u64) -> (Auditor, History) {
     archive_into(repository, &history, primary(2)).await;
     base(repository, &history, 10, primary(2)).await;
     let mut auditor = Auditor::new(repository.clone(), primary(2), Some(MemoryLog::new(&history.from(released))));
-    assert_eq!(auditor.run(END, &[]).await.unwrap(), Audit::default());
+    assert_eq!(findings(&auditor.run(END, &[]).await.unwrap()), (0, None));
     (auditor, history)
+}
+
+/// The number of repairs, and the damage.
+fn findings(audit: &Audit) -> (usize, Option<String>) {
+    (audit.repaired.len(), audit.damage.as_ref().map(|damage| damage.what.clone()))
 }
 
 fn encrypted() -> Arc<FaultStore> {
@@ -42,14 +47,14 @@ async fn each_lost_object_is_written_again_or_reported() {
             remove(&store, &name).await;
             let is_harmless = restore_latest(&repository(&store)).await.is_ok_and(|lsn| lsn == END.0);
             let audit = auditor.run(END, &[]).await.unwrap();
-            assert!(is_harmless || audit != Audit::default(), "{name}");
+            assert!(is_harmless || findings(&audit) != (0, None), "{name}");
             if let Some(damage) = audit.damage {
                 assert!(damage.needs_base && (released > 0 || !name.starts_with("wal/")), "{name}: {damage:?}");
                 if let Some((lsn, _)) = damage.restorable {
                     assert_eq!(lsn.0, (range_of(&name).start() - 1).max(10), "{name}");
                 }
                 base(&node, &history, 30, primary(2)).await;
-                assert_eq!(auditor.run(END, &[]).await.unwrap(), Audit::default(), "{name}");
+                assert_eq!(findings(&auditor.run(END, &[]).await.unwrap()), (0, None), "{name}");
             }
             assert_eq!(restore_latest(&repository(&store)).await.unwrap(), END.0, "{name}");
         }
@@ -128,7 +133,7 @@ async fn what_a_restore_finds_damaged_is_replaced() {
     let suspects = [restore_latest(&node).await.unwrap_err().object().unwrap()];
     assert!(auditor.run(END, &suspects).await.unwrap().damage.unwrap().what.contains("is damaged"));
     back_up().await.unwrap();
-    assert_eq!(auditor.run(END, &suspects).await.unwrap(), Audit::default());
+    assert_eq!(findings(&auditor.run(END, &suspects).await.unwrap()), (0, None));
     assert_eq!(restore_latest(&node).await.unwrap(), END.0);
 }
 

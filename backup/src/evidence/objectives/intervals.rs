@@ -38,6 +38,10 @@ pub struct Interval {
     /// the uploads before its own were.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after_us: Option<u64>,
+    /// With an exposure that is not [judged](Interval::judged) yet: the time of its oldest write. A node does not know which objective
+    /// applied before it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_us: Option<u64>,
 }
 
 impl Interval {
@@ -52,6 +56,17 @@ impl Interval {
     pub fn within(&self, from_us: u64, to_us: u64) -> Option<Self> {
         let (from_us, to_us) = (self.from_us.max(from_us), self.to_us.min(to_us));
         (from_us < to_us).then_some(Self { from_us, to_us, ..*self })
+    }
+
+    /// Returns the part of an exposure in which its state is true, with the objective that applied when the oldest write was made.
+    #[must_use]
+    pub fn judged(&self, objective_ms: Option<u64>) -> Option<Self> {
+        let Some(written_us) = self.written_us else { return Some(*self) };
+        let limit_us = objective_ms.map_or(u64::MAX, |ms| written_us.saturating_add(ms.saturating_mul(1000)));
+        let part =
+            if self.state == State::Measured { self.within(0, limit_us) } else { self.within(limit_us, u64::MAX) }?;
+        let worst_ms = Some(part.to_us.saturating_sub(written_us).div_ceil(1000));
+        Some(Self { objective_ms, worst_ms, written_us: None, ..part })
     }
 
     /// Whether the objective was met, if there was one and that is known.

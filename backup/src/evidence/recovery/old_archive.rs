@@ -6,7 +6,7 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{Lost, OldEnd, Recovery};
 use crate::blocking::blocking;
-use crate::catalog::end::{is_wrong_time, last_upload};
+use crate::catalog::end::{archived_lsn, is_wrong_time, last_upload};
 use crate::catalog::history::history;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::{Catalog, Piece, apart};
@@ -57,6 +57,18 @@ impl Recovery {
         });
         let pieces = pieces(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
         self.lost = self.lost.max(count(access, pieces, is_write).await?);
+        Ok(())
+    }
+
+    /// Does that again if the old archive has grown.
+    ///
+    /// # Errors
+    /// Those of [`Recovery::read_old_archive`].
+    pub async fn count_again(&mut self, repository: &Repository, is_write: fn(&Record<'_>) -> bool) -> Result<()> {
+        let Some(OldEnd { lsn, timeline }) = self.old_end else { return Ok(()) };
+        if archived_lsn(repository, self.cluster, timeline, lsn).await? > Some(lsn) {
+            self.read_old_archive(repository, is_write).await?;
+        }
         Ok(())
     }
 }

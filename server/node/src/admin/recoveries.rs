@@ -9,11 +9,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::archived_lsn;
-use mainstay_backup::evidence::recovery::{Method, OldEnd, Recovery};
+use mainstay_backup::evidence::recovery::{Method, Recovery};
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
 use mainstay_proto::v1::DiagnoseRequest;
 use mainstay_status::format::time::now_us;
 use mainstay_status::recovery::Described;
@@ -66,6 +65,15 @@ impl Recoveries {
             all.drain(..all.len().saturating_sub(RECORDS_MAX));
             *all != before
         });
+    }
+
+    /// Notes that an outage had not ended at some time, if that is the first proof that it misses the RTO.
+    fn note_overdue(&self, timeline: TimelineId, time_us: u64) {
+        let is_missed = |recovery: &Recovery| recovery.clone().whole().rto().is_met == Some(false);
+        let open = self.all().into_iter().find(|known| known.timeline == timeline && !is_missed(known));
+        if let Some(overdue) = open.map(|open| Recovery { overdue_us: Some(time_us), ..open }).filter(is_missed) {
+            self.learn(overdue);
+        }
     }
 
     /// Learns the stored records, and returns them. Data with a new cluster ID also has those of another cluster.
@@ -234,12 +242,13 @@ impl Node {
             };
             let ending = async {
                 while is_open(&decided) {
-                    let seen = store.applied().get();
+                    let (seen, asked_us) = (store.applied().get(), now_us());
                     if self.are_users_active(store).await {
                         return self.recoveries.learn(Recovery { ready_us: Some(now_us()), ..decided.clone() });
                     }
+                    self.recoveries.note_overdue(decided.timeline, asked_us);
                     sleep(SHORT_INTERVAL).await;
-                    let _ = store.applied().reached(seen.next()).await;
+                    let _ = timeout(INTERVAL, store.applied().reached(seen.next())).await;
                 }
             };
             tokio::join!(counting, ending);
@@ -270,12 +279,9 @@ impl Node {
             let Some((mut recovery, repository)) = self.recoveries.all().pop().zip(self.archive.repository()) else {
                 continue;
             };
-            let Some(OldEnd { lsn, timeline }) = recovery.old_end.max(seen) else { continue };
-            let end = archived_lsn(&repository, recovery.cluster, timeline, lsn).await;
+            recovery.old_end = recovery.old_end.max(seen);
             let lost = recovery.lost;
-            if end.is_ok_and(|end| end > Some(lsn))
-                && recovery.read_old_archive(&repository, is_client_write).await.is_ok()
-            {
+            if recovery.count_again(&repository, is_client_write).await.is_ok() {
                 seen = recovery.old_end;
                 if recovery.lost != lost {
                     self.recoveries.learn(recovery);

@@ -11,7 +11,6 @@ use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
 use mainstay_backup::supervisor::LossTimes;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upload::archive::{ArchiverState, Confirmed, Observer};
-use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{Driver, RoleName};
@@ -23,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::{Archive, Bases, Exposed};
 use crate::events;
 use crate::service::is_client_write;
-use crate::service::system_keys::{SystemKey, read_json};
+use crate::service::system_keys::{SystemKey, delete, read_json};
 
 /// Where release 0.5.0 kept the history that it had not uploaded.
 const OLD_KEY: &[u8] = &[SystemKey::Objectives as u8];
@@ -70,7 +69,11 @@ impl Archive {
             *evidence = Evidence { address, recorder: Recorder::new(store.time().0), ..Evidence::default() };
             self.inner.speed.lock().take();
         }
-        evidence.recorder.set_objectives((rpo_ms > 0).then_some(rpo_ms), (rto_ms > 0).then_some(rto_ms));
+        evidence.recorder.set_objectives(
+            (rpo_ms > 0).then_some(rpo_ms),
+            (rto_ms > 0).then_some(rto_ms),
+            store.time().0,
+        );
     }
 
     /// Returns what records the uploads of an archiver.
@@ -92,9 +95,20 @@ impl Archive {
         self.recorder().unsent(exposed.map(|exposed| exposed.ts().map(|ts| unslowed_us(store, ts))), now_us)
     }
 
+    /// Records the time since the last upload, if this node stops as the primary. Otherwise the next one accounts for it.
+    pub(crate) fn close_records(&self, driver: &Driver) {
+        if let Some(store) = driver.store().filter(|_| driver.role().borrow().role == RoleName::Primary) {
+            let now_us = store.time().0;
+            if let Some(exposed) = self.exposed(driver, store, false) {
+                self.recorder().close(exposed.ts().map(|ts| unslowed_us(store, ts)), now_us);
+            }
+        }
+    }
+
     /// Records what this node sees, if it archives or has found its repository gone.
     pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<Exposed>) {
-        let is_gone = self.status().is_some_and(|(_, status)| status.state == ArchiverState::NoRepository);
+        let status = self.status().map(|(_, status)| status).unwrap_or_default();
+        let (is_gone, is_failing) = (status.state == ArchiverState::NoRepository, status.last_error.is_some());
         if self.term().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
             return;
         }
@@ -106,7 +120,7 @@ impl Archive {
             _ => Backups::AwaitsFirst,
         };
         let exposed_us = if let Some(Exposed::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
-        let seen = Observation { backups, exposed_us, predicted_ms: self.predicted_ms() };
+        let seen = Observation { backups, is_failing, exposed_us, predicted_ms: self.predicted_ms() };
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
@@ -197,9 +211,7 @@ impl Archive {
         if old.cluster == cluster.to_string() {
             repository.add_history(cluster, &old.history).await.ok()?;
         }
-        let (store, mut batch) = (Arc::clone(store), Batch::new());
-        batch.delete_in(Keyspace::SYSTEM, OLD_KEY).ok()?;
-        tokio::task::spawn_blocking(move || store.append(epoch, &batch, &[])).await.ok()?.ok().map(drop)
+        delete(store, epoch, OLD_KEY).await.ok()
     }
 }
 

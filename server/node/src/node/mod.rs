@@ -429,6 +429,7 @@ async fn run_driver(
                 events::emit(events::Kind::Stopping, "the node stops, because it received a signal");
                 systemd::stopping();
                 let _ = how.handed_over.set(stop::hand_over(driver).await);
+                node.archive.close_records(driver);
                 drop(workers);
                 return Ok(ExitReason::Stopped);
             }

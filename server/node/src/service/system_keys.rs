@@ -90,6 +90,17 @@ pub(crate) async fn write_json(
     .await
 }
 
+/// Deletes such a value in the same way.
+pub(crate) async fn delete(store: &Arc<Store>, epoch: Epoch, key: &'static [u8]) -> Result<(), Failure> {
+    let store = Arc::clone(store);
+    blocking(move || {
+        let mut batch = Batch::new();
+        batch.delete_in(Keyspace::SYSTEM, key).map_err(Error::from)?;
+        Ok(store.append(epoch, &batch, &[]).map(drop)?)
+    })
+    .await
+}
+
 /// Whether a client has written a record. The node itself also changes keys: when they expire, when their lease ends, and for a link.
 #[must_use]
 pub fn is_client_write(record: &Record<'_>) -> bool {

@@ -9,15 +9,17 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mainstay_backup::evidence::objectives::{History, Stored};
+use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_drill::page::write_report;
 use mainstay_drill::report::create_dir;
 use mainstay_node::codes::Exit;
+use mainstay_node::service::is_client_write;
 use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::events::Event;
 use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time;
 use mainstay_status::period::{self, Period, Request};
-use mainstay_status::recovery;
+use mainstay_status::recovery::{self, Described};
 use serde::Serialize;
 
 use super::events::collect;
@@ -95,11 +97,22 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
     create_dir(&args.dir)?;
     // In this order, nothing is missed that a node uploads meanwhile.
     let nodes = ask_nodes(global, &cluster).await;
-    let (Stored { mut history, unusable: mut problems, .. }, (recoveries, more)) =
+    let (Stored { mut history, unusable: mut problems, .. }, (mut recoveries, more)) =
         tokio::try_join!(repository.history(from_us), repository.recoveries())?;
     problems.extend(more);
+    // The old cluster may have gone on after the last count, or after its successor has stopped.
+    for recovery in recoveries.iter_mut().filter(|r| Described::new((*r).clone()).overlaps(from_us, to_us)) {
+        match recovery.count_again(&repository, is_client_write).await {
+            Err(e) if e.is_transient() => return Err(e.into()),
+            counted => problems.extend(counted.err()),
+        }
+    }
     for node in &nodes {
-        history.extend(serde_json::from_str(&node.objectives).unwrap_or_default());
+        // What a node has proved is true only for the repository that it uploads to.
+        let archive = node.status.as_ref().and_then(|status| status.archive.as_ref());
+        if archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address())) {
+            history.extend(serde_json::from_str(&node.objectives).unwrap_or_default());
+        }
         let entries = node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)).collect();
         history.extend(History { entries, ..History::default() });
     }

@@ -15,11 +15,11 @@ use super::Report;
 use super::chart::{self, Point};
 
 /// Where each figure comes from.
-const METHODS: [(&str, &str); 8] = [
+const METHODS: [(&str, &str); 9] = [
     (
         "verdict",
         "An objective is met if there is evidence for that at every moment of the period. It is missed if there is evidence against it \
-         at any moment. Otherwise it is unknown.",
+         at any moment. Otherwise it is unknown. If an objective was changed, each time is judged by the one that applied then.",
     ),
     (
         "exposure",
@@ -35,7 +35,7 @@ const METHODS: [(&str, &str); 8] = [
     ),
     (
         "damage",
-        "The cluster audits its repository every 30 minutes. A time in which the repository could not be restored misses both \
+        "The cluster audits its repository every 30 minutes: it checks that all files of a restore are there. A time in which the repository could not be restored misses both \
          objectives. The time between the last good audit and the discovery of damage is unknown.",
     ),
     (
@@ -57,6 +57,10 @@ const METHODS: [(&str, &str); 8] = [
         "From the failure until the new cluster has replaced the old one, accepts writes, and has no suspended users. If no operator has \
          typed the time of the failure, it counts from the last sign of life. Several tries count as one outage.",
     ),
+    (
+        "LSN and timeline",
+        "An LSN is the running number of a write. A timeline is one history of the data, and each recovery begins a new one.",
+    ),
 ];
 
 /// Formats a share. Only all and nothing are shown as 100 % and 0 %.
@@ -72,19 +76,22 @@ fn worst(o: &Outcome) -> String {
     match o.worst_ms {
         _ if o.unrestorable_ms > 0 => format!("nothing restorable for {}", millis_up(o.unrestorable_ms)),
         Some(ms) if o.worst_is_upper_bound => format!("at most {}", millis_up(ms)),
+        Some(ms) if o.worst_is_lower_bound => format!("at least {}", millis(ms)),
         Some(ms) => millis_up(ms),
         None => "not measured".to_owned(),
     }
 }
 
 fn objective(o: &Outcome) -> String {
-    o.objective_ms.map_or_else(|| "none".to_owned(), millis)
+    let earlier: Vec<_> = o.earlier_objectives_ms.iter().copied().map(millis).collect();
+    let earlier = if earlier.is_empty() { String::new() } else { format!(" (earlier {})", earlier.join(", ")) };
+    o.objective_ms.map_or_else(|| "none".to_owned(), millis) + &earlier
 }
 
 fn outcome_card(title: &str, o: &Outcome, monitored: &str) -> Markup {
     let source = o.worst_source.filter(|_| o.unrestorable_ms == 0).map(|source| match source {
         "monitoring" => format!("The worst value is {monitored}. "),
-        "recovery" if !o.worst_is_upper_bound => {
+        "recovery" if !o.worst_is_upper_bound && !o.worst_is_lower_bound => {
             "The worst value is that of a recovery, from a time that an operator has typed. ".to_owned()
         }
         source => format!("The worst value is that of a {source}. "),
@@ -185,7 +192,7 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
         h2 { "Recoveries" }
         @if p.recoveries.is_empty() { p.note { "None is recorded." } }
         @for r in &p.recoveries { section { h3 { (utc_seconds(r.record.began_us)) ": " (r.what()) } (list(r.lines())) } }
-        h2 { "Failovers" }
+        h2 { "Failovers and restarts" }
         (events(&["time", "without writes", "what happened"], &p.failovers, |e| {
             e.rto_ms.map_or_else(|| "-".to_owned(), |ms| format!("at most {}", millis_up(ms)))
         }))

@@ -6,6 +6,8 @@
 #[cfg(test)]
 mod model;
 
+use std::collections::BTreeSet;
+
 use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten, gaps};
 use mainstay_backup::evidence::objectives::spans::{Span, Track};
 use mainstay_backup::evidence::objectives::{Entry, History};
@@ -54,10 +56,14 @@ pub fn is(entry: &Entry, kinds: &[Kind]) -> bool {
 pub struct Outcome {
     /// The objective at the end of the period, in milliseconds. Each measurement is compared with that of its own time.
     pub objective_ms: Option<u64>,
+    /// The other objectives that have applied during the period.
+    pub earlier_objectives_ms: Vec<u64>,
     /// The highest value.
     pub worst_ms: Option<u64>,
     /// Whether that is only an upper bound.
     pub worst_is_upper_bound: bool,
+    /// Whether it is only a lower bound, as with an outage that has not ended.
+    pub worst_is_lower_bound: bool,
     /// Where it comes from: `monitoring`, `drill` or `recovery`.
     pub worst_source: Option<&'static str>,
     /// For how long nothing could be restored.
@@ -225,11 +231,12 @@ fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<Stri
     let ranges: Vec<_> = ranges.into_iter().collect();
     let (from_us, to_us) = (ranges.first()?.0, ranges.last()?.1);
     let length = millis_up(ranges.iter().map(|(from, to)| to - from).sum::<u64>().div_ceil(1000));
-    Some(format!(
-        "{what} for {length} between {} and {}",
-        utc_seconds(from_us),
-        utc_seconds(to_us.next_multiple_of(1_000_000))
-    ))
+    let (from, to) = (utc_seconds(from_us), utc_seconds(to_us));
+    Some(if from == to {
+        format!("{what} for {length} at {from}")
+    } else {
+        format!("{what} for {length} between {from} and {to}")
+    })
 }
 
 impl Figures {
@@ -290,7 +297,7 @@ impl Figures {
         ];
         let doubts = [
             when("there is no evidence", gaps(whole, from_us, to_us)),
-            times("the repository may have been damaged", proved, &|i| i.state == State::Unknown),
+            times("the repository may have been damaged or out of reach", proved, &|i| i.state == State::Unknown),
             times("no objective was set", whole, &|i| i.objective_ms.is_none()),
             say(tests().any(|e| is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed])), "a restore failed in a test"),
             say(achieved.iter().any(|a| a.is_met.is_none()), "it cannot be checked for a recovery"),
@@ -301,10 +308,13 @@ impl Figures {
             "a time is neither met nor explained"
         );
         let share = |us: u64| us as f64 / (to_us - from_us) as f64;
+        let earlier: BTreeSet<_> = whole.iter().filter_map(|i| i.objective_ms).collect();
         Outcome {
             objective_ms,
+            earlier_objectives_ms: earlier.into_iter().filter(|ms| Some(*ms) != objective_ms).collect(),
             worst_ms: worst.map(|(ms, ..)| ms),
             worst_is_upper_bound: worst.is_some_and(|(_, is_upper_bound, _)| is_upper_bound),
+            worst_is_lower_bound: achieved.iter().any(|a| a.ms.is_none() && worst == Some(of_recovery(a))),
             worst_source: worst.map(|(.., source)| source),
             unrestorable_ms: total.unrestorable_us.div_ceil(1000),
             met_share: share(total.met_us),
@@ -313,6 +323,7 @@ impl Figures {
             is_met: if is_missed { Some(false) } else { (objective_ms.is_some() && is_certain).then_some(true) },
             reasons: match objective_ms {
                 Some(_) => misses.into_iter().chain(doubts).flatten().collect(),
+                None if whole.is_empty() => vec!["there is no evidence for this period".to_owned()],
                 None => vec!["no objective is recorded for this period".to_owned()],
             },
         }

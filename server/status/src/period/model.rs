@@ -148,7 +148,7 @@ impl World {
 
     fn start(&mut self) {
         let mut recorder = Recorder::new(self.now);
-        recorder.set_objectives(Some(self.rpo_ms), Some(self.rto_ms));
+        recorder.set_objectives(Some(self.rpo_ms), Some(self.rto_ms), self.now);
         recorder.set_speed(Speed { latency: Duration::from_millis(30), ..Speed::default() });
         let began_us = self.now;
         self.primary =
@@ -167,6 +167,8 @@ impl World {
             }
         }
         self.observe();
+        let oldest_us = self.oldest_exposed();
+        self.primary.as_mut().unwrap().recorder.close(oldest_us, self.now);
         self.primary.as_mut().unwrap().recorder.pause();
         self.upload_records(Recorder::has_records);
         (self.primary, self.is_writing) = (None, was_writing);
@@ -254,7 +256,12 @@ impl World {
             None if self.timelines.len() > 1 => Backups::Since(START),
             None => Backups::AwaitsFirst,
         };
-        let seen = Observation { backups, exposed_us: self.oldest_exposed(), predicted_ms: Some(480) };
+        let seen = Observation {
+            backups,
+            is_failing: !self.is_bucket_up,
+            exposed_us: self.oldest_exposed(),
+            predicted_ms: Some(480),
+        };
         self.primary.as_mut().unwrap().recorder.observe(seen, self.now);
     }
 

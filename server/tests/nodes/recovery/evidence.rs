@@ -180,9 +180,33 @@ async fn the_loss_is_counted_again_when_the_old_cluster_goes_on() {
     for key in ["a", "b"] {
         succeed(&["put", key, "1", "--endpoints", &old.client]);
     }
-    let after = until("the new count", stored, |r| r["lost_writes_at_least"] == 2).await;
+    let counted =
+        async || json(&["cluster", "lost-writes", "--endpoints", &new.client], &[0, 3])["recoveries"][0].take();
+    until("the new count", counted, |r| r["lost_writes_at_least"] == 2).await;
+    // A report counts by itself, because the successor may have stopped.
+    new.stop();
+    succeed(&["put", "c", "1", "--endpoints", &old.client]);
+    let after = until("the count of the report", stored, |r| r["lost_writes_at_least"] == 3).await;
     assert!(
         after["rto"] == before["rto"] && after["rpo"]["ms"].as_u64() > before["rpo"]["ms"].as_u64(),
         "{before:#} {after:#}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_proves_nothing_about_a_repository_that_it_has_left() {
+    let scratch = Scratch::new();
+    let (old, new) = (scratch.bucket(), format!("file://{}", scratch.join("new").display()));
+    let mut first = node(&scratch, 1, &old, "10m");
+    first.start();
+    put(&first, "old");
+    let seen = until("a good report", async || report(&scratch, &old, &first, &[]), |r| r["verdict"] == "met").await;
+    first.stop();
+    let until_then = ["--until", &moment(&seen["to_us"])];
+    assert_eq!(report(&scratch, &old, &first, &until_then)["verdict"], "met", "the stop accounts for the idle time");
+    let mut second = node(&scratch, 1, &new, "10m");
+    second.start();
+    put(&second, "new");
+    let good = until("a good report", async || report(&scratch, &new, &second, &[]), |r| r["verdict"] == "met").await;
+    assert_eq!(report(&scratch, &old, &second, &["--since", &moment(&good["from_us"])])["verdict"], "unknown");
 }

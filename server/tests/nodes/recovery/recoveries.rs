@@ -48,7 +48,7 @@ async fn a_restore_counts_what_the_archive_shows_and_its_record_outlives_the_clu
     succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-lsn", &kept, "--failed-at", "30 minutes ago"]);
     new.start();
     let open = recovery(&new.client, |r| r["is_archive_read"] == true).await;
-    assert!(open["rto"]["ms"].is_null() && open["first_write_us"].is_null(), "{open:#}");
+    assert!(open["rto"]["ms"].is_u64() && open["first_write_us"].is_null(), "{open:#}");
     new.archived("new").await;
     let found = recovery(&new.client, is_complete).await;
     assert_eq!((found["kept_lsn"].to_string(), &found["lost_writes_at_least"]), (kept, &3.into()), "{found:#}");
@@ -155,11 +155,14 @@ async fn the_repository_alone_knows_the_lag_the_failover_and_the_drill() {
     let alone = ["--repository", &bucket, "--endpoints", &nobody];
     let is_known = |(_, r, _): &(i32, Value, String)| {
         let has_failover = r["failovers"].to_string().contains("took_over");
-        has_failover && r["tests"][0]["event"] == "drill_finished" && r["rpo"]["met_share"].as_f64() > Some(0.0)
+        has_failover
+            && r["tests"][0]["event"] == "drill_finished"
+            && r["rpo"]["met_share"] == 1.0
+            && r["rto"]["met_share"] == 1.0
     };
     let (code, report, _) = until("the history in the repository", async || report(&scratch, &alone), is_known).await;
-    assert_eq!((code, &report["verdict"], &report["nodes"]), (0, &"unknown".into(), &Value::Array(vec![])));
-    assert!(report["rpo"]["unknown_share"].as_f64() > Some(0.9) && report["rpo"]["objective_ms"] == 600_000);
+    assert_eq!((code, &report["verdict"], &report["nodes"]), (0, &"met".into(), &Value::Array(vec![])));
+    assert!(report["begins_with_backups"] == true && report["rpo"]["objective_ms"] == 600_000);
 }
 
 #[test]

@@ -49,14 +49,17 @@ async fn the_recovery_and_the_history_of_c9acc92e_are_reported_with_all_fields()
 
     cluster.start();
     cluster.settled().await;
-    let whole = until("the second minute", async || report(&sample, &endpoints), |r| measured_seconds(r) > 110).await;
+    let nobody = TestNode::new(&sample, 9, &[]).client.clone();
+    let is_whole = |r: &Value| measured_seconds(r) > 110 && r["tests"][0].is_object();
+    until("the second minute in the repository", async || report(&sample, &nobody), is_whole).await;
+    let whole = report(&sample, &endpoints);
     assert_eq!([&whole["tests"][0]["rto_ms"], &whole["rpo"]["objective_ms"]], [1178, 77_000]);
     let lost = async || json(&at(&endpoints, "cluster lost-writes"), &[0, 3]);
     let lost = until("the recovery", lost, |lost| lost["recoveries"][0].is_object()).await;
     check_recovery(&lost["recoveries"][0]);
 
     let mut fields = BTreeSet::new();
-    describe(&whole, "report", &mut fields);
+    [&of_repository, &whole].into_iter().for_each(|report| describe(report, "report", &mut fields));
     describe(&lost["recoveries"], "cluster lost-writes.recoveries", &mut fields);
     run("incident report", &at(&endpoints, PERIOD), &mut fields);
     super::check("report.txt", &fields);

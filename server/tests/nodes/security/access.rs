@@ -360,8 +360,17 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     place.node.stop();
 
     place.node.data = scratch.join("restored");
-    succeed(&["restore", "--to-latest", "--repository", &bucket, "--data", place.node.data.to_str().unwrap()]);
-    place.node.args.push("--take-over".to_owned());
+    succeed(&[
+        "restore",
+        "--to-latest",
+        "--repository",
+        &bucket,
+        "--data",
+        place.node.data.to_str().unwrap(),
+        "--failed-at",
+        "now",
+    ]);
+    place.node.args.extend(["--take-over", "--set", "recovery.rto=3s"].map(str::to_owned));
     place.node.start();
     until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
     refused("a user after a restore", "UNAUTHENTICATED", app.get("key").await);
@@ -371,7 +380,7 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     let recovery = async || {
         serde_json::from_str::<serde_json::Value>(&place.run(&["cluster", "lost-writes", "-o", "json"])).unwrap()["recoveries"][0].take()
     };
-    let open = until("the recovery", recovery, |r| r["first_write_us"].is_u64() && r["successor_us"].is_u64()).await;
+    let open = until("the recovery", recovery, |r| r["first_write_us"].is_u64() && r["rto"]["is_met"] == false).await;
     assert!(open["rto"]["ms"].is_null(), "{open:#}");
     place.run(&["user", "confirm", "--yes"]);
     app.get("key").await.unwrap();
