@@ -8,6 +8,7 @@ mod page;
 use std::path::PathBuf;
 
 use clap::Args;
+use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::{History, Stored};
 use mainstay_backup::supervisor::known_repository::Place;
 use mainstay_drill::page::write_report;
@@ -85,6 +86,15 @@ async fn ask_nodes(global: &Global, cluster: &str) -> Vec<DiagnoseResponse> {
     nodes.into_iter().map(|(_, node)| node).filter(is_member).collect()
 }
 
+/// Returns the newest records of a node. What it has proved is true only for the repository that it uploads to.
+fn records_of(node: &DiagnoseResponse, repository: &Repository) -> History {
+    let archive = node.status.as_ref().and_then(|status| status.archive.as_ref());
+    let is_own = archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address()));
+    let mut history: History = serde_json::from_str(&node.objectives).ok().filter(|_| is_own).unwrap_or_default();
+    history.entries.extend(node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)));
+    history
+}
+
 pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exit> {
     let made_us = time::now_us();
     let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
@@ -107,15 +117,7 @@ pub(crate) async fn run(global: &Global, args: ReportArgs) -> anyhow::Result<Exi
             counted => problems.extend(counted.err()),
         }
     }
-    for node in &nodes {
-        // What a node has proved is true only for the repository that it uploads to.
-        let archive = node.status.as_ref().and_then(|status| status.archive.as_ref());
-        if archive.is_some_and(|own| Place::of(&own.address) == Place::of(repository.address())) {
-            history.extend(serde_json::from_str(&node.objectives).unwrap_or_default());
-        }
-        let entries = node.events.iter().filter_map(|json| period::entry(&Event::parse(json.as_bytes())?)).collect();
-        history.extend(History { entries, ..History::default() });
-    }
+    nodes.iter().for_each(|node| history.extend(records_of(node, &repository)));
     let (proved, backups) = tokio::join!(
         repository.prove_from_log(&history, from_us.max(repo.created_us), to_us),
         Backups::read(&repository, repo.cipher.is_some(), from_us)

@@ -239,6 +239,21 @@ fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<Stri
     })
 }
 
+/// A value in milliseconds, whether it is only an upper bound, and where it comes from.
+type Value = (u64, bool, &'static str);
+
+fn of_recovery(achieved: &Achieved) -> Value {
+    (achieved.ms.unwrap_or(achieved.at_least_ms), achieved.is_upper_bound && achieved.ms.is_some(), "recovery")
+}
+
+/// Returns the highest value. `drills` have their value and their objective.
+fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[Achieved]) -> Option<Value> {
+    let monitored = whole.iter().filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms));
+    let values = monitored.filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
+    let values = values.chain(drills.iter().map(|(ms, _)| (*ms, false, "drill")));
+    values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max()
+}
+
 impl Figures {
     /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
     fn outage(&self, recovery: &Described, to_us: u64) -> Interval {
@@ -274,15 +289,7 @@ impl Figures {
         // A test restore is slowed down on purpose, so only a drill measures the time.
         let drills = tests().filter(|entry| is(entry, &[Kind::DrillFinished]));
         let drills: Vec<_> = drills.filter_map(|e| Some(((self.drilled)(e)?, objective_at(e.time_us)))).collect();
-        let values = whole
-            .iter()
-            .filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms))
-            .filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
-        let values = values.chain(drills.iter().map(|(ms, _)| (*ms, false, "drill")));
-        let of_recovery =
-            |a: &Achieved| (a.ms.unwrap_or(a.at_least_ms), a.is_upper_bound && a.ms.is_some(), "recovery");
-        let worst =
-            values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max();
+        let worst = worst(whole, &drills, &achieved);
 
         let times = |what: &str, all: &[Interval], is_so: &dyn Fn(&Interval) -> bool| {
             when(what, all.iter().filter(|i| is_so(i)).map(|i| (i.from_us, i.to_us)))

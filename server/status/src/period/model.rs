@@ -351,6 +351,7 @@ impl World {
             "fast",
             "crash",
             "crash",
+            "crash after an upload",
             "damage",
             "disaster",
             "rollback",
@@ -372,7 +373,13 @@ impl World {
                 self.disaster(what == "rollback");
             }
             _ => {
-                if what == "crash" {
+                if what == "crash after an upload" {
+                    // There is no time to upload the record of that upload.
+                    self.now += 3 * S;
+                    self.is_bucket_up = true;
+                    self.archive();
+                }
+                if what.starts_with("crash") {
                     self.primary = None;
                 } else {
                     self.stop();
