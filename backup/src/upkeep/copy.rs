@@ -134,7 +134,7 @@ pub struct Copier {
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
     known: BTreeSet<TimelineId>,
     known_at: Mutex<Duration>,
-    /// The newest object of the history of the objectives in the copy, once that was listed.
+    /// The objects of the last hour of the history of the objectives in the copy, once that was listed.
     newest_history: Mutex<Option<Vec<ObjectName>>>,
 }
 

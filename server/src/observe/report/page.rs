@@ -35,8 +35,9 @@ const METHODS: [(&str, &str); 9] = [
     ),
     (
         "damage",
-        "The cluster audits its repository every 30 minutes: it checks that all files of a restore are there. A time in which the repository could not be restored misses both \
-         objectives. The time between the last good audit and the discovery of damage is unknown.",
+        "The cluster audits its repository every 30 minutes: it checks that all files of a restore are there. A time in which the \
+         repository could not be restored misses both objectives. The time between the last good audit and the discovery of damage is \
+         unknown. If the cluster could not use the repository for longer than the RTO, that objective is unknown, too.",
     ),
     (
         "test restore",
