@@ -180,6 +180,14 @@ impl Header {
                 }
             }
         }
+        if record.key.is_none() && record.key_base64.is_none() {
+            let column =
+                self.fields.iter().zip(&self.names).find(|(field, _)| field.is_some_and(|f| f.starts_with("key")));
+            return Err(format!(
+                "the column {:?} is empty, but each row needs a key",
+                column.map_or("", |(_, name)| name.trim())
+            ));
+        }
         if has_value && !record.delete && record.value_base64.is_none() {
             record.value.get_or_insert(Cow::Borrowed(""));
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::Context;
 use mainstay_status::format::file::utf16_order;
 
-use super::record::ARRAY;
+use super::record::other_format;
 
 /// Maximum length of a line in bytes: the largest value in base64, its key, and some room.
 pub(super) const LINE_BYTES_MAX: usize = 24 << 20;
@@ -73,7 +73,8 @@ impl Lines {
         let max = LINE_BYTES_MAX as u64 + 1;
         self.input.by_ref().take(max).read_until(b'\n', &mut line).map_err(|e| format!("cannot read: {e}"))?;
         if line.len() > LINE_BYTES_MAX {
-            let advice = if line.starts_with(b"[") { ARRAY } else { "is this a JSON Lines file?" };
+            let advice = other_format(&String::from_utf8_lossy(line.get(..80).unwrap_or_default()));
+            let advice = advice.as_deref().unwrap_or("is this a JSON Lines file?");
             return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes; {advice}"));
         }
         self.text = String::from_utf8(line).map_err(|_| {

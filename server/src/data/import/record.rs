@@ -79,7 +79,7 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
         "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
         "{" => return Err("each object must be on one line; use `jq -c . FILE | mainstay import -`".to_owned()),
         INCOMPLETE => return Err("the restore that printed this input has failed, so keys are missing".to_owned()),
-        line if line.starts_with('[') => return Err(ARRAY.to_owned()),
+        line if line.starts_with('[') => return Err(other_format(line).unwrap_or_default()),
         _ => {}
     }
     let parsed = serde_json::from_str(line.trim_end()).map_err(|e| {
@@ -87,12 +87,30 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
         let text = e.to_string();
         format!("{} (column {})", text.split(" at line ").next().unwrap_or_default(), e.column())
     });
-    parsed.and_then(|record| operation(record, now_us)).map_err(|what| wrong_type(line).unwrap_or(what))
+    parsed
+        .and_then(|record| operation(record, now_us))
+        .map_err(|what| other_format(line).or_else(|| wrong_type(line)).unwrap_or(what))
 }
 
-/// The error for a JSON array.
-pub(super) const ARRAY: &str =
-    "this is a JSON array, but each line must be one object; use `jq -c '.[]' FILE | mainstay import -`";
+/// Explains a line that comes from another program. Values in base64 look like any other text, so an array gets both commands.
+pub(super) fn other_format(line: &str) -> Option<String> {
+    const CONSUL: &str = "`consul kv export` writes values in base64, so its file needs \
+                          `jq -c '.[] | {key, value_base64: (.value // \"\")}' FILE | mainstay import -`";
+    const ETCD: &str = "`etcdctl get -w json` writes keys and values in base64, so its output needs \
+                        `jq -c '.kvs[]? | {key_base64: .key, value_base64: (.value // \"\")}' FILE | mainstay import -`";
+    let line = line.trim_start();
+    if line.starts_with('[') {
+        let plain = "use `jq -c '.[]' FILE | mainstay import -` if its values are plain text";
+        return Some(format!("this is a JSON array, but each line must be one object; {plain}. {CONSUL}"));
+    }
+    if line.starts_with(r#"{"header":"#) {
+        return Some(ETCD.to_owned());
+    }
+    let object: serde_json::Value = serde_json::from_str(line).ok()?;
+    let known = [("flags", CONSUL), ("kvs", ETCD), ("mod_revision", ETCD)];
+    let (field, advice) = known.into_iter().find(|(field, _)| object.get(field).is_some())?;
+    Some(format!("unknown field `{field}`; {advice}"))
+}
 
 /// Explains a key or a value that is not a string.
 fn wrong_type(line: &str) -> Option<String> {

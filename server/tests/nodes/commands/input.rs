@@ -75,6 +75,8 @@ fn import_names_what_it_cannot_read() {
         (b"key,value,value\na,1,2\n", "twice"),
         (b"key,value\na,K\xf6ln\n", "line 2: the text is not UTF-8"),
         (b"key,value\r\n\r\na,1,5\r\n", "line 3: the CSV row has more fields"),
+        (b"Key,value\n,1\n", "line 2: the column \"Key\" is empty"),
+        (b"{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}", "`consul kv export` writes values in base64"),
         (b"key,value\na\n", "line 2: missing \"value\""),
         (b"key,value\na,\"1\nb,2\n", "line 2: a quote in this CSV row is not closed"),
         (b"key,value\na,\"1\nb,\"2\"\n", "line 2: text follows a closing quote"),
@@ -83,6 +85,28 @@ fn import_names_what_it_cannot_read() {
         check_refusal(&run(&node, &["import", &file]), says, 1, &[says]);
     }
     assert_eq!(ok(&node, &["export"]), "");
+}
+
+#[test]
+#[ignore = "needs jq"]
+fn the_advice_for_the_files_of_consul_and_etcd_gives_the_original_values() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let file = scratch.join("file").display().to_string();
+    let consul = "[\n\t{\n\t\t\"key\": \"a\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"MTIzNA==\"\n\t},\n\t{\"key\":\"b\",\"value\":\"\"}\n]";
+    let etcd = r#"{"header":{"revision":3},"kvs":[{"key":"YQ==","mod_revision":2,"value":"MTIzNA=="},{"key":"Yg=="}],"count":2}"#;
+    for (text, program) in [(consul, "`consul kv export`"), (etcd, "`etcdctl get -w json`")] {
+        std::fs::write(&file, text).unwrap();
+        let said = String::from_utf8(run(&node, &["import", &file]).stderr).unwrap();
+        let advice = said.split(program).nth(1).and_then(|rest| rest.split('`').nth(1)).expect(&said);
+        let line = advice.replace("FILE", &format!("'{file}'")).replace("mainstay", &format!("'{BINARY}'"));
+        let out = Command::new("sh").args(["-c", &line]).env("MAINSTAY_ENDPOINTS", &node.client).output().unwrap();
+        assert_eq!(ok(&node, &["scan"]), "a\t1234\nb\t\n", "{line}: {out:?}");
+        ok(&node, &["delete", "--prefix", "", "--yes"]);
+    }
+    std::fs::write(&file, r#"{"key":"a","value":"MTIzNA=="}"#).unwrap();
+    ok(&node, &["import", &file]);
+    assert_eq!(ok(&node, &["scan"]), "a\tMTIzNA==\n");
 }
 
 #[test]
