@@ -3,6 +3,8 @@
 //! The caller fetches the files. The identity is written last, so that an interrupted restore does not leave a store
 //! \[I11\].
 
+mod excerpt;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,12 +19,16 @@ use crate::record::{Record, TimelineStart};
 use crate::store::{Identity, final_if_sync};
 use crate::tree::Tree;
 
+pub use excerpt::Excerpt;
+
 /// Where a store starts.
 enum Start<'a> {
     /// With the tables of this manifest.
     Manifest(&'a [u8]),
     /// Empty, after this position.
     After(Position),
+    /// With some tables of a manifest, or empty.
+    Excerpt(Option<&'a [u8]>, &'a [u128]),
 }
 
 /// The memtables are checked after this fraction of a memtable.
@@ -84,6 +90,7 @@ impl Builder {
         match start {
             Start::Manifest(bytes) => crate::tree::install_manifest(&env, dir, bytes)?,
             Start::After(at) => drop(Tree::create(env.clone(), dir, options, at)?),
+            Start::Excerpt(manifest, tables) => crate::tree::install_excerpt(&env, dir, manifest, tables)?,
         }
         let tree = Arc::new(Tree::open(env.clone(), dir, options)?);
         let wake_flusher = Wake::new();
@@ -113,7 +120,12 @@ impl Builder {
     /// `Record` if it does not continue the store, and those of the tree.
     pub fn replay(&mut self, record: &Record<'_>) -> Result<()> {
         self.tree.apply(record)?;
-        self.unchecked_bytes += record.bytes.len();
+        self.limit_memory(record.bytes.len())
+    }
+
+    /// Has the memtables flushed, and waits for that if too many are full.
+    fn limit_memory(&mut self, added_bytes: usize) -> Result<()> {
+        self.unchecked_bytes += added_bytes;
         if self.unchecked_bytes > self.options.memtable_bytes / CHECKS {
             self.unchecked_bytes = 0;
             if self.tree.has_frozen() {

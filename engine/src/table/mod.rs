@@ -31,6 +31,7 @@ mod cache_key;
 pub(crate) mod cursor;
 #[cfg(feature = "sim")]
 mod decoders;
+mod extents;
 pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod held;
@@ -52,6 +53,7 @@ pub(crate) mod verify;
 
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
+pub use extents::{Extents, extents_for_prefix};
 pub(crate) use tally::GetCounts;
 pub use verify::verify_table;
 

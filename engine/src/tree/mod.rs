@@ -33,6 +33,7 @@ mod copy;
 mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
+mod excerpt;
 mod flush;
 pub(crate) mod inspect;
 mod manifest;
@@ -61,6 +62,7 @@ pub use copy::{CheckpointFiles, TableCopy};
 pub use damage::DamagedTable;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
+pub(crate) use excerpt::{install_excerpt, main_tables};
 pub use manifest::{ManifestSummary, manifest_tables};
 pub(crate) use overlay::Overlay;
 pub(crate) use pending::Pending;

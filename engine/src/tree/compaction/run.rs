@@ -211,16 +211,27 @@ impl Tree {
             self.start(&mut state, &version, plan, rules.floor)?;
             self.check_room(&mut state)?;
             if let Some(Running { job, waiting, .. }) = state.running.take() {
-                let mut parts = Vec::from(waiting);
-                for part in &mut parts {
-                    while !self.merge_some(part, STEP_BYTES)? {}
-                }
-                job.finish(&mut parts)?;
-                self.install_job(&job, &mut parts)?;
+                self.run_to_end(&job, waiting.into())?;
             }
             worked = Progress::Worked;
         }
         Ok(worked)
+    }
+
+    /// Rewrites a table of level 0 without the versions that no read can see. No other job may be running.
+    pub(in crate::tree) fn rewrite_at_once(&self, version: &Version, id: u128) -> Result<()> {
+        let _compacting = lock(&self.compacting);
+        let (job, parts) = Job::new(self, version, &[id], 0, version.floor, Some(&Arc::new(version.above(id))));
+        self.run_to_end(&job, parts)
+    }
+
+    /// The caller must hold the lock of [`Compacting`].
+    fn run_to_end(&self, job: &Job, mut parts: Vec<Subcompaction>) -> Result<()> {
+        for part in &mut parts {
+            while !self.merge_some(part, STEP_BYTES)? {}
+        }
+        job.finish(&mut parts)?;
+        self.install_job(job, &mut parts)
     }
 
     /// Does a step of about this many bytes.

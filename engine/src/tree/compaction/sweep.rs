@@ -278,7 +278,12 @@ impl Tree {
     }
 
     /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.
-    fn useless_bytes(&self, version: &Version, table: &Arc<Table>, floor: (Lsn, CommitTs)) -> Result<u64> {
+    pub(in crate::tree) fn useless_bytes(
+        &self,
+        version: &Version,
+        table: &Arc<Table>,
+        floor: (Lsn, CommitTs),
+    ) -> Result<u64> {
         let properties = table.properties();
         if properties.entries == 0 || properties.min_lsn > floor.0 {
             return Ok(0);
