@@ -14,6 +14,7 @@
 #[doc = include_str!("../../docs/guides/embed.md")]
 struct Examples;
 
+pub mod author;
 mod blocking;
 pub mod catalog;
 #[cfg(any(test, feature = "sim"))]
@@ -22,6 +23,7 @@ pub mod duration;
 pub mod embedded;
 pub mod error;
 pub mod evidence;
+pub mod key_map;
 pub mod names;
 pub mod owner;
 pub mod repository;
@@ -50,9 +52,9 @@ pub use repository::remembered::Remembered;
 pub use repository::table_copy::copy_table;
 pub use repository::wal_object::WriterId;
 pub use repository::{Key, Repository};
-pub use restore::plan::{Coverage, RestorePlan, Target, coverage, coverage_of, oldest_moment, plan};
+pub use restore::plan::{Coverage, RestorePlan, Target, coverage, coverage_of, oldest_moment, plan, plan_keys};
 pub use restore::remote::RemoteTables;
-pub use restore::{RestoreOptions, Restored, execute, restore};
+pub use restore::{RestoreOptions, Restored, RestoredKeys, execute, restore, restore_keys};
 pub use upkeep::merge::{Merged, Merger};
 pub use upkeep::verify::{Finding, Verified, verify};
 pub use upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};

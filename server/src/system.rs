@@ -48,6 +48,15 @@ fn watch_parent() -> io::Result<()> {
     std::thread::Builder::new().spawn(watch).map(drop)
 }
 
+/// Whether this process ignores SIGHUP. `None` without Linux's `/proc`.
+#[expect(clippy::disallowed_methods, reason = "a file of the kernel, not of a store")]
+pub(crate) fn ignores_hangup() -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    // The lowest bit stands for signal 1.
+    Some(mask.trim().chars().last()?.to_digit(16)? & 1 == 1)
+}
+
 /// Where a file system keeps its files.
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux identifies its file systems"))]
 pub(crate) enum Storage {

@@ -22,7 +22,7 @@ const NODE: [&str; 17] = [
 ];
 
 /// The same for `backup/src`.
-const BACKUP: [&str; 19] = [
+const BACKUP: [&str; 21] = [
     "tests",
     "testing",
     "decoders",
@@ -39,6 +39,8 @@ const BACKUP: [&str; 19] = [
     "error",
     "names",
     "window",
+    "author",
+    "key_map",
     "duration",
     "timers",
     "sim",

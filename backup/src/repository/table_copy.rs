@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::TryStreamExt;
 use mainstay_engine::ClusterId;
 use mainstay_engine::fs::{File, Fs, OpenMode};
@@ -15,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::Repository;
 use crate::repository::access::Access;
+use crate::repository::documents::TableRef;
 use crate::repository::in_flight::ranges;
 
 /// Downloads `table` into the new file `to`, verifies its hash and syncs it. Returns false if the repository does not
@@ -66,6 +68,17 @@ pub(crate) async fn download_table(
     .await?;
     read_content(access, &name, blake3, bytes, Some((&file, &path)), advance).await?;
     blocking(move || file.sync_data().map_err(Error::not_synced(&path))).await
+}
+
+/// Reads a range that a table must have.
+pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
+    let name = ObjectName::Table(table.blake3);
+    match access.get_range(&name, range.clone()).await {
+        Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
+        Ok(_) => Err(Error::damaged(name, format!("it does not have {} bytes", table.bytes))),
+        Err(e) if e.is_not_found() => Err(Error::damaged(name, "it is missing from the repository")),
+        Err(e) => Err(e),
+    }
 }
 
 /// Checks that an object exists and has this size.

@@ -85,6 +85,17 @@ impl Destination {
         let _ = fs.remove_file(&self.rename_to.as_ref().unwrap_or(work).join(MARKER));
         Ok(())
     }
+
+    /// Ends a restore whose data is no longer needed. Only a directory that existed before stays.
+    pub(crate) fn discard(self, fs: &dyn Fs) -> Result<()> {
+        if self.rename_to.is_none() {
+            return clear(fs, &self.work);
+        }
+        remove(fs, &self.work)?;
+        // An empty file that remains is harmless.
+        let _ = fs.remove_file(&with_suffix(&self.work, ".lock"));
+        Ok(())
+    }
 }
 
 /// Removes the manifest of an interrupted replay, so that the engine can install another one.
@@ -121,14 +132,10 @@ pub fn is_unfinished(fs: &dyn Fs, dir: &Path) -> bool {
 }
 
 /// Removes the restored data from `dir`, but neither the directory nor what others have put there meanwhile.
-///
-/// # Errors
-/// Those of the file system.
-pub fn clear(fs: &dyn Fs, dir: &Path) -> Result<()> {
+fn clear(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = data_in(fs, dir)?;
-    // The identity comes first, so that no node opens what an interruption leaves.
-    for name in ["IDENTITY", "EVIDENCE", "EVIDENCE.tmp", crate::evidence::recovery::FILE].into_iter().chain(UNFINISHED)
-    {
+    // The marker comes last, so that the next restore accepts what an interruption leaves.
+    for name in UNFINISHED.into_iter().rev() {
         if names.iter().any(|n| n == name) {
             remove(fs, &dir.join(name))?;
         }

@@ -6,9 +6,13 @@
 pub mod destination;
 pub mod follow;
 pub mod plan;
+mod prefix;
 mod record;
 pub mod remote;
+mod replay;
 mod resume;
+mod selection;
+pub mod series;
 mod space;
 pub mod speed;
 
@@ -21,30 +25,25 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use mainstay_engine::fault::{Bug, planted};
 use mainstay_engine::fs::write_atomic;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
-use crate::catalog::Piece;
 use crate::catalog::base::{fetch_manifest, table_path};
-use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{TableId, TableRef};
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::table_copy::download_table;
-use crate::repository::wal_object::WalObject;
 use crate::restore::destination::{Destination, remove_manifest, with_suffix};
 use crate::restore::follow::{NEW_STANDBY, STANDBY};
 use crate::restore::plan::RestorePlan;
+pub use prefix::{RestoredKeys, restore_keys};
 use resume::Start;
 
 /// Maximum time to release the pin after a request to stop. Otherwise, it expires.
@@ -154,23 +153,34 @@ pub fn restore<'a>(
     Box::pin(async move {
         let env = repository.env();
         let began_us = env.clock.wall().0;
-        let (mut plan, mut unusable) = (plan.clone(), Vec::new());
-        loop {
-            let error = match execute(repository, &plan, dir, options).await {
-                Ok(restored) => {
-                    if options.new_cluster.is_none() && !options.standby {
-                        let recovery =
-                            Recovery { began_us, ..Recovery::of_restore(&plan, &restored, env.clock.wall().0) };
-                        record::leave(env, dir, recovery).await;
-                    }
-                    return Ok((plan, restored));
-                }
-                Err(e) if options.stop.is_cancelled() => return Err(e),
-                Err(e) => remote::naming_table(e, &plan.base.tables),
-            };
-            plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+        let (plan, restored) = with_fallback(repository, plan, dir, options, execute).await?;
+        if options.new_cluster.is_none() && !options.standby {
+            let recovery = Recovery { began_us, ..Recovery::of_restore(&plan, &restored, env.clock.wall().0) };
+            record::leave(env, dir, recovery).await;
         }
+        Ok((plan, restored))
     })
+}
+
+type Attempt<T> = for<'a> fn(&'a Repository, &'a RestorePlan, &'a Path, &'a RestoreOptions) -> BoxFuture<'a, Result<T>>;
+
+/// Repeats an attempt with other objects, as long as it finds one unusable.
+async fn with_fallback<T>(
+    repository: &Repository,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+    attempt: Attempt<T>,
+) -> Result<(RestorePlan, T)> {
+    let (mut plan, mut unusable) = (plan.clone(), Vec::new());
+    loop {
+        let error = match attempt(repository, &plan, dir, options).await {
+            Ok(restored) => return Ok((plan, restored)),
+            Err(e) if options.stop.is_cancelled() => return Err(e),
+            Err(e) => remote::naming_table(e, &plan.base.tables),
+        };
+        plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+    }
 }
 
 /// Executes `plan` and creates the directory `dir`, which must not exist or must be empty.
@@ -187,33 +197,39 @@ pub fn execute<'a>(
     dir: &'a Path,
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<Restored>> {
-    Box::pin(async move {
-        let connect = async {
-            repository.verify_owner(Some(plan.cluster)).await?;
-            let access = repository.access().await?;
-            Ok((
-                access,
-                if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) },
-            ))
+    Box::pin(with_pin(repository, plan, dir, options, move |access| build(repository, access, plan, dir, options)))
+}
+
+/// Keeps prunes from deleting objects while `build` runs.
+async fn with_pin<T, F: Future<Output = Result<T>>>(
+    repository: &Repository,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+    build: impl FnOnce(Access) -> F,
+) -> Result<T> {
+    let connect = async {
+        repository.verify_owner(Some(plan.cluster)).await?;
+        let access = repository.access().await?;
+        Ok((access, if options.read_only { None } else { Some(repository.pin_at_once("a restore is running").await) }))
+    };
+    let (access, pin) = unless_stopped(options, dir, connect).await?;
+    // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
+    if let Some(Err(e)) = &pin {
+        tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
+    }
+    let restored = Box::pin(build(access)).await;
+    if let Some(Ok(pin)) = pin {
+        let patience = async {
+            options.stop.cancelled().await;
+            tokio::time::sleep(RELEASE_AFTER_STOP).await;
         };
-        let (access, pin) = unless_stopped(options, dir, connect).await?;
-        // Without permission to write, the restore continues. If a prune then deletes an object, the restore fails.
-        if let Some(Err(e)) = &pin {
-            tracing::warn!(error = %e, "nothing keeps old backups from being deleted during this restore");
+        tokio::select! {
+            () = pin.release() => {}
+            () = patience => {}
         }
-        let restored = Box::pin(build(repository, &access, plan, dir, options)).await;
-        if let Some(Ok(pin)) = pin {
-            let patience = async {
-                options.stop.cancelled().await;
-                tokio::time::sleep(RELEASE_AFTER_STOP).await;
-            };
-            tokio::select! {
-                () = pin.release() => {}
-                () = patience => {}
-            }
-        }
-        restored
-    })
+    }
+    restored
 }
 
 async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -225,7 +241,7 @@ async fn unless_stopped<T>(options: &RestoreOptions, dir: &Path, work: impl Futu
 
 async fn build(
     repository: &Repository,
-    access: &Access,
+    access: Access,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
@@ -240,14 +256,14 @@ async fn build(
     let destination = blocking(move || Destination::prepare(&*fs, &target, &tables, &origin)).await?;
     let work = destination.work.clone();
     let reused = destination.reused.clone();
-    let restore = Restore { repository, access, env, plan, dir, work: &work, reused: &reused, options };
+    let restore = Restore { repository, access: &access, env, plan, dir, work: &work, reused: &reused, options };
     let point =
         (options.instant && !plan.base.is_empty()).then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
     let (store_env, start) = unless_stopped(options, dir, prepare).await?;
     let log_bytes: u64 = start.pieces.iter().map(|p| p.bytes).sum();
     let fetched = env.clock.monotonic();
-    let (store, records) = restore.replay(store_env, start).await?;
+    let (store, records) = restore.replay_all(store_env, start).await?;
     let replayed = env.clock.monotonic();
     let cluster = options.new_cluster.unwrap_or(plan.cluster);
     let timeline = if options.standby { plan.landing_timeline } else { TimelineId(env.rng.next_u64() | 1) };
@@ -321,7 +337,7 @@ impl Restore<'_> {
         }
         self.check_space(&start.pieces).await?;
         if restore_point.is_none() {
-            self.fetch_tables().await?;
+            self.fetch_tables(&base.tables, &self.fetch_progress(base.tables.iter().copied())).await?;
         }
         Ok((env, start))
     }
@@ -333,25 +349,42 @@ impl Restore<'_> {
         Ok(Env { fs: Arc::new(remote), ..self.env.clone() })
     }
 
-    /// Downloads and verifies the tables.
-    async fn fetch_tables(&self) -> Result<()> {
-        let base = &self.plan.base;
-        let total = base.tables.iter().map(|t| t.bytes).sum();
+    /// Begins to report the download of these tables. Returns the function that counts further bytes.
+    fn fetch_progress(&self, tables: impl Iterator<Item = TableRef>) -> impl Fn(u64) + Sync {
+        let add =
+            |(all, reused), t: TableRef| (all + t.bytes, reused + t.bytes * u64::from(self.reused.contains(&t.id)));
+        let (total, reused) = tables.fold((0, 0), add);
         let done = AtomicU64::new(0);
-        let advance = |bytes: u64| {
+        let advance = move |bytes: u64| {
             (self.options.progress)(Phase::Fetch, done.fetch_add(bytes, Ordering::Relaxed) + bytes, total);
         };
-        advance(self.plan.bytes_of(|t| self.reused.contains(&t.id)));
+        advance(reused);
+        advance
+    }
+
+    /// Downloads and verifies tables.
+    async fn fetch_tables(&self, tables: &[TableRef], advance: &(impl Fn(u64) + Sync)) -> Result<()> {
         let fetch = |t: &TableRef| {
             let t = *t;
-            let advance = &advance;
             async move { self.fetch_table(&t, advance).await }
         };
-        let fetches: Vec<_> = base.tables.iter().filter(|t| !self.reused.contains(&t.id)).map(fetch).collect();
+        let fetches: Vec<_> = tables.iter().filter(|t| !self.reused.contains(&t.id)).map(fetch).collect();
         stream::iter(fetches).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
         let fs = Arc::clone(&self.env.fs);
         let dir = self.work.join("tables");
         blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
+    }
+
+    async fn replay_all(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
+        let (work, engine, continues) = (self.work.to_owned(), self.options.engine.clone(), start.records > 0);
+        let create = move |manifest: Option<&[u8]>| {
+            // If the replay continues, the engine installs the same manifest again.
+            if continues {
+                remove_manifest(&*env.fs, &work)?;
+            }
+            Ok(Builder::create(env, &work, &engine, manifest)?)
+        };
+        self.replay(start, create).await
     }
 
     /// Starts the new timeline, unless this is a standby, and completes the directory. Returns the positions of the last
@@ -393,101 +426,5 @@ impl Restore<'_> {
         let part = with_suffix(&path, PART);
         download_table(self.access, Arc::clone(&fs), &part, t.blake3, t.bytes, advance).await?;
         blocking(move || fs.rename(&part, &path).map_err(Error::io("rename to", &path))).await
-    }
-
-    /// Replays the log objects in order, while the next ones are downloaded. Returns the store and the number of
-    /// replayed records.
-    async fn replay(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
-        let Start { manifest, position, records, pieces } = start;
-        let (feed, queue) = mpsc::channel::<(Piece, WalObject)>(1);
-        let plan = self.plan.clone();
-        let work = self.work.to_owned();
-        let options = self.options.clone();
-        let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
-        let worker = tokio::task::spawn_blocking(move || {
-            // If the replay continues, the engine installs the same manifest again.
-            if records > 0 {
-                remove_manifest(&*env.fs, &work)?;
-            }
-            let store = Builder::create(env, &work, &options.engine, manifest.as_deref())?;
-            Replayer { plan: &plan, last, store, records, progress: &*options.progress }.run(position, queue)
-        });
-        let mut objects = fetch_ahead(self.access.clone(), pieces);
-        let fed = unless_stopped(self.options, self.dir, async move {
-            while let Some(item) = objects.try_next().await? {
-                // The worker closes the queue only when it fails, and its error is returned below.
-                if feed.send(item).await.is_err() {
-                    break;
-                }
-            }
-            Ok(())
-        })
-        .await;
-        fed.and(worker.await?)
-    }
-}
-
-struct Replayer<'a> {
-    plan: &'a RestorePlan,
-    /// Last LSN to replay.
-    last: Lsn,
-    store: Builder,
-    records: u64,
-    progress: &'a (dyn Fn(Phase, u64, u64) + Send + Sync),
-}
-
-impl Replayer<'_> {
-    fn run(mut self, base: Position, mut queue: mpsc::Receiver<(Piece, WalObject)>) -> Result<(Builder, u64)> {
-        let found = self.store.position();
-        if found != base {
-            return Err(Error::Unverified(format!(
-                "the tables of the base backup end at LSN {}, which is not the position in its document (LSN {})",
-                found.lsn, base.lsn
-            )));
-        }
-        (self.progress)(Phase::Replay, self.records, self.plan.records);
-        while let Some((piece, object)) = queue.blocking_recv() {
-            self.replay(&piece, &object)?;
-            (self.progress)(Phase::Replay, self.records, self.plan.records);
-        }
-        let at = self.store.position();
-        if (at.lsn, at.ts, self.records) != (self.plan.landing_lsn, self.plan.landing_ts, self.plan.records) {
-            return Err(Error::Unverified(format!(
-                "it ends at LSN {} after {} records, but the plan says LSN {} after {}",
-                at.lsn, self.records, self.plan.landing_lsn, self.plan.records
-            )));
-        }
-        Ok((self.store, self.records))
-    }
-
-    fn replay(&mut self, piece: &Piece, object: &WalObject) -> Result<()> {
-        let name = ObjectName::Wal(piece.name);
-        if object.header.cluster != self.plan.cluster {
-            return Err(Error::damaged(name, "it belongs to another cluster"));
-        }
-        object.each::<Error>(|record| {
-            let lsn = record.header.lsn;
-            let at = self.store.position();
-            if lsn < piece.from {
-                // Objects can overlap. The overlap must contain the same records as the previous object.
-                if lsn == at.lsn && record.position() != at {
-                    return Err(Error::damaged(
-                        name,
-                        format!("record {lsn} differs from the same record in another object"),
-                    ));
-                }
-                return Ok(());
-            }
-            if lsn > piece.to.min(self.last) {
-                return Ok(());
-            }
-            if record.header.epoch != piece.name.epoch {
-                return Err(Error::damaged(name, format!("record {lsn} has epoch {}", record.header.epoch)));
-            }
-            record.follows(&at).map_err(|e| Error::damaged(name, e))?;
-            self.store.replay(record)?;
-            self.records += 1;
-            Ok(())
-        })
     }
 }

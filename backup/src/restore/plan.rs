@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `target` | in which history to look, if several contain the target |
 //! | `locate` | which record of one history an LSN or a time stands for |
-//! | `before`, `change` | which write has last changed a key |
+//! | `before`, `change`, `removals` | which write has last changed a key, or removed several under a prefix |
 //! | `planner` | which objects lead to that record |
 //! | `clock` | whether the time of the cluster was right there |
 
@@ -18,6 +18,7 @@ mod coverage;
 mod estimate;
 mod locate;
 mod planner;
+mod removals;
 mod target;
 
 use std::collections::BTreeMap;
@@ -51,7 +52,7 @@ pub enum Target<'a> {
     /// The restore point with this name.
     Point(&'a str),
     /// The record before the last one that changed this key. If there never was such a key, the record before the last range
-    /// delete that removed a key with this prefix.
+    /// delete that removed a key with this prefix, or the last write of a client that removed several.
     Before(&'a str),
 }
 
@@ -125,6 +126,12 @@ pub struct RestorePlan {
     pub newer_timeline: Option<TimelineId>,
     /// Why this may not be what the user wants, and what was ignored in the repository. Written for users.
     pub problems: Vec<String>,
+    /// What else the user should know about the target.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// Only the keys with this prefix are wanted, so [`restore_keys`](crate::restore_keys) downloads only parts of the tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
     /// The objects that the restore does without, and what is wrong with each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable: BTreeMap<String, String>,
@@ -163,13 +170,16 @@ impl fmt::Display for RestorePlan {
         } else {
             writeln!(f, "  base      {} at LSN {} ({})", self.base.id, self.base.at.lsn, utc(self.base.at.ts))?;
         }
-        writeln!(
-            f,
-            "  fetch     {} tables, {} log objects, {} bytes",
-            self.base.tables.len(),
-            self.pieces.len(),
-            self.fetch_bytes()
-        )?;
+        let (tables, objects) = (self.base.tables.len(), self.pieces.len());
+        if self.prefix.is_some() {
+            let bytes: u64 = self.pieces.iter().map(|p| p.bytes).sum();
+            writeln!(
+                f,
+                "  fetch     what {tables} tables have of the prefix, and {objects} log objects of {bytes} bytes"
+            )?;
+        } else {
+            writeln!(f, "  fetch     {tables} tables, {objects} log objects, {} bytes", self.fetch_bytes())?;
+        }
         writeln!(f, "  replay    {} records", self.records)?;
         write!(
             f,
@@ -186,6 +196,7 @@ impl fmt::Display for RestorePlan {
         if let Some(newer) = self.newer_timeline {
             write!(f, "\n  note      timeline {newer} is newer")?;
         }
+        self.notes.iter().try_for_each(|note| write!(f, "\n  note      {note}"))?;
         self.problems.iter().try_for_each(|p| write!(f, "\n  warning   {p}"))
     }
 }
@@ -202,8 +213,22 @@ pub fn plan<'a>(
     target: Target<'a>,
     timeline: Option<TimelineId>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
+    plan_keys(repository, target, timeline, None)
+}
+
+/// As [`plan`], with a [`RestorePlan::prefix`]. If [`Target::Before`] names the same text, its search ends at its answer.
+///
+/// # Errors
+/// The same.
+pub fn plan_keys<'a>(
+    repository: &'a Repository,
+    target: Target<'a>,
+    timeline: Option<TimelineId>,
+    prefix: Option<&'a str>,
+) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
         let mut planner = Planner::new(repository).await?;
+        planner.prefix = prefix.map(str::to_owned);
         let planned = loop {
             match Box::pin(planner.plan(target, timeline)).await {
                 Err(e) if planner.avoid(&e) => {}
@@ -240,6 +265,7 @@ impl RestorePlan {
             answer: self.answer,
             target: self.target.clone(),
             warnings: self.problems.clone(),
+            notes: self.notes.clone(),
             ..Landing::exact(self.timeline, self.landing_lsn, self.landing_ts)
         };
         loop {
@@ -249,6 +275,7 @@ impl RestorePlan {
                 Ok(mut plan) => {
                     plan.unusable.extend(self.unusable.clone());
                     return Ok(Self {
+                        prefix: self.prefix.clone(),
                         time_offset_us: self.time_offset_us,
                         closed_fence: self.closed_fence,
                         newer_timeline: self.newer_timeline,

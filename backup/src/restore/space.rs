@@ -18,19 +18,20 @@ impl Restore<'_> {
     /// Fails unless the disk has room for the tables that are not there yet, and for the log in `pieces`. The log counts with
     /// its compressed size, so the replay can need more.
     pub(super) async fn check_space(&self, pieces: &[Piece]) -> Result<()> {
-        let (fs, work) = (Arc::clone(&self.env.fs), self.work.to_owned());
-        // Some file systems do not say how much space is free.
-        let Some(free) = blocking(move || Ok(fs.free_bytes(&work).ok())).await? else { return Ok(()) };
         let tables = self.plan.bytes_of(|t| !self.reused.contains(&t.id));
         // The log begins with a whole segment. After an instant restore, the node keeps its reserve while it fetches the tables.
         let engine = &self.options.engine;
         let node =
             engine.segment_bytes.saturating_add(if self.options.instant { engine.disk_reserve_bytes } else { 0 });
         let needed = pieces.iter().map(used_bytes).fold(tables.saturating_add(node), u64::saturating_add);
-        if free >= needed {
-            return Ok(());
-        }
-        let when = if self.options.instant { " until all tables are fetched" } else { "" };
+        self.check_free(needed, if self.options.instant { " until all tables are fetched" } else { "" }).await
+    }
+
+    pub(super) async fn check_free(&self, needed: u64, when: &str) -> Result<()> {
+        let (fs, work) = (Arc::clone(&self.env.fs), self.work.to_owned());
+        // Some file systems do not say how much space is free.
+        let free = blocking(move || Ok(fs.free_bytes(&work).ok())).await?;
+        let Some(free) = free.filter(|free| *free < needed) else { return Ok(()) };
         let what = format!(
             "needs {} MiB of free space{when}, but its disk has {} MiB; free some space, or choose another disk",
             needed.div_ceil(1 << 20),

@@ -22,6 +22,7 @@ mod ownership;
 mod parts;
 mod patience;
 mod planning;
+mod prefixes;
 mod probing;
 mod proof;
 mod pruning;

@@ -10,7 +10,7 @@ use mainstay_backup::WriterId;
 use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::wal_object::{WalHeader, WalObjectBuilder};
 use mainstay_benches::{Nodes, figure};
-use mainstay_bucket::{Answer, Behavior, Bucket, Object};
+use mainstay_bucket::{Answer, Behavior, Bucket, Object, Request};
 use mainstay_client::Client;
 use mainstay_engine::batch::Batch;
 use mainstay_engine::record::{Header, Kind, Record, encode};
@@ -43,10 +43,10 @@ fn directory_url(dir: &Path) -> String {
 impl Bench {
     pub(super) async fn far(&self, objects: u64, http: &str) -> anyhow::Result<()> {
         let dir = self.dir.path().join("near");
-        self.throughput("directory", &directory_url(&dir), http).await?;
+        self.throughput("directory", &directory_url(&dir), http, None).await?;
         std::fs::remove_dir_all(&dir)?;
         let bucket = far_bucket();
-        self.throughput("bucket at 30 ms", &bucket.url(), http).await?;
+        self.throughput("bucket at 30 ms", &bucket.url(), http, Some(&bucket)).await?;
         drop(bucket);
 
         let node = Nodes::alone(
@@ -71,7 +71,7 @@ impl Bench {
     }
 
     /// Measures the archive under a steady load, a base backup, and the download of its tables.
-    async fn throughput(&self, place: &str, url: &str, http: &str) -> anyhow::Result<()> {
+    async fn throughput(&self, place: &str, url: &str, http: &str, bucket: Option<&Bucket>) -> anyhow::Result<()> {
         let data = self.dir.path().join("throughput");
         let node = Nodes::alone(&self.binary, &data, &["--repository", url, "--http-listen", http])?;
         let client = Client::connect(&node.endpoints)?;
@@ -100,11 +100,36 @@ impl Bench {
         drop(node);
         std::fs::remove_dir_all(&data)?;
 
+        let start = Instant::now();
         let restored: serde_json::Value = serde_json::from_slice(&self.restore_from(url, &data, &["--to-latest"])?.0)?;
+        let whole = start.elapsed();
         let (bytes, seconds) =
             restored["bytes"].as_f64().zip(restored["phases"]["fetch"].as_f64()).context("no time")?;
         self.far_figure("tables-down", place, bytes / 1e6 / seconds, "MB/s")?;
-        Ok(std::fs::remove_dir_all(&data)?)
+        std::fs::remove_dir_all(&data)?;
+        bucket.map_or(Ok(()), |bucket| self.restore_keys(place, bucket, bytes, whole))
+    }
+
+    /// Compares a restore of 100 adjacent keys with one of all `bytes`, which has taken the time `whole`.
+    fn restore_keys(&self, place: &str, bucket: &Bucket, bytes: f64, whole: Duration) -> anyhow::Result<()> {
+        let middle = String::from_utf8(key(bytes as u64 / VALUE_BYTES as u64 / 2))?;
+        let args = ["--to-latest", "--prefix", middle.split_at(middle.len() - 2).0];
+        let (earlier, start) = (bucket.requests().len(), Instant::now());
+        let (keys, _) = self.restore_from(&bucket.url(), &self.dir.path().join("keys"), &args)?;
+        let taken = start.elapsed();
+        ensure!(String::from_utf8(keys)?.lines().count() == 100, "the restore lacks keys");
+        let size = |request: &Request| match request.headers.get("range") {
+            Some(range) => {
+                let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
+                Some(last.parse::<usize>().ok()? + 1 - first.parse::<usize>().ok()?)
+            }
+            None => bucket.edit(|objects| Some(objects.get(&request.object())?.bytes.len())),
+        };
+        let read: usize = bucket.requests().iter().skip(earlier).filter(|r| r.method == "GET").filter_map(size).sum();
+        self.far_figure("restore", place, whole.as_secs_f64(), "s")?;
+        self.far_figure("keys-restore", place, taken.as_secs_f64(), "s")?;
+        self.far_figure("keys-time-ratio", place, taken.div_duration_f64(whole), "times the whole restore")?;
+        self.far_figure("keys-bytes", place, 100.0 * read as f64 / bytes, "% of the whole restore")
     }
 
     async fn create_backup(&self, node: &Nodes) -> anyhow::Result<serde_json::Value> {

@@ -14,7 +14,7 @@ use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::restore::Phase;
 use mainstay_backup::restore::plan::Answer;
-use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan};
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Restored, Target, plan, plan_keys};
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
 use mainstay_node::archive::StoredSettings;
 use mainstay_node::codes::Exit;
@@ -31,7 +31,6 @@ use crate::drill::signals::interruptible;
 use crate::failure::Hint;
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use keys::print_and_remove;
 pub(crate) use keys::{mark_output_as_incomplete, prints_keys};
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
@@ -85,10 +84,10 @@ pub struct RestoreArgs {
     /// Restore to this restore point, as shown by `backup list`
     #[arg(long, value_name = "NAME", conflicts_with = "timeline")]
     to_restore_point: Option<String>,
-    /// Restore to the moment before the last change of this key, or before the last range delete under this prefix
+    /// Restore to the moment before the last change of this key, or before the last delete of several keys under this prefix
     #[arg(long, value_name = "KEY")]
     before: Option<String>,
-    /// Print the keys with this prefix as JSON Lines for `mainstay import`, then remove the restored data
+    /// Print the keys with this prefix as JSON Lines for `mainstay import`; downloads only them and the log
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["new_cluster", "instant"])]
     prefix: Option<String>,
     /// Timeline, as shown by `backup list`; default: the newest one
@@ -169,7 +168,7 @@ impl RestoreArgs {
             }
         };
         let planned = tokio::select! {
-            planned = Box::pin(plan(repository, self.target(), self.timeline)) => planned,
+            planned = plan_keys(repository, self.target(), self.timeline, self.prefix.as_deref()) => planned,
             never = show => never,
         };
         progress.inspect(Progress::clear);
@@ -325,20 +324,13 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         stop: stop.clone(),
         ..RestoreOptions::default()
     };
-    let existed = data.is_dir();
+    if args.prefix.is_some() {
+        let announce = |followed: &RestorePlan| announce_plan(global.output, &plan, followed);
+        return Ok(exit(&keys::restore_and_print(&repository, &plan, data, &options, announce).await?));
+    }
     let (followed, restored) = mainstay_backup::restore(&repository, &plan, data, &options).await?;
-    if followed != plan && global.output == Format::Table {
-        output::eprint(format!("the plan has changed: {followed}"));
-    }
+    announce_plan(global.output, &plan, &followed);
     let (exit, plan) = (exit(&followed), followed);
-    if let Some(prefix) = args.prefix {
-        if global.output == Format::Json {
-            plan.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
-        }
-        let keys = print_and_remove(data.to_owned(), prefix, existed, stop.clone()).await?;
-        output::eprint(format!("printed {keys} keys, as of LSN {}", restored.lsn));
-        return Ok(exit);
-    }
     let (settings, doubt) = newest_settings(&plan, settings.lock().take());
     if !args.new_cluster {
         leave_record(
@@ -357,6 +349,20 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         || text,
     )?;
     Ok(exit)
+}
+
+/// Says what the user does not know yet about the plan that was followed.
+fn announce_plan(format: Format, planned: &RestorePlan, followed: &RestorePlan) {
+    match format {
+        Format::Table if followed != planned => output::eprint(format!("the plan has changed: {followed}")),
+        // The output has only keys.
+        Format::Json if followed.prefix.is_some() => {
+            output::eprint(format!("target: {}", followed.target));
+            followed.notes.iter().for_each(|note| output::eprint(format!("note: {note}")));
+            followed.problems.iter().for_each(|problem| output::eprint(format!("warning: {problem}")));
+        }
+        Format::Table | Format::Json => {}
+    }
 }
 
 /// Returns the newest settings of the old cluster, and a note if only those in the restored data are known.

@@ -7,7 +7,7 @@ use mainstay_node::codes::Exit;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::output;
+use crate::{output, system};
 
 /// Waits for a signal. From now on, it no longer ends the process by itself.
 pub(super) async fn signaled(kind: SignalKind) {
@@ -20,12 +20,13 @@ pub(super) async fn signaled(kind: SignalKind) {
 /// Runs `work`. A signal cancels `stop`, so that the work can end its fault and delete its keys. A second signal
 /// abandons the work, and `None` is returned. The flag says whether there was a signal.
 pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<(T, bool)> {
+    // A handler would undo what `nohup` has done. Where that is unknown, a terminal shows that it is not in use.
+    let heeds_hangup = system::ignores_hangup().map_or_else(|| std::io::stderr().is_terminal(), |ignores| !ignores);
     let any = || async {
         tokio::select! {
             () = signaled(SignalKind::interrupt()) => {}
             () = signaled(SignalKind::terminate()) => {}
-            // Without a terminal, the command may run under `nohup`.
-            () = hangup(), if std::io::stderr().is_terminal() => {}
+            () = signaled(SignalKind::hangup()), if heeds_hangup => {}
         }
     };
     let mut work = std::pin::pin!(work);
@@ -41,10 +42,6 @@ pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future
         () = any() => None,
         done = work => Some((done, true)),
     }
-}
-
-async fn hangup() {
-    signaled(SignalKind::hangup()).await;
 }
 
 /// Returns the exit code. A failed check matters more than an interruption.

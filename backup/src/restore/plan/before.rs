@@ -1,31 +1,90 @@
-//! Searches the archive backwards for the last change of a key, to restore the moment before it.
+//! Searches the archive backwards for the last change of a key, or the last delete under a prefix, to restore the moment before it.
 
 use futures::TryStreamExt;
-use mainstay_engine::batch::ops;
-use mainstay_engine::record::{Kind, Record};
-use mainstay_engine::{Lsn, TimelineId};
+use mainstay_engine::batch::{Op, ops};
+use mainstay_engine::record::Record;
+use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::change::{Change, Search, What};
 use super::planner::{History, Landing, Path, Planner};
+use super::removals::{Removal, Removals};
 use super::target::answered;
+use crate::author::Author;
 use crate::catalog::Piece;
 use crate::catalog::inference::choices;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
+use crate::repository::documents::BaseDoc;
 use crate::repository::wal_object::WalObject;
 use crate::restore::remote::look_into;
 use crate::window::utc;
 
+/// How much older log a search that has its answer may still read, and the least that one object counts for.
+const FURTHER_BYTES: u64 = 1 << 20;
+const OBJECT_BYTES_MIN: u64 = 8 << 10;
+
+/// The write before which to restore.
+struct Found {
+    lsn: Lsn,
+    ts: CommitTs,
+    /// The words between "the" and the key.
+    what: &'static str,
+    warnings: Vec<String>,
+    notes: Vec<String>,
+}
+
+impl Found {
+    const fn new(lsn: Lsn, ts: CommitTs, what: &'static str) -> Self {
+        Self { lsn, ts, what, warnings: Vec::new(), notes: Vec::new() }
+    }
+
+    const fn of_key(Change { lsn, ts, what }: Change) -> Self {
+        Self::new(lsn, ts, if matches!(what, What::Put) { "change of" } else { "delete of" })
+    }
+
+    /// `is_complete` says whether the search has reached the beginning of the archive.
+    fn of_prefix(removals: &Removals, is_complete: bool) -> Option<Self> {
+        let chosen = removals.of_client().or_else(|| removals.of_link())?;
+        let mut found = Self::new(chosen.deletes.lsn, chosen.deletes.ts, "delete of keys under");
+        let name = |removal: &Removal| format!("LSN {} ({})", removal.deletes.lsn, utc(removal.deletes.ts));
+        if let Some(linked) = removals.of_link().filter(|linked| linked.deletes.lsn >= found.lsn) {
+            found.warnings.push(format!(
+                "a link has removed several keys there at {}, and its record does not show whether one write did that; \
+                 --to-lsn {} restores the moment before it, and the repository of the linked cluster knows more",
+                name(linked),
+                linked.deletes.lsn.prev()
+            ));
+        }
+        let first = removals.series(&chosen.deletes).first;
+        if first.lsn < found.lsn {
+            found.warnings.push(format!(
+                "this write ends a series of deletes that began at LSN {} ({}), so keys are missing; for all of them, use \
+                 --to-lsn {} instead of --before",
+                first.lsn,
+                utc(first.ts),
+                first.lsn.prev()
+            ));
+        }
+        found.notes.extend(match removals.of_range() {
+            Some(range) if range.deletes.lsn == found.lsn => None,
+            Some(range) => Some(format!("release 0.5.0 would choose the range delete at {}", name(range))),
+            None if is_complete => None,
+            None => Some("release 0.5.0 would search the rest of the archive for a range delete".to_owned()),
+        });
+        Some(found)
+    }
+}
+
 impl Planner {
     /// Finds the record before the last change of a key. With `has_choice`, also looks at what other histories did later.
     pub(super) async fn find_before(&mut self, history: &History, key: &str, has_choice: bool) -> Result<Landing> {
-        let mut warnings = Vec::new();
-        let change = self.last_change(history, key, Lsn::ZERO, &mut warnings).await?;
-        let others = if has_choice { self.later_changes(history, key, change).await? } else { Vec::new() };
-        let Some(Change { lsn, ts, what }) = change else {
+        let found = self.last_change(history, key, Lsn::ZERO).await?;
+        let chosen = found.as_ref().map(|found| found.lsn);
+        let others = if has_choice { self.later_changes(history, key, chosen).await? } else { Vec::new() };
+        let Some(Found { lsn, ts, what, mut warnings, notes }) = found else {
             return Err(if others.is_empty() {
                 Error::UnknownTarget(format!(
-                    "key {key} has not changed in the archive, and no range delete has removed a key under it"
+                    "key {key} has not changed in the archive, and no write has deleted a range or several keys under it"
                 ))
             } else {
                 Error::Ambiguous(format!("{key} has changed only in older histories. Choose {}", choices(&others)))
@@ -39,17 +98,12 @@ impl Planner {
                 choices(&others)
             ));
         }
-        let what = match what {
-            What::Put => "change of",
-            What::Delete => "delete of",
-            What::RangeDelete => "delete of keys under",
-        };
         let target = format!("before the {what} {key} at LSN {lsn} ({})", utc(ts));
-        Ok(Landing { target, warnings, ..self.find_lsn(history, lsn.prev()).await? })
+        Ok(Landing { target, warnings, notes, ..self.find_lsn(history, lsn.prev()).await? })
     }
 
-    /// Returns the timelines that have `change`, and that changed the key again after they parted from `history`.
-    async fn later_changes(&mut self, history: &History, key: &str, change: Option<Change>) -> Result<Vec<TimelineId>> {
+    /// Returns the timelines that have the `chosen` write, and that changed the key again after they parted from `history`.
+    async fn later_changes(&mut self, history: &History, key: &str, chosen: Option<Lsn>) -> Result<Vec<TimelineId>> {
         let mut found = Vec::new();
         for timeline in self.catalog.known_timelines() {
             let Ok(other) = self.history(timeline) else { continue };
@@ -59,8 +113,8 @@ impl Planner {
             };
             // Its ancestors have their own turn.
             let after = other.ranges.last().map_or(parted, |own| parted.max(own.from));
-            if change.is_none_or(|change| change.lsn <= parted)
-                && let Ok(Some(_)) = answered(self.last_change(&other, key, after, &mut Vec::new()).await)?
+            if chosen.is_none_or(|lsn| lsn <= parted)
+                && let Ok(Some(_)) = answered(self.last_change(&other, key, after).await)?
             {
                 found.push(timeline);
             }
@@ -68,16 +122,12 @@ impl Planner {
         Ok(found)
     }
 
-    /// Returns the last change after the record `after`. The search ends at the oldest base backup, or at a gap.
-    async fn last_change(
-        &mut self,
-        history: &History,
-        key: &str,
-        after: Lsn,
-        warnings: &mut Vec<String>,
-    ) -> Result<Option<Change>> {
-        let mut search = Search::new(key.as_bytes());
+    /// Returns the last change after the record `after`. The search ends at the oldest base backup, or at a gap. If the text is
+    /// also the wanted prefix, nobody needs to know whether it was a key long ago, so the search ends at its answer.
+    async fn last_change(&mut self, history: &History, key: &str, after: Lsn) -> Result<Option<Found>> {
+        let (mut search, is_prefix) = (Search::new(key.as_bytes()), self.prefix.as_deref() == Some(key));
         let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
+        let (mut doubt, mut is_complete) = (None, true);
         while search.changed().is_none() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             let Some(base) = self.newest_base(history, |_, base| base.at.lsn < upto).await? else { break };
             let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
@@ -86,42 +136,104 @@ impl Planner {
             while search.changed().is_none()
                 && let Some((piece, object)) = objects.try_next().await?
             {
-                see_writes(&mut search, &piece, &object)?;
+                each_write(&piece, &object, |lsn, ts, author, ops| search.see_write(lsn, ts, author, ops))?;
             }
             if !missing.is_empty() {
                 let error = self.lack(missing);
                 // A prune leaves no log before its gap.
-                if search.removed().is_some() && (!pieces.is_empty() || matches!(error, Error::Lost { .. })) {
-                    warnings.push(format!("{key} is taken as a prefix, but it may have been a key earlier: {error}"));
+                if !pieces.is_empty() || matches!(error, Error::Lost { .. }) {
+                    doubt = Some(format!("{key} is taken as a prefix, but it may have been a key earlier: {error}"));
                 }
                 unread = Some(error);
                 break;
             }
-            // Of two base backups with the same data, one may be usable.
-            let usable = history.bases.iter().rfind(|b| b.at.lsn == base.at.lsn && self.fault_of(b).is_none());
-            match usable {
-                _ if !search.needs_state() => {}
-                Some(base) => {
-                    let see = move |data: &_| search.see_base(Some(data)).map(|()| search);
-                    search = look_into(&self.repository, base, see).await?;
-                }
-                None if base.is_empty() => search.see_base(None)?,
-                None => {}
+            if search.needs_state() {
+                search = self.see_base(history, &base, search, Search::see_base).await?;
             }
             (upto, unread) = (base.at.lsn, self.lost_with(&base).filter(|_| search.needs_state()));
+            if is_prefix && !search.needs_state() && search.removals().is_some_and(|r| r.of_client().is_some()) {
+                is_complete = self.look_further(history, &mut search.prefix, &base).await?;
+                break;
+            }
         }
-        if search.has_failed() {
+        let removals = search.removals();
+        if removals.is_some_and(|removals| removals.has_failed() && removals.of_client().is_none()) {
             return Err(Error::SeveralTargets(format!("{key} is no key, and too many deletes concern that prefix")));
         }
-        match (search.changed().or(search.removed()), unread) {
+        let mut removed = removals.and_then(|removals| Found::of_prefix(removals, is_complete));
+        removed.iter_mut().for_each(|found| found.warnings.extend(doubt.take()));
+        match (search.changed().map(Found::of_key).or(removed), unread) {
             (None, Some(error)) => Err(error),
-            (change, _) => Ok(change.filter(|change| change.lsn > after)),
+            (found, _) => Ok(found.filter(|found| found.lsn > after)),
         }
+    }
+
+    /// Shows a search the data at the LSN of a base backup, if that can be read.
+    async fn see_base<S: Send + 'static>(
+        &self,
+        history: &History,
+        base: &BaseDoc,
+        mut search: S,
+        see: fn(&mut S, Option<&mainstay_engine::tree::View>) -> mainstay_engine::Result<()>,
+    ) -> Result<S> {
+        // Of two base backups with the same data, one may be usable.
+        match history.bases.iter().rfind(|b| b.at.lsn == base.at.lsn && self.fault_of(b).is_none()) {
+            Some(base) => {
+                look_into(&self.repository, base, move |data| see(&mut search, Some(data)).map(|()| search)).await
+            }
+            None if base.is_empty() => Ok(see(&mut search, None).map(|()| search)?),
+            None => Ok(search),
+        }
+    }
+
+    /// Reads a little of the log before a base backup, for what is to be said about the answer: where its series of deletes has
+    /// begun, and which range delete was the last one. Returns whether nothing older is left.
+    async fn look_further(&mut self, history: &History, removals: &mut Removals, from: &BaseDoc) -> Result<bool> {
+        let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(false) };
+        let is_series_open =
+            |removals: &Removals, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
+        let is_open = |removals: &Removals, at| removals.of_range().is_none() || is_series_open(removals, at);
+        let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
+        while upto > Lsn::ZERO && is_open(removals, at) {
+            let Some(base) = self.newest_base(history, |_, base| base.at.lsn < upto).await? else { break };
+            let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
+            pieces.retain(|piece| missing.iter().all(|gap| piece.to >= gap.first));
+            while !pieces.is_empty() && is_open(removals, at) {
+                let fits = |piece: &&Piece| {
+                    budget = budget.saturating_sub(piece.bytes.max(OBJECT_BYTES_MIN));
+                    budget > 0
+                };
+                // A series that is known to be one is followed to its beginning.
+                let must_continue = is_series_open(removals, at) && removals.series(&chosen).first.lsn < chosen.lsn;
+                let count = pieces.iter().rev().take_while(fits).count().max(usize::from(must_continue));
+                if count == 0 {
+                    return Ok(false);
+                }
+                let next = pieces.split_off(pieces.len() - count).into_iter().rev().collect();
+                let mut objects = fetch_ahead(self.access.clone(), next);
+                while let Some((piece, object)) = objects.try_next().await? {
+                    each_write(&piece, &object, |lsn, ts, author, ops| removals.see_write(lsn, ts, author, ops))?;
+                    at = object.header.min_ts;
+                }
+            }
+            if !missing.is_empty() || !pieces.is_empty() {
+                break;
+            }
+            if removals.needs_state() {
+                *removals = self.see_base(history, &base, std::mem::take(removals), Removals::see_base).await?;
+            }
+            upto = base.at.lsn;
+        }
+        Ok(true)
     }
 }
 
-/// Shows a search the writes in a piece, newest first.
-fn see_writes(search: &mut Search, piece: &Piece, object: &WalObject) -> Result<()> {
+/// Calls `see` for the writes in a piece, newest first.
+fn each_write(
+    piece: &Piece,
+    object: &WalObject,
+    mut see: impl FnMut(Lsn, CommitTs, Author, &[Op<'_>]) -> mainstay_engine::Result<()>,
+) -> Result<()> {
     let mut records = Vec::new();
     let mut rest = object.raw.as_slice();
     while !rest.is_empty() {
@@ -129,10 +241,10 @@ fn see_writes(search: &mut Search, piece: &Piece, object: &WalObject) -> Result<
         rest = rest.get(record.bytes.len()..).unwrap_or_default();
         records.push(record);
     }
-    let is_write = |r: &&Record<'_>| r.header.kind == Kind::Batch && (piece.from..=piece.to).contains(&r.header.lsn);
-    for record in records.iter().rev().filter(is_write) {
+    for record in records.iter().rev().filter(|record| (piece.from..=piece.to).contains(&record.header.lsn)) {
+        let Some(author) = Author::of(record) else { continue };
         let ops = ops(record.body).collect::<std::result::Result<Vec<_>, _>>();
-        search.see_write(record.header.lsn, record.header.ts, &ops.map_err(|e| Error::damaged(piece.name, e))?)?;
+        see(record.header.lsn, record.header.ts, author, &ops.map_err(|e| Error::damaged(piece.name, e))?)?;
     }
     Ok(())
 }

@@ -11,8 +11,10 @@ use crate::error::Result;
 use crate::evidence::speed::ROUND_TRIPS;
 use crate::names::ObjectName;
 use crate::repository::Repository;
+use crate::repository::documents::TableRef;
 use crate::repository::in_flight::{BYTES_MAX, InFlight, REQUESTS_MAX, ranges};
 use crate::repository::probe::latency;
+use crate::restore::selection::Selection;
 
 /// If the first, small sample takes longer, the line is the limit, and a large sample would only take more time.
 const SLOW: Duration = Duration::from_secs(2);
@@ -54,10 +56,14 @@ impl RestorePlan {
             let clock = &repository.env().clock;
             let latency = latency(&access, repository.env()).await?;
             let limits = InFlight::new(&access);
+            let tables = match &self.prefix {
+                Some(prefix) => Selection::of(&access, &self.base, prefix).await?.sizes().collect(),
+                None => self.base.tables.clone(),
+            };
             let mut download_rate = 1.0;
             // The first sample lets the limits grow, as they do at the start of a restore.
             for share in [4, 1] {
-                let reads = self.sample(BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
+                let reads = self.sample(&tables, BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
                 let access = access.clone();
                 let reads = reads.map(move |(name, range)| {
                     let access = access.clone();
@@ -75,17 +81,17 @@ impl RestorePlan {
             let time = |bytes: u64, requests: usize| {
                 (bytes as f64 / download_rate).max(latency.as_secs_f64() * requests.div_ceil(limits.width()) as f64)
             };
-            let table_bytes = self.bytes_of(|_| true);
+            let table_bytes = tables.iter().map(|t| t.bytes).fold(0, u64::saturating_add);
             // A table needs two requests, and half as many tables are in progress as log objects.
-            let tables = time(table_bytes, 4 * self.base.tables.len());
-            let log = time(self.fetch_bytes().saturating_sub(table_bytes), self.pieces.len());
+            let tables = time(table_bytes, (4 * tables.len()).max(self.base.tables.len()));
+            let log = time(self.fetch_bytes().saturating_sub(self.bytes_of(|_| true)), self.pieces.len());
             Ok(Estimate { seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log, download_rate, latency })
         })
     }
 
     /// Returns ranges of the largest objects.
-    fn sample(&self, bytes_max: u64, requests_max: usize) -> Vec<(ObjectName, Range<u64>)> {
-        let tables = self.base.tables.iter().map(|t| (t.bytes, ObjectName::Table(t.blake3)));
+    fn sample(&self, tables: &[TableRef], bytes_max: u64, requests_max: usize) -> Vec<(ObjectName, Range<u64>)> {
+        let tables = tables.iter().map(|t| (t.bytes, ObjectName::Table(t.blake3)));
         let log = self.pieces.iter().map(|p| (p.bytes, ObjectName::Wal(p.name)));
         let manifest = (self.base.manifest.bytes, ObjectName::Manifest(self.base.manifest.blake3));
         let mut objects: Vec<_> = tables.chain(log).chain([manifest]).collect();

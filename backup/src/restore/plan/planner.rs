@@ -44,11 +44,20 @@ pub(super) struct Landing {
     /// The target, written for users.
     pub(super) target: String,
     pub(super) warnings: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 impl Landing {
     pub(super) const fn exact(timeline: TimelineId, lsn: Lsn, ts: CommitTs) -> Self {
-        Self { timeline, lsn, ts, answer: Answer::Exact, target: String::new(), warnings: Vec::new() }
+        Self {
+            timeline,
+            lsn,
+            ts,
+            answer: Answer::Exact,
+            target: String::new(),
+            warnings: Vec::new(),
+            notes: Vec::new(),
+        }
     }
 }
 
@@ -57,6 +66,8 @@ pub(super) struct Planner {
     pub(super) repository: Repository,
     pub(super) access: Access,
     pub(super) catalog: Catalog,
+    /// See [`RestorePlan::prefix`].
+    pub(super) prefix: Option<String>,
     /// The objects that were found to be unusable, and why.
     unusable: BTreeMap<ObjectName, String>,
     /// The ranges whose log objects are in the catalog.
@@ -70,7 +81,14 @@ impl Planner {
 
     pub(super) async fn with(repository: &Repository, catalog: Catalog) -> Result<Self> {
         let access = repository.access().await?;
-        Ok(Self { repository: repository.clone(), access, catalog, unusable: BTreeMap::new(), listed: Vec::new() })
+        Ok(Self {
+            repository: repository.clone(),
+            access,
+            catalog,
+            prefix: None,
+            unusable: BTreeMap::new(),
+            listed: Vec::new(),
+        })
     }
 
     /// Notes the table, manifest or log object that an error calls unusable. Returns whether that is news, so that another attempt
@@ -199,6 +217,8 @@ impl Planner {
             problems,
             unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
             time_offset_us: None,
+            notes: landing.notes.clone(),
+            prefix: self.prefix.clone(),
             closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
             settings: owner.and_then(|owner| serde_json::from_str(owner.settings.as_ref()?).ok()),
         })

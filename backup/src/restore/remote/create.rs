@@ -19,9 +19,10 @@ use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, TableRef};
 use crate::repository::in_flight::InFlight;
+use crate::repository::table_copy::read_range;
 
 /// Number of bytes to read at the end of each table. This is usually enough to open it.
-const END_BYTES: u64 = 8 << 10;
+pub(crate) const END_BYTES: u64 = 8 << 10;
 /// The parts of a table that the engine reads when it opens the table.
 const OPENED: [&str; 3] = ["ranges", "properties", "footer"];
 /// Stands for the directory of tables that are only read in the repository.
@@ -95,15 +96,7 @@ async fn read_ends(access: &Access, tables: &[TableRef]) -> Result<Vec<Entry>> {
 }
 
 async fn read_end(access: Access, table: TableRef) -> Result<Entry> {
-    let name = ObjectName::Table(table.blake3);
-    let from = table.bytes.saturating_sub(END_BYTES);
-    let end = access.get_range(&name, from..table.bytes).await.map_err(|e| match e {
-        e if e.is_not_found() => Error::damaged(name, "it is missing from the repository"),
-        e => e,
-    })?;
-    if end.len() as u64 != table.bytes - from {
-        return Err(Error::damaged(name, format!("it does not have {} bytes", table.bytes)));
-    }
+    let end = read_range(&access, &table, table.bytes.saturating_sub(END_BYTES)..table.bytes).await?;
     Ok(Entry { table, end: TableEnd(end.to_vec()) })
 }
 

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::{Key, Repository};
-pub(crate) use create::{create, look_into, naming_table};
+pub(crate) use create::{END_BYTES, create, look_into, naming_table};
 pub use fetch::Fetching;
 use list::{Entry, RemoteList};
 use requests::Requests;

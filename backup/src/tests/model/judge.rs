@@ -20,6 +20,8 @@ pub(super) struct Judge<'a> {
     pub(super) world: &'a World,
     pub(super) remains: &'a Remains,
     pub(super) is_copy: bool,
+    /// Only these keys are restored.
+    pub(super) prefix: Option<&'a str>,
 }
 
 /// Whether a restore without `--timeline` knows the newest timeline.
@@ -198,14 +200,21 @@ impl Judge<'_> {
         let moments = &self.moments(line)[..=end];
         let last_change =
             |moments: &[Moment]| moments.windows(2).rposition(|m| m[0].data.get(key) != m[1].data.get(key));
-        let removal = moments[1..].iter().rposition(|moment| moment.removed.iter().any(|k| k.starts_with(key)));
+        let removal = moments[1..].iter().rposition(|moment| {
+            let is_under = |k: &&String| k.starts_with(key);
+            moment.removed.iter().any(|k| is_under(&k)) || moment.deleted.iter().filter(is_under).count() > 1
+        });
         let reach = self.remains.reach(self.lines(), line, end);
         let Some(before) = last_change(moments).or(removal) else { return Expected::default() };
         let mut expected = self.at(line, before);
         expected.must_succeed &= reach.is_none_or(|reach| reach <= before);
         // A key of which nothing can be restored counts as a prefix.
         let oldest = (0..=end).find(|index| Some(*index) >= reach && self.remains.suffice(self.lines(), line, *index));
-        if moments[oldest.unwrap_or(end)..].iter().all(|moment| !moment.data.contains_key(key)) {
+        let is_no_key = |from: usize| moments[from..].iter().all(|moment| !moment.data.contains_key(key));
+        // So does the wanted prefix, unless it has been a key since.
+        let is_prefix =
+            self.prefix == Some(key) && removal.is_some_and(|removal| removal > before && is_no_key(removal));
+        if is_no_key(oldest.unwrap_or(end)) || is_prefix {
             expected.right.extend(removal.map(|index| moments[index].at));
         }
         let has_changed_later = |other: usize| {
@@ -219,7 +228,7 @@ impl Judge<'_> {
                 is_own && continues && is_found && reach.is_none()
             })
         };
-        expected.must_warn = has_choice && self.known().any(has_changed_later);
+        expected.must_warn = has_choice && !is_prefix && self.known().any(has_changed_later);
         expected
     }
 }

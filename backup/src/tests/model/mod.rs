@@ -1,6 +1,6 @@
 //! Compares restores with a model that remembers every state of every timeline.
 //!
-//! For every kind of target, from both repositories, after objects were lost, emptied or changed: a restore gives exactly the state of
+//! For every kind of target, from both repositories, for all keys or a prefix, after objects were lost, emptied or changed: a restore gives exactly the state of
 //! the model, or it says why not. It fails only if the target is ambiguous, or if the intact objects do not suffice. If the end of
 //! the archive is lost without a trace, the last state that remains is right.
 
@@ -17,10 +17,11 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::Rng;
 use mainstay_engine::{CommitTs, Env, Options, Position};
 
+use super::prefixes::data_of;
 use super::proof::{DIR, content};
 use crate::restore::plan::Answer;
 use crate::testing::repository_with;
-use crate::{RestoreOptions, RestorePlan, Result, Target, plan, restore};
+use crate::{RestoreOptions, RestorePlan, Result, Target, plan_keys, restore, restore_keys};
 use judge::Judge;
 use remains::Remains;
 use world::{Data, KEYS, POINTS, World};
@@ -28,7 +29,7 @@ use world::{Data, KEYS, POINTS, World};
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
 const HISTORIES: u64 = 50;
 /// Number of restores from each repository of a history.
-const RESTORES: usize = 5;
+const RESTORES: usize = 8;
 
 /// How often each kind of target had each outcome.
 type Tally = BTreeMap<(&'static str, &'static str), u64>;
@@ -51,7 +52,8 @@ async fn a_restore_is_exact_or_says_why_not() {
                 remains.harm(&mut world, side).await;
             }
             for _ in 0..if remains.objects.is_empty() { 0 } else { RESTORES } {
-                try_target(&Judge { world: &world, remains: &remains, is_copy: side == 1 }, &mut tally).await;
+                let prefix = (world.below(2) == 0).then(|| world.pick(&["", "a", "a/", "a/", "a/2", "b"]));
+                try_target(&Judge { world: &world, remains: &remains, is_copy: side == 1, prefix }, &mut tally).await;
             }
         }
     }
@@ -87,8 +89,11 @@ async fn try_target(judge: &Judge<'_>, tally: &mut Tally) {
     let expected = judge.expect(target, named);
     let report = |what: &str| {
         let result = result.as_ref().map_or_else(|e| format!("error: {e}"), |(plan, _)| plan.to_string());
+        let Judge { is_copy, prefix, .. } = judge;
         let (story, timeline) = (world.story.join("\n"), named.map(|line| world.lines[line].id));
-        format!("{story}\nrestore to {target} on {timeline:?}, copy: {}\n{expected:?}\n{result}\n{what}", judge.is_copy)
+        format!(
+            "{story}\nrestore to {target} on {timeline:?}, copy: {is_copy}, prefix: {prefix:?}\n{expected:?}\n{result}\n{what}"
+        )
     };
     let outcome = match &result {
         Err(_) => {
@@ -99,7 +104,9 @@ async fn try_target(judge: &Judge<'_>, tally: &mut Tally) {
             let line = world.lines.iter().position(|line| line.id == plan.timeline).unwrap();
             let is_landing = |at: &Position| (at.lsn, at.ts) == (plan.landing_lsn, plan.landing_ts);
             let moment = world.lines[line].moments.iter().find(|moment| is_landing(&moment.at));
-            assert_eq!(moment.map(|moment| &moment.data), Some(data), "{}", report("it has other data"));
+            let mut wanted = moment.map(|moment| moment.data.clone());
+            wanted.iter_mut().for_each(|data| data.retain(|key, _| key.starts_with(judge.prefix.unwrap_or_default())));
+            assert_eq!(wanted.as_ref(), Some(data), "{}", report("it has other data"));
             // Whichever timeline it has chosen, it must be right there.
             let in_chosen = || judge.expect(target, Some(line)).unwrap();
             let expected_there = expected.is_none().then(in_chosen);
@@ -123,8 +130,12 @@ async fn restore_to(judge: &Judge<'_>, target: Target<'_>, line: Option<usize>) 
     let World { rng, stores, lines, .. } = judge.world;
     let env = Env::sim(SimFs::new(1), SimClock::new(CommitTs(1)), rng.next_u64()).0;
     let repository = repository_with(&stores[usize::from(judge.is_copy)], env.clone());
-    let plan = plan(&repository, target, line.map(|line| lines[line].id)).await?;
+    let plan = plan_keys(&repository, target, line.map(|line| lines[line].id), judge.prefix).await?;
     let options = RestoreOptions { engine: Options::tiny(), read_only: true, ..RestoreOptions::default() };
+    if judge.prefix.is_some() {
+        let (plan, keys) = restore_keys(&repository, &plan, Path::new(DIR), &options).await?;
+        return Ok((plan, data_of(&keys)));
+    }
     let (plan, _) = restore(&repository, &plan, Path::new(DIR), &options).await?;
     Ok((plan, content(&env)))
 }

@@ -1,6 +1,6 @@
 //! Plays a random history of a cluster into two repositories, and remembers every state of every timeline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) type Data = BTreeMap<String, String>;
 #[derive(Clone, Copy, Debug)]
 enum Op {
     Put(&'static str, &'static str),
-    Delete(&'static str),
+    Delete([&'static str; 3]),
     DeleteRange(&'static str, &'static str),
 }
 
@@ -54,6 +54,8 @@ pub(super) struct Moment {
     pub(super) data: Data,
     /// The keys that existed before it, and that its range deletes contain.
     pub(super) removed: Vec<String>,
+    /// The same for its deletes of single keys.
+    pub(super) deleted: BTreeSet<String>,
 }
 
 /// A timeline with its whole history.
@@ -202,13 +204,18 @@ impl World {
     }
 
     /// Commits the record that `add` appends.
-    fn commit(&mut self, data: Data, removed: Vec<String>, add: impl FnOnce(History) -> History) {
+    fn commit(
+        &mut self,
+        data: Data,
+        (removed, deleted): (Vec<String>, BTreeSet<String>),
+        add: impl FnOnce(History) -> History,
+    ) {
         self.pass(1000);
         let Cluster { line: owner, time_us, .. } = self.cluster;
         let line = &mut self.lines[owner];
         let pause = self.now_us + time_us - line.log.end().ts.0.max(1_000_000).cast_signed() - 10;
         line.log = add(std::mem::take(&mut line.log).pause(duration(pause)));
-        line.moments.push(Moment { at: line.log.end(), owner, true_us: self.now_us, data, removed });
+        line.moments.push(Moment { at: line.log.end(), owner, true_us: self.now_us, data, removed, deleted });
     }
 
     fn data(&self) -> Data {
@@ -216,9 +223,10 @@ impl World {
     }
 
     fn write(&mut self) {
-        let op = |_| match self.below(8) {
-            0 => Op::Delete(self.pick(&KEYS)),
-            1 | 2 => {
+        let op = |_| match self.below(12) {
+            0 => Op::Delete([self.pick(&KEYS); 3]),
+            1 => Op::Delete([(); 3].map(|()| self.pick(&KEYS))),
+            2 | 3 => {
                 let (start, end) = self.pick(&RANGES);
                 Op::DeleteRange(start, end)
             }
@@ -229,16 +237,19 @@ impl World {
             self.last_write = (0..=self.below(4) / 3).map(op).collect();
         }
         let (before, mut batch) = (self.data(), Batch::new());
-        let (mut data, mut removed) = (before.clone(), Vec::new());
+        let (mut data, mut removed, mut deleted) = (before.clone(), Vec::new(), BTreeSet::new());
         for op in &self.last_write {
             match *op {
                 Op::Put(key, value) => {
                     batch.put(key.as_bytes(), value.as_bytes()).unwrap();
                     data.insert(key.to_owned(), value.to_owned());
                 }
-                Op::Delete(key) => {
-                    batch.delete(key.as_bytes()).unwrap();
-                    data.remove(key);
+                Op::Delete(keys) => {
+                    for key in keys {
+                        batch.delete(key.as_bytes()).unwrap();
+                        data.remove(key);
+                        deleted.extend(before.contains_key(key).then(|| key.to_owned()));
+                    }
                 }
                 Op::DeleteRange(start, end) => {
                     batch.delete_range(start.as_bytes(), end.as_bytes()).unwrap();
@@ -250,7 +261,7 @@ impl World {
         }
         self.note(format!("{:?}", self.last_write));
         let epoch = self.writer().epoch.0;
-        self.commit(data, removed, |log| log.write(epoch, |empty| *empty = batch));
+        self.commit(data, (removed, deleted), |log| log.write(epoch, |empty| *empty = batch));
     }
 
     async fn archive(&mut self) {
@@ -301,7 +312,7 @@ impl World {
     async fn fail_over(&mut self) {
         let epoch = self.writer().epoch.0 + 1;
         self.note("failover");
-        self.commit(self.data(), Vec::new(), |log| log.epoch(epoch, 1));
+        self.commit(self.data(), Default::default(), |log| log.epoch(epoch, 1));
         self.cluster.archiver = None;
         self.archive().await;
     }
@@ -359,7 +370,7 @@ impl World {
             "begins in epoch {epoch} at LSN {lsn} from {parent}, with a clock {} h ahead",
             clock_us / HOUR
         ));
-        self.commit(self.data(), Vec::new(), |log| log.timeline(epoch.0, id, parent, lsn.0));
+        self.commit(self.data(), Default::default(), |log| log.timeline(epoch.0, id, parent, lsn.0));
         self.archive().await;
         old
     }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
-use mainstay_engine::record::{Kind, Record};
+use mainstay_backup::author::{self, Author};
+use mainstay_engine::batch::{Batch, Keyspace};
+use mainstay_engine::record::Record;
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
@@ -34,13 +35,13 @@ pub enum SystemKey {
     /// A key that is deleted with its lease.
     LeaseKey = b'k',
     /// A lease.
-    Lease = b'l',
+    Lease = author::LEASE,
     /// A lease that has ended, but whose keys are not deleted yet.
-    EndedLease = b'm',
+    EndedLease = author::ENDED_LEASE,
     /// A link to another cluster.
     Link = b'n',
     /// What a linked cluster knows about itself and its group.
-    LinkState = b'o',
+    LinkState = author::LINK_STATE,
     /// The revision up to which a client of etcd has compacted.
     CompactRevision = b'p',
     /// How far a link has read.
@@ -104,18 +105,5 @@ pub(crate) async fn delete(store: &Arc<Store>, epoch: Epoch, key: &'static [u8])
 /// Whether a client has written a record. The node itself also changes keys: when they expire, when their lease ends, and for a link.
 #[must_use]
 pub fn is_client_write(record: &Record<'_>) -> bool {
-    let all = || ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten();
-    let is_any = |key: &[u8], kinds: &[SystemKey]| kinds.iter().any(|kind| key.first() == Some(&(*kind as u8)));
-    let is_own = |op: Op<'_>| match op {
-        Op::Delete { keyspace: Keyspace::SYSTEM, key } => {
-            is_any(key, &[SystemKey::Expiry, SystemKey::Lease, SystemKey::EndedLease])
-        }
-        Op::Put { keyspace: Keyspace::SYSTEM, key, .. } => is_any(key, &[SystemKey::LinkPosition, SystemKey::Link]),
-        _ => false,
-    };
-    let changes_key = |op: Op<'_>| {
-        let (Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. }) = op;
-        keyspace == Keyspace::USER
-    };
-    all().any(changes_key) && !all().any(is_own)
+    Author::of(record) == Some(Author::Client)
 }

@@ -4,17 +4,17 @@
 
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoredKeys, restore_keys};
 use mainstay_client::Metadata;
-use mainstay_engine::batch::Keyspace;
-use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Env, Options};
+use mainstay_engine::{CommitTs, Env};
 use mainstay_node::codes::Exit;
 use mainstay_node::service::metadata::Portable;
+use mainstay_status::format::{size, time};
 use tokio_util::sync::CancellationToken;
 
 use crate::data::export::write_put;
@@ -59,42 +59,49 @@ pub(super) async fn in_temporary_directory(
     done
 }
 
-/// Prints the keys with a prefix, and removes the restored data. Returns their number.
-pub(super) async fn print_and_remove(
-    data: PathBuf,
-    prefix: String,
-    existed: bool,
-    stop: CancellationToken,
-) -> anyhow::Result<u64> {
+/// Restores the keys of a plan with a prefix, prints them, and removes the restored data. Returns the plan that succeeded.
+pub(super) async fn restore_and_print(
+    repository: &Repository,
+    plan: &RestorePlan,
+    data: &Path,
+    options: &RestoreOptions,
+    announce: impl FnOnce(&RestorePlan),
+) -> anyhow::Result<RestorePlan> {
+    let (plan, keys) = restore_keys(repository, plan, data, options).await?;
+    announce(&plan);
+    let (stop, bytes) = (options.stop.clone(), size::bytes(keys.bytes));
     let printing = tokio::task::spawn_blocking(move || {
-        let env = Env::real();
-        let printed = print_keys(&env, &data, &prefix, &stop);
-        if existed {
-            mainstay_backup::restore::destination::clear(&*env.fs, &data)?;
-        } else {
-            env.fs.remove_dir_all(&data).with_context(|| format!("cannot remove {}", data.display()))?;
-        }
+        let printed = print_keys(&keys, &stop);
+        keys.remove()?;
         printed
     });
-    printing.await?
+    let (printed, expired) = printing.await??;
+    output::eprint(format!("printed {printed} keys, as of LSN {}; fetched {bytes} for them", plan.landing_lsn));
+    if expired > 0 {
+        output::eprint(format!(
+            "left out {expired} keys that existed then, because their time to live has ended since"
+        ));
+    }
+    Ok(plan)
 }
 
-/// Prints the keys with a prefix in the format of `mainstay export`. Returns their number.
-fn print_keys(env: &Env, data: &Path, prefix: &str, stop: &CancellationToken) -> anyhow::Result<u64> {
-    let store = Store::open_embedded(env.clone(), data, &Options::default())?;
-    let now = env.clock.wall();
+/// Prints keys in the format of `mainstay export`. Returns their number, and that of the keys which have expired by now.
+fn print_keys(keys: &RestoredKeys, stop: &CancellationToken) -> anyhow::Result<(u64, u64)> {
+    let now = CommitTs(time::now_us());
     let mut out = output::stdout();
-    let mut records = 0u64;
-    let mut scan = store.view().scan_prefix(Keyspace::USER, prefix.as_bytes(), false);
+    let (mut printed, mut expired) = (0, 0);
+    let mut scan = keys.scan();
     while let Some(entry) = scan.next_entry()? {
         anyhow::ensure!(!stop.is_cancelled(), "interrupted");
         let value = Value::decode(entry.envelope).map_err(mainstay_engine::Error::from)?;
-        if value.expiry.is_none_or(|at| at > now) {
-            let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;
-            write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
-            records += 1;
+        if value.expired_at(now) {
+            expired += 1;
+            continue;
         }
+        let Portable { lease, fields } = Portable::of(value.metadata).map_err(mainstay_engine::Error::from)?;
+        write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
+        printed += 1;
     }
     out.flush()?;
-    Ok(records)
+    Ok((printed, expired))
 }

@@ -74,16 +74,40 @@ async fn no_node_opens_an_unfinished_restore_but_a_standby_continues_it() {
     start_and_read(&mut node).await;
 }
 
-#[test]
-fn removing_restored_data_keeps_the_files_of_the_user() {
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_hangup_removes_restored_keys_but_no_files_of_the_user_and_nohup_prevents_it() {
+    use std::io::BufRead;
+    use tokio::signal::unix::{SignalKind, signal};
+
+    // With a handler here, a child does not ignore the signal even if the tests do.
+    let _handler = signal(SignalKind::hangup()).unwrap();
     let scratch = Scratch::new();
-    back_up(&scratch);
-    let dir = scratch.join("restored");
-    assert!(restore(&scratch, &dir, &[]).status.success());
-    fs::write(dir.join("keys.jsonl"), "").unwrap();
-    mainstay_backup::restore::destination::clear(&*mainstay_engine::Env::real().fs, &dir).unwrap();
-    let left: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(left, ["keys.jsonl"]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.start();
+    // These do not fit into a pipe.
+    let write = (0..20).fold(mainstay_client::Write::new(), |write, n| write.put(format!("k{n}"), [b'x'; 100_000]));
+    mainstay_client::Client::connect([node.client.clone()]).unwrap().write(write).await.unwrap();
+    node.archived("other").await;
+    for (wrapper, code) in [("env", 130), ("nohup", 0)] {
+        let dir = scratch.join(wrapper);
+        fs::create_dir(&dir).unwrap();
+        let mut command = Command::new(wrapper);
+        command.args([crate::support::BINARY, "restore", "--to-latest", "--prefix", "k", "--data"]).arg(&dir);
+        command.env("MAINSTAY_REPOSITORY", scratch.bucket());
+        let mut child =
+            command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
+        let mut keys = std::io::BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut said = std::io::BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+        keys.next().unwrap().unwrap();
+        fs::write(dir.join("keys.jsonl"), "").unwrap();
+        assert!(Command::new("kill").args(["-HUP", &child.id().to_string()]).status().unwrap().success());
+        assert!(code == 0 || said.any(|line| line.contains("stopping")));
+        assert_eq!(keys.last().unwrap().unwrap().contains("incomplete"), code != 0);
+        assert_eq!(child.wait().unwrap().code(), Some(code));
+        let left: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(left, ["keys.jsonl"]);
+    }
 }
 
 /// Damages a file, or undoes that.

@@ -1,0 +1,43 @@
+//! Tells the writes of clients from those that a node makes itself. Each of those also changes a certain key of the system.
+
+use mainstay_engine::batch::{Keyspace, Op, ops};
+use mainstay_engine::expiry::INDEX;
+use mainstay_engine::record::{Kind, Record};
+
+/// First byte of the key of a lease.
+pub const LEASE: u8 = b'l';
+/// The same for a lease that has ended, but whose keys are not deleted yet.
+pub const ENDED_LEASE: u8 = b'm';
+/// The same for what a linked cluster knows about its group. It is stored with all changes that a link brings.
+pub const LINK_STATE: u8 = b'o';
+
+/// Who has changed the keys of users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Author {
+    /// A client of this cluster.
+    Client,
+    /// Keys have expired, or their lease has ended.
+    Expiry,
+    /// A link. One record can combine several writes of the other cluster.
+    Link,
+}
+
+impl Author {
+    /// Returns `None` if the record changes no key of a user.
+    #[must_use]
+    pub fn of(record: &Record<'_>) -> Option<Self> {
+        let (mut author, mut changes_key) = (Self::Client, false);
+        for op in ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten() {
+            match op {
+                Op::Delete { keyspace: Keyspace::SYSTEM, key: [INDEX | LEASE | ENDED_LEASE, ..] } => {
+                    author = Self::Expiry;
+                }
+                Op::Put { keyspace: Keyspace::SYSTEM, key: [LINK_STATE], .. } => author = Self::Link,
+                Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. } => {
+                    changes_key |= keyspace == Keyspace::USER;
+                }
+            }
+        }
+        changes_key.then_some(author)
+    }
+}

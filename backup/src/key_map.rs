@@ -1,0 +1,40 @@
+//! A map from ranges of keys to values, to follow what deletes have covered.
+
+use std::ops::Range;
+
+use rangemap::RangeMap;
+
+/// A key, or the place after all keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Edge {
+    /// This key.
+    Key(Vec<u8>),
+    /// After all keys.
+    End,
+}
+
+/// Gives ranges of keys a value.
+pub type KeyMap<V> = RangeMap<Edge, V>;
+
+impl Edge {
+    /// Returns the range of one key.
+    #[must_use]
+    pub fn only(key: &[u8]) -> Range<Self> {
+        Self::between(key, &[key, &[0]].concat())
+    }
+
+    /// Returns a range. An empty `end` means the end of the keyspace.
+    #[must_use]
+    pub fn between(start: &[u8], end: &[u8]) -> Range<Self> {
+        Self::Key(start.to_vec())..if end.is_empty() { Self::End } else { Self::Key(end.to_vec()) }
+    }
+
+    /// Returns the key, or nothing for the end of the keyspace.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Key(key) => key,
+            Self::End => &[],
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Decides which write has last removed several keys under a prefix, from the writes in reverse order.
+//!
+//! A delete only removes a key that exists. That follows from an older put, or from a base backup.
+
+use std::ops::Range;
+
+use mainstay_engine::batch::{Keyspace, Op};
+use mainstay_engine::tree::View;
+use mainstay_engine::value::Value;
+use mainstay_engine::{CommitTs, Lsn, Result};
+
+use crate::author::Author;
+use crate::key_map::{Edge, KeyMap};
+use crate::restore::series::{Deletes, MANY, Series};
+
+/// Maximum memory for deletes, and what each costs besides its key. After half of it, the keys of older writes are not followed.
+const BYTES_MAX: usize = 256 << 20;
+const DELETE_BYTES: usize = 128;
+const REMOVALS_MAX: usize = 1 << 20;
+
+/// A write that may have removed keys under the prefix.
+#[derive(Clone, Debug)]
+pub(super) struct Removal {
+    pub(super) deletes: Deletes,
+    is_from_link: bool,
+    /// Number of single keys that it is known to have removed there.
+    single_keys: u64,
+    /// Whether other writes to the prefix came between it and the next newer removal.
+    is_separated: bool,
+}
+
+impl Removal {
+    pub(super) const fn is_range(&self) -> bool {
+        self.deletes.in_ranges > 0
+    }
+
+    const fn counts(&self) -> bool {
+        self.is_range() || self.single_keys > 1
+    }
+
+    const fn is_choice(&self) -> bool {
+        self.counts() && !self.is_from_link
+    }
+}
+
+/// A delete of the removal with this index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Remover {
+    index: usize,
+    is_range: bool,
+}
+
+/// The search for one prefix.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Removals {
+    prefix: Vec<u8>,
+    /// Newest first.
+    all: Vec<Removal>,
+    /// For how many of those the keys are followed, and how many are known to count or not.
+    followed: usize,
+    decided: usize,
+    /// What removes a key that exists before the writes that were seen.
+    removers: KeyMap<Remover>,
+    has_other_writes: bool,
+    /// Older writes cannot change any answer, unless another removal is found first.
+    final_before: CommitTs,
+    bytes: usize,
+}
+
+impl Removals {
+    pub(super) fn new(prefix: &[u8]) -> Self {
+        Self { prefix: prefix.to_vec(), ..Self::default() }
+    }
+
+    /// Returns the part of an operation's range that has the prefix, or at least begins with it.
+    fn range_of<'a>(&'a self, op: &Op<'a>) -> Option<(&'a [u8], &'a [u8])> {
+        let Op::DeleteRange { keyspace: Keyspace::USER, start, end } = *op else { return None };
+        let start = start.max(&self.prefix);
+        (start.starts_with(&self.prefix) && (end.is_empty() || start < end)).then_some((start, end))
+    }
+
+    /// Looks at the next older write.
+    pub(super) fn see_write(&mut self, lsn: Lsn, ts: CommitTs, author: Author, ops: &[Op<'_>]) -> Result<()> {
+        if ts < self.final_before {
+            return Ok(());
+        }
+        let keys = || {
+            ops.iter()
+                .filter_map(|op| if let Op::Delete { keyspace: Keyspace::USER, key } = *op { Some(key) } else { None })
+        };
+        let has_range = ops.iter().any(|op| self.range_of(op).is_some());
+        let deletes = (author != Author::Expiry && (has_range || keys().any(|key| key.starts_with(&self.prefix))))
+            .then(|| Deletes::new(lsn, ts, keys(), has_range));
+        let deletes = deletes.filter(Deletes::is_bulk);
+        let is_other = deletes.is_none() && author != Author::Expiry;
+        let index = deletes.and_then(|deletes| self.add(deletes, author));
+        for op in ops.iter().rev() {
+            match (*op, self.range_of(op).map(|(start, end)| Edge::between(start, end))) {
+                (Op::Put { keyspace: Keyspace::USER, key, envelope }, _) if key.starts_with(&self.prefix) => {
+                    self.see_put(index, key, envelope)?;
+                }
+                (Op::Delete { keyspace: Keyspace::USER, key }, _) if key.starts_with(&self.prefix) => {
+                    // A range delete of the same write goes first.
+                    if self.remover_of(key).is_none_or(|remover| Some(remover.index) != index) {
+                        self.set(Edge::only(key), index.map(|index| Remover { index, is_range: false }));
+                    }
+                }
+                (_, Some(range)) => self.set(range, index.map(|index| Remover { index, is_range: true })),
+                _ => continue,
+            }
+            self.has_other_writes |= is_other;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the new removal, if its keys are to be followed.
+    fn add(&mut self, deletes: Deletes, author: Author) -> Option<usize> {
+        let index = self.all.len();
+        if index == REMOVALS_MAX {
+            return None;
+        }
+        let is_separated = std::mem::take(&mut self.has_other_writes);
+        self.all.push(Removal { deletes, is_from_link: author == Author::Link, single_keys: 0, is_separated });
+        self.final_before = CommitTs(0);
+        let has_room = self.followed == index && self.bytes <= BYTES_MAX / 2 && index + 1 < REMOVALS_MAX;
+        self.followed += usize::from(has_room);
+        has_room.then_some(index)
+    }
+
+    fn remover_of(&self, key: &[u8]) -> Option<Remover> {
+        self.removers.get(&Edge::Key(key.to_vec())).copied()
+    }
+
+    fn see_put(&mut self, index: Option<usize>, key: &[u8], envelope: &[u8]) -> Result<()> {
+        // Nobody has seen a key that the same write removes again.
+        if let Some(remover) = self.remover_of(key).filter(|remover| Some(remover.index) != index)
+            && self.count(remover, envelope)?
+        {
+            // An older value of the key must not count again.
+            self.set(Edge::only(key), None);
+        }
+        Ok(())
+    }
+
+    /// Counts a value that a delete has met, unless it had expired. Returns whether further ones matter.
+    fn count(&mut self, Remover { index, is_range }: Remover, envelope: &[u8]) -> Result<bool> {
+        let Some(removal) = self.all.get_mut(index) else { return Ok(false) };
+        let has_existed = !Value::decode(envelope)?.expired_at(removal.deletes.ts);
+        let (count, enough) =
+            if is_range { (&mut removal.deletes.in_ranges, MANY) } else { (&mut removal.single_keys, 2) };
+        *count += u64::from(has_existed);
+        Ok(*count < enough)
+    }
+
+    fn set(&mut self, range: Range<Edge>, remover: Option<Remover>) {
+        let (before, bytes) = (self.removers.len(), DELETE_BYTES + 2 * range.start.bytes().len());
+        match remover {
+            Some(remover) => self.removers.insert(range, remover),
+            None => self.removers.remove(range),
+        }
+        self.bytes += bytes * usize::from(remover.is_some() || self.removers.len() > before);
+        if self.bytes > BYTES_MAX {
+            (self.removers, self.followed) = (KeyMap::new(), self.decided);
+        }
+    }
+
+    /// Whether the answer depends on the state before the writes that were seen.
+    pub(super) fn needs_state(&self) -> bool {
+        self.decided < self.followed
+    }
+
+    /// Looks at the data before the writes that were seen. `None` if there was none.
+    pub(super) fn see_base(&mut self, data: Option<&View>) -> Result<()> {
+        let open = std::mem::take(&mut self.removers);
+        if let Some(view) = data {
+            self.count_in(view, open.into_iter().collect())?;
+        }
+        (self.decided, self.bytes) = (self.followed, 0);
+        if let Some(chosen) = self.of_client().filter(|_| self.of_range().is_some()) {
+            self.final_before = self.series(&chosen.deletes).open_since().unwrap_or(CommitTs(u64::MAX));
+        }
+        Ok(())
+    }
+
+    fn count_in(&mut self, view: &View, mut open: Vec<(Range<Edge>, Remover)>) -> Result<()> {
+        open.sort_by_key(|(_, remover)| *remover);
+        // Each look costs requests, and only range deletes matter before the chosen write.
+        let mut chosen = self.all.iter().position(Removal::is_choice);
+        for (range, remover) in open {
+            let Some(removal) = self.all.get(remover.index) else { continue };
+            let is_needless = match remover.is_range {
+                true => removal.deletes.in_ranges >= MANY,
+                false => removal.counts() || chosen.is_some_and(|chosen| chosen < remover.index),
+            };
+            if is_needless {
+                continue;
+            }
+            let mut scan = view.scan(Keyspace::USER, range.start.bytes(), range.end.bytes(), false);
+            while let Some(entry) = scan.next_entry()?.filter(|entry| entry.key.starts_with(&self.prefix))
+                && self.count(remover, entry.envelope)?
+            {}
+            if self.all.get(remover.index).is_some_and(Removal::is_choice) {
+                chosen = Some(chosen.map_or(remover.index, |chosen| chosen.min(remover.index)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the newest removal that `is_wanted`, if that is certain.
+    fn newest(&self, is_wanted: impl Fn(&Removal) -> bool) -> Option<&Removal> {
+        self.all.iter().take(self.decided + 1).find(|removal| is_wanted(removal))
+    }
+
+    /// Returns the last range delete, or write of a client that removed several keys.
+    pub(super) fn of_client(&self) -> Option<&Removal> {
+        self.newest(Removal::is_choice)
+    }
+
+    /// Returns the last record of a link that removed several keys.
+    pub(super) fn of_link(&self) -> Option<&Removal> {
+        self.newest(|removal| removal.counts() && removal.is_from_link)
+    }
+
+    /// Returns the last range delete that removed a key.
+    pub(super) fn of_range(&self) -> Option<&Removal> {
+        self.newest(Removal::is_range)
+    }
+
+    /// Returns as much as was seen of the series that ends with a removal.
+    pub(super) fn series(&self, last: &Deletes) -> Series {
+        let mut series = Series::ending_with(last.clone());
+        let other = Deletes::default();
+        for removal in self.all.iter().skip_while(|removal| removal.deletes.lsn >= last.lsn) {
+            if series.open_since().is_none_or(|since| removal.deletes.ts < since) {
+                return series;
+            }
+            if removal.is_separated {
+                series.see(&other);
+            }
+            series.see(&removal.deletes);
+        }
+        if self.has_other_writes {
+            series.see(&other);
+        }
+        series
+    }
+
+    /// Whether there were too many deletes to consider all of them.
+    pub(super) const fn has_failed(&self) -> bool {
+        self.followed < self.all.len()
+    }
+}

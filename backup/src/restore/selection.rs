@@ -1,0 +1,80 @@
+//! Finds out which bytes of a base backup are needed for the keys with a prefix.
+//!
+//! Only a table itself knows its keys and range deletes, so the end of each one is read.
+
+use std::ops::Range;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures::{TryStreamExt, future};
+use mainstay_engine::restore::Excerpt;
+use mainstay_engine::table::{Extents, extents_for_prefix};
+
+use super::remote::{END_BYTES, naming_table};
+use crate::catalog::base::{fetch_manifest, table_path};
+use crate::error::{Error, Result};
+use crate::repository::access::Access;
+use crate::repository::documents::{BaseDoc, TableRef};
+use crate::repository::in_flight::InFlight;
+use crate::repository::table_copy::read_range;
+
+/// What is needed of a base backup.
+#[derive(Default)]
+pub(crate) struct Selection {
+    /// `None` for the empty state.
+    pub(super) manifest: Option<Vec<u8>>,
+    /// The tables that are mostly needed.
+    pub(super) whole: Vec<TableRef>,
+    /// The others, each with its needed bytes.
+    pub(super) parts: Vec<(TableRef, Vec<Range<u64>>)>,
+    /// Number of bytes that were downloaded to find that out.
+    pub(super) read_bytes: u64,
+}
+
+impl Selection {
+    pub(crate) async fn of(access: &Access, base: &BaseDoc, prefix: &str) -> Result<Self> {
+        if base.is_empty() {
+            return Ok(Self::default());
+        }
+        let manifest = fetch_manifest(access, base).await?.to_vec();
+        let candidates: std::collections::BTreeSet<_> = Excerpt::candidates(&manifest)?.into_iter().collect();
+        let tables = base.tables.iter().filter(|table| candidates.contains(&table.id.0));
+        let searches: Vec<_> = tables.map(|t| (END_BYTES, needed(access.clone(), *t, prefix.to_owned()))).collect();
+        let found = Self { manifest: Some(manifest), read_bytes: base.manifest.bytes, ..Self::default() };
+        let add = |mut found: Self, (table, ranges, read_bytes): (TableRef, Vec<_>, u64)| {
+            match length(&ranges) {
+                0 => {}
+                bytes if bytes >= table.bytes / 4 * 3 => found.whole.push(table),
+                _ => found.parts.push((table, ranges)),
+            }
+            future::ok(Self { read_bytes: found.read_bytes + read_bytes, ..found })
+        };
+        InFlight::new(access).in_order(searches.into_iter()).try_fold(found, add).await
+    }
+
+    /// Returns each needed table with the size of what is downloaded of it.
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = TableRef> {
+        let parts = self.parts.iter().map(|(table, ranges)| TableRef { bytes: length(ranges), ..*table });
+        self.whole.iter().copied().chain(parts)
+    }
+}
+
+fn length(ranges: &[Range<u64>]) -> u64 {
+    ranges.iter().map(|range| range.end - range.start).sum()
+}
+
+/// Returns the table, its needed bytes, and the number of bytes that were read.
+async fn needed(access: Access, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
+    let path = table_path(Path::new(""), table.id.0);
+    let mut read: Vec<(u64, Bytes)> = Vec::new();
+    let mut next = table.bytes.saturating_sub(END_BYTES)..table.bytes;
+    loop {
+        read.push((next.start, read_range(&access, &table, next).await?));
+        let known: Vec<_> = read.iter().map(|(offset, bytes)| (*offset, &bytes[..])).collect();
+        let found = extents_for_prefix(&path, table.bytes, &known, prefix.as_bytes());
+        next = match found.map_err(|e| naming_table(Error::from(e), &[table]))? {
+            Extents::AfterReading(range) => range,
+            Extents::Needed(ranges) => return Ok((table, ranges, read.iter().map(|(_, b)| b.len() as u64).sum())),
+        };
+    }
+}

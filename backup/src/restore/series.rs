@@ -1,0 +1,130 @@
+//! Decides whether a write is the end of a delete that was sent in several writes. Reverting it alone would bring back only some keys.
+//!
+//! `mainstay delete` begins each part with the last key of the part before, so its parts are known whatever others write in between.
+//! Other programs leave no such trace. Their deletes count as a series if one directly follows another that removed many keys.
+
+use mainstay_engine::{CommitTs, Lsn};
+
+/// This many keys are many.
+pub const MANY: u64 = 100;
+/// A part of `mainstay delete` has at least this many keys, unless it is the last one.
+const PART_KEYS_MIN: u64 = 16;
+/// Maximum time between two writes of a series, in microseconds.
+const PAUSE_MAX_US: u64 = 60_000_000;
+
+/// What one write deletes.
+#[derive(Clone, Debug, Default)]
+pub struct Deletes {
+    /// Its LSN.
+    pub lsn: Lsn,
+    /// Its commit timestamp.
+    pub ts: CommitTs,
+    /// Number of keys that it names, and the first and the last of them.
+    keys: u64,
+    ends: Option<(Vec<u8>, Vec<u8>)>,
+    /// Whether it may name keys that the reader cannot see.
+    pub may_have_more: bool,
+    /// Whether it deletes a range.
+    pub has_range: bool,
+    /// Number of keys that its ranges have removed. Counting may stop at [`MANY`].
+    pub in_ranges: u64,
+}
+
+impl Deletes {
+    /// Describes a write from the single keys that it deletes, in its order.
+    pub fn new<'a>(lsn: Lsn, ts: CommitTs, mut keys: impl Iterator<Item = &'a [u8]>, has_range: bool) -> Self {
+        let found = keys.next().map(|first| (first, keys.fold((1, first), |(count, _), key| (count + 1, key))));
+        let ends = found.map(|(first, (_, last))| (first.to_vec(), last.to_vec()));
+        Self { lsn, ts, keys: found.map_or(0, |(_, (count, _))| count), ends, has_range, ..Self::default() }
+    }
+
+    /// Returns the key with which the next part begins, if this can be a part that has one.
+    #[must_use]
+    pub fn next_part_key(&self) -> Option<&[u8]> {
+        self.ends.as_ref().filter(|_| self.keys >= PART_KEYS_MIN).map(|(_, last)| &last[..])
+    }
+
+    /// Whether it can have removed more than one key.
+    #[must_use]
+    pub const fn is_bulk(&self) -> bool {
+        self.has_range || self.keys > 1
+    }
+}
+
+/// A series of deletes, which grows toward its beginning.
+#[derive(Clone, Debug)]
+pub struct Series {
+    /// The oldest write that is known to belong to it.
+    pub first: Deletes,
+    /// Whether it consists of the parts of `mainstay delete`.
+    has_parts: bool,
+    /// Whether the write before `first` was seen, and does not belong to the series.
+    is_separated: bool,
+}
+
+impl Series {
+    /// Begins with the last write.
+    #[must_use]
+    pub const fn ending_with(last: Deletes) -> Self {
+        Self { first: last, has_parts: false, is_separated: false }
+    }
+
+    /// Returns the time before which no write is expected to continue the series. `None` if none can.
+    #[must_use]
+    pub fn open_since(&self) -> Option<CommitTs> {
+        let is_open = self.first.is_bulk() && (self.first.keys > 1 || !self.is_separated);
+        is_open.then(|| CommitTs(self.first.ts.0.saturating_sub(PAUSE_MAX_US)))
+    }
+
+    /// Whether the series begins with the last key of a write.
+    #[must_use]
+    pub fn repeats_end_of(&self, write: &Deletes) -> bool {
+        let ends = write.ends.as_ref().zip(self.first.ends.as_ref());
+        self.first.keys > 1 && ends.is_some_and(|((_, last), (first, _))| last == first)
+    }
+
+    /// Looks at the next older write to the same range of keys. Returns whether it belongs to the series.
+    pub fn see(&mut self, write: &Deletes) -> bool {
+        let is_part = self.repeats_end_of(write) && (write.keys >= PART_KEYS_MIN || write.may_have_more);
+        let is_adjacent = !self.is_separated && !self.has_parts && self.first.is_bulk();
+        let belongs = is_part || (is_adjacent && write.keys + write.in_ranges >= MANY);
+        if belongs {
+            (self.first, self.has_parts) = (write.clone(), is_part);
+        }
+        self.is_separated = !belongs;
+        belongs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(lsn: u64, numbers: std::ops::Range<u32>) -> Deletes {
+        let keys: Vec<_> = numbers.map(u32::to_be_bytes).collect();
+        Deletes::new(Lsn(lsn), CommitTs(lsn), keys.iter().map(|key| &key[..]), false)
+    }
+
+    fn range(lsn: u64, in_ranges: u64) -> Deletes {
+        Deletes { in_ranges, ..Deletes::new(Lsn(lsn), CommitTs(lsn), [].into_iter(), true) }
+    }
+
+    #[test]
+    fn a_series_has_parts_or_neighbors_with_many_keys() {
+        let put = |lsn| keys(lsn, 0..0);
+        for (what, writes, first) in [
+            ("batches", vec![put(1), keys(2, 0..100), keys(3, 100..200), keys(4, 200..202)], 2),
+            ("small batches", vec![keys(1, 0..99), keys(2, 99..198)], 2),
+            ("a key in common by chance", vec![keys(1, 0..3), keys(2, 2..4)], 2),
+            ("the keys were written again", vec![keys(1, 0..500), put(2), keys(3, 0..500)], 3),
+            ("one key after many", vec![keys(1, 0..500), keys(2, 500..501)], 2),
+            ("parts among puts", vec![keys(1, 0..500), put(2), keys(3, 499..999), put(4), keys(5, 998..1000)], 1),
+            ("parts after another delete", vec![keys(1, 0..500), keys(2, 500..1000), keys(3, 999..1500)], 2),
+            ("ranges", vec![range(1, 99), range(2, 100), range(3, 1)], 2),
+        ] {
+            let mut series = Series::ending_with(writes.last().unwrap().clone());
+            writes.iter().rev().skip(1).for_each(|write| _ = series.see(write));
+            assert_eq!(series.first.lsn, Lsn(first), "{what}");
+        }
+    }
+}
