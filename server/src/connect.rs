@@ -131,20 +131,31 @@ pub(super) async fn read_options(client: &Client, args: ReadArgs) -> anyhow::Res
     let any_node = if args.stale { Consistency::Stale } else { Consistency::Primary };
     let consistency = args.max_lag.map_or(any_node, Consistency::MaxLag);
     let at_lsn = match args.at {
-        Some(moment) => lsn(client, moment).await?,
+        Some(moment) => find_moment(client, moment).await?.0,
         None => 0,
     };
     Ok(ReadOptions { consistency, at_lsn })
 }
 
-/// Returns the LSN of a moment.
-pub(super) async fn lsn(client: &Client, moment: Moment) -> anyhow::Result<u64> {
+/// Warns if a time has not come yet, and returns whether that is so.
+pub(super) fn warn_if_future(time_us: u64) -> bool {
+    // The time may be that of a commit, and clocks differ a little.
+    let is_future = time_us > time::now_us() + 1_000_000;
+    if is_future {
+        let (then, now) = (time::utc_seconds(time_us), time::utc_seconds(time::now_us()));
+        super::output::eprint(format!("warning: {then} is in the future, since it is {now} now; check the time zone"));
+    }
+    is_future
+}
+
+/// Returns the LSN of a moment, and whether it is in the future. It then stands for the present.
+pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Result<(u64, bool)> {
     match moment {
         Moment::Lsn(lsn) => {
             if lsn.abs_diff(time::now_us() / 1_000_000) < 30 * 86_400 {
                 super::output::eprint(format!("{lsn} is read as an LSN; for a Unix time, write @{lsn}"));
             }
-            Ok(lsn)
+            Ok((lsn, false))
         }
         Moment::Time(us) => {
             // Not every user may see the status.
@@ -152,9 +163,11 @@ pub(super) async fn lsn(client: &Client, moment: Moment) -> anyhow::Result<u64> 
             if let Some(differs) = findings.into_iter().find(|f| f.kind == status::Kind::TimeDiffers).map(|f| f.text) {
                 super::output::eprint(format!("warning: this may be another moment than you mean, because {differs}"));
             }
+            // If the time of the cluster is ahead, a later write may show that the moment has passed there.
+            let newest = client.lsn_at(0).await?;
             match client.lsn_at(us).await? {
                 0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
-                lsn => Ok(lsn),
+                lsn => Ok((lsn, lsn >= newest && warn_if_future(us))),
             }
         }
     }

@@ -30,6 +30,11 @@ impl Notation {
         bytes.ok_or_else(|| usage(format!("{text:?} is not {what}")))
     }
 
+    /// Whether arguments stand for themselves.
+    pub(super) const fn is_text(self) -> bool {
+        !self.hex && !self.base64
+    }
+
     /// Returns the key that an argument stands for, and checks its size.
     pub(super) fn key(self, text: &str) -> anyhow::Result<Vec<u8>> {
         let key = self.decode(text)?;

@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::bulk::Bulk;
 use super::keys::{Keys, KeysArgs};
 use super::put::{AckLevel, ConditionArgs, show};
+use super::undo::series_command;
 use crate::failure::usage;
 use crate::notation::Notation;
 use crate::{Global, connect, output};
@@ -104,9 +105,10 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
         return Ok(Exit::Failed);
     }
     let bulk = Bulk::new(client, args.ack);
+    let undo = |first, last| series_command(first, last, args.keys.keys().ok(), notation);
     let written = match bulk.write(write).await {
         // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
-        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, start, &end).await?.ok_or(e)?,
+        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, start, &end, undo).await?.ok_or(e)?,
         written => written?.0,
     };
     if is_range {
@@ -115,18 +117,37 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
     show(global, &written)
 }
 
-/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
-async fn in_parts(bulk: &Bulk, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
-    let mut last = None;
-    let mut deleted = 0u64;
-    let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
-    while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(deleted))? {
-        let write = keys.iter().fold(Write::new(), |write, key| write.delete(&key[..]));
-        last = Some(bulk.write(write).await.with_context(|| partly(deleted))?.0);
-        deleted += keys.len() as u64;
-        start = keys.into_iter().next_back().unwrap_or_default();
+/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys. `undo` returns the command that
+/// reverts those between two LSNs.
+async fn in_parts(
+    bulk: &Bulk,
+    mut start: Vec<u8>,
+    end: &[u8],
+    undo: impl Fn(u64, u64) -> String,
+) -> anyhow::Result<Option<Written>> {
+    let (mut first, mut last, mut deleted) = (None, None::<Written>, 0u64);
+    let sent = async {
+        // Each part begins with the last key of the one before. So `undo` and `restore` know that they belong together.
+        let mut write = Write::new();
+        while let Some(keys) = next_part(&bulk.client, &start, end).await? {
+            let written = bulk.write(keys.iter().fold(write, |write, key| write.delete(&key[..]))).await?.0;
+            first.get_or_insert(written.lsn);
+            (last, deleted) = (Some(written), deleted + keys.len() as u64);
+            start = keys.into_iter().next_back().unwrap_or_default();
+            write = Write::new().delete(&start[..]);
+            start.push(0);
+        }
+        anyhow::Ok(())
+    };
+    let sent = sent.await;
+    if let Some((first, last)) = first.zip(last.as_ref().map(|written| written.lsn)) {
+        output::eprint(format!(
+            "deleted {deleted} keys in several writes, from LSN {first} to LSN {last}, because one write cannot delete that many; \
+             {} reverts all of them",
+            undo(first, last)
+        ));
     }
-    output::eprint(format!("deleted {deleted} keys in several writes, because one write cannot delete that many"));
+    sent.with_context(|| format!("{deleted} keys were deleted; run the command again to delete the others"))?;
     Ok(last)
 }
 

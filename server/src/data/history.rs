@@ -77,6 +77,7 @@ pub(crate) async fn run(global: &Global, args: HistoryArgs) -> anyhow::Result<Ex
         output::eprint(format!("changes before {from} may be missing: the cluster no longer keeps them"));
     }
     if found.changes.is_empty() {
+        connect::warn_if_future(since);
         output::eprint("no changes found");
         keys.advice().into_iter().for_each(output::eprint);
         return Ok(Exit::NotFound);

@@ -1,6 +1,6 @@
-//! Finds the keys whose values differ between two moments.
+//! Finds the keys whose values, expiries or existence differ between two moments.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use mainstay_client::{Client, Condition, Consistency, Entry, Metadata, ReadOptions, Write};
@@ -13,6 +13,8 @@ pub(super) const WRITE_KEYS: usize = 500;
 pub(super) const WRITE_BYTES: usize = 1 << 20;
 /// The most changes that a node returns at once.
 const CHANGES_MAX: u32 = 10_000;
+/// An undo writes a time to live, so the expiry moves by the time that the write takes. A second one must find nothing to do.
+const EXPIRY_TOLERANCE_US: u64 = 2_000_000;
 
 /// The first key, and the key after the last one. An empty end is the end of the keyspace.
 pub(super) type Range = (Vec<u8>, Vec<u8>);
@@ -25,21 +27,79 @@ pub(super) struct Moments {
     pub(super) ranges: Vec<Range>,
     pub(super) old: u64,
     pub(super) new: u64,
-    /// Whether to look for changes after the new moment. A condition cannot notice that a key was created and deleted again.
-    pub(super) checks_later_changes: bool,
+    pub(super) kind: Kind,
+}
+
+/// What lies between two moments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// All writes up to now.
+    Everything,
+    /// One write with this commit timestamp. Later ones must stay.
+    Write(u64),
+    /// The same, but the log no longer has it.
+    WriteWithoutLog,
+}
+
+impl Moments {
+    pub(super) const fn around(ranges: Vec<Range>, lsn: u64, commit_ts_us: u64) -> Self {
+        Self { ranges, old: lsn.saturating_sub(1), new: lsn, kind: Kind::Write(commit_ts_us) }
+    }
+
+    pub(super) fn without_log(range: Range, lsn: u64) -> Self {
+        Self { kind: Kind::WriteWithoutLog, ..Self::around(vec![range], lsn, 0) }
+    }
+
+    /// Compares what a key was at both moments.
+    fn compare(&self, key: Vec<u8>, old: Option<Stored>, new: Option<Stored>, now_us: u64) -> Option<Difference> {
+        let tolerance = if self.kind == Kind::Everything { EXPIRY_TOLERANCE_US } else { 0 };
+        let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
+            a.value == b.value && of_a == of_b && a.expiry_us.abs_diff(b.expiry_us) <= tolerance
+        });
+        let has_expired = |at_us| old.as_ref().is_some_and(|(e, _)| (1..=at_us).contains(&e.expiry_us));
+        let is_reported = match self.kind {
+            Kind::Everything => false,
+            Kind::Write(commit_ts_us) => old.is_some() && !has_expired(commit_ts_us),
+            Kind::WriteWithoutLog => old.is_some(),
+        };
+        let old = if has_expired(now_us) { None } else { old };
+        let (version, expiry_us) = new.map_or((None, 0), |(e, _)| (Some(e.version), e.expiry_us));
+        let mut found = Difference { key, old, lsn: self.new, version, expiry_us, has_changed_later: false };
+        found.note_expiry(now_us);
+        (!is_same && (is_reported || !found.has_ended())).then_some(found)
+    }
 }
 
 /// A key whose old value differs from its new one.
 #[derive(Debug)]
 pub(super) struct Difference {
     pub(super) key: Vec<u8>,
+    /// The old value, unless there was none, or it would have expired by now.
     pub(super) old: Option<Stored>,
-    /// The new version, if the key exists.
-    version: Option<u64>,
+    /// LSN of the new moment.
+    pub(super) lsn: u64,
+    /// The new version, if the key exists, and its expiry or 0.
+    pub(super) version: Option<u64>,
+    expiry_us: u64,
     pub(super) has_changed_later: bool,
 }
 
 impl Difference {
+    /// Whether nothing is left to write, because the key would be gone by now in any case.
+    pub(super) const fn has_ended(&self) -> bool {
+        self.old.is_none() && self.version.is_none()
+    }
+
+    /// Whether the new value has expired at a time. That is an effect of its write, and no later change.
+    pub(super) fn has_expired_at(&self, time_us: u64) -> bool {
+        (1..=time_us).contains(&self.expiry_us)
+    }
+
+    /// Stops expecting the new value if it has expired. Returns whether that is news.
+    pub(super) fn note_expiry(&mut self, now_us: u64) -> bool {
+        self.has_expired_at(now_us) && self.version.take().is_some()
+    }
+
     /// Adds the operation that brings the old value back, unless the key has changed.
     pub(super) fn add_to(&self, write: Write) -> Write {
         let key = &self.key[..];
@@ -59,38 +119,39 @@ impl Difference {
     }
 }
 
-/// The differences of all ranges, in key order.
+/// The differences of all steps, each in key order.
 pub(super) struct Differences<'a> {
     client: &'a Client,
-    moments: &'a Moments,
-    ranges: std::slice::Iter<'a, Range>,
-    scans: Option<Scans>,
+    ranges: Box<dyn Iterator<Item = (&'a Moments, &'a Range)> + Send + 'a>,
+    scans: Option<(&'a Moments, Scans)>,
     found: VecDeque<Difference>,
 }
 
 impl<'a> Differences<'a> {
-    pub(super) fn new(client: &'a Client, moments: &'a Moments) -> Self {
-        Self { client, moments, ranges: moments.ranges.iter(), scans: None, found: VecDeque::new() }
+    pub(super) fn new(client: &'a Client, steps: &'a [Moments]) -> Self {
+        let ranges =
+            Box::new(steps.iter().flat_map(|moments| moments.ranges.iter().map(move |range| (moments, range))));
+        Self { client, ranges, scans: None, found: VecDeque::new() }
     }
 
     pub(super) async fn next(&mut self) -> mainstay_client::Result<Option<Difference>> {
         while self.found.is_empty() {
-            let Some(scans) = &mut self.scans else {
-                let Some(range) = self.ranges.next() else { return Ok(None) };
-                self.scans = Some(Scans::open(self.client, range, self.moments).await?);
+            let Some(&mut (moments, ref mut scans)) = self.scans.as_mut() else {
+                let Some((moments, range)) = self.ranges.next() else { return Ok(None) };
+                self.scans = Some((moments, Scans::open(self.client, range, moments).await?));
                 continue;
             };
             let (mut found, mut bytes) = (Vec::new(), 0);
             while found.len() < WRITE_KEYS && bytes < WRITE_BYTES {
-                let Some(difference) = scans.next().await? else {
+                let Some(difference) = scans.next(moments).await? else {
                     self.scans = None;
                     break;
                 };
                 bytes += difference.bytes();
                 found.push(difference);
             }
-            if self.moments.checks_later_changes {
-                mark_later_changes(self.client, &mut found, self.moments.new).await?;
+            if moments.kind != Kind::Everything {
+                mark_later_changes(self.client, &mut found, moments).await?;
             }
             self.found = found.into();
         }
@@ -98,14 +159,20 @@ impl<'a> Differences<'a> {
     }
 }
 
-/// Marks the keys that a write after `lsn` has changed.
-async fn mark_later_changes(client: &Client, all: &mut [Difference], lsn: u64) -> mainstay_client::Result<()> {
+/// Marks the keys that were put after the new moment. A condition cannot notice that a key was created and deleted again. The log
+/// knows more about deletes than the history, so those only count here without it.
+async fn mark_later_changes(client: &Client, all: &mut [Difference], moments: &Moments) -> mainstay_client::Result<()> {
+    let lsn = moments.new;
     let mut parts = vec![all];
     while let Some(part) = parts.pop() {
         let Some((first, last)) = part.first().zip(part.last()) else { continue };
         let history = client.history(&first.key[..], [&last.key[..], &[0]].concat(), 0, CHANGES_MAX).await?;
-        let later: HashSet<_> = history.changes.iter().filter(|c| c.lsn > lsn).map(|c| &c.key[..]).collect();
-        part.iter_mut().for_each(|d| d.has_changed_later |= later.contains(&d.key[..]));
+        for change in history.changes.iter().filter(|change| change.lsn > lsn) {
+            let found = part.binary_search_by(|d| d.key[..].cmp(&change.key)).ok();
+            let Some(d) = found.and_then(|at| part.get_mut(at)) else { continue };
+            let is_delete = moments.kind == Kind::WriteWithoutLog && !d.has_expired_at(change.commit_ts_us);
+            d.has_changed_later |= change.value.is_some() || is_delete;
+        }
         // The newest changes come first, so those of busy keys can hide the others.
         if history.more && history.changes.last().is_some_and(|c| c.lsn > lsn) && part.len() > 1 {
             let (left, right) = part.split_at_mut(part.len() / 2);
@@ -132,7 +199,7 @@ impl Scans {
         Ok(Self { old, new, next })
     }
 
-    async fn next(&mut self) -> mainstay_client::Result<Option<Difference>> {
+    async fn next(&mut self, moments: &Moments) -> mainstay_client::Result<Option<Difference>> {
         loop {
             let key = match &self.next {
                 (None, None) => return Ok(None),
@@ -147,14 +214,8 @@ impl Scans {
             if self.next.1.as_ref().is_some_and(|(e, _)| e.key == key) {
                 new = std::mem::replace(&mut self.next.1, self.new.next().await?);
             }
-            // The old value would have expired by now.
-            let has_expired = old.as_ref().is_some_and(|(e, _)| e.expiry_us != 0 && e.expiry_us <= time::now_us());
-            let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
-                a.version == b.version || a.value == b.value && of_a == of_b && (a.expiry_us == 0) == (b.expiry_us == 0)
-            });
-            if !has_expired && !is_same {
-                let version = new.map(|(e, _)| e.version);
-                return Ok(Some(Difference { key, old, version, has_changed_later: false }));
+            if let Some(difference) = moments.compare(key, old, new, time::now_us()) {
+                return Ok(Some(difference));
             }
         }
     }

@@ -3,26 +3,32 @@
 //! Both passes read the same two moments, so the second one writes exactly what the first one has shown. Every write has a
 //! condition, so a key that was changed meanwhile is reported and not overwritten.
 
+mod covered;
 mod differences;
+mod revert;
+mod series;
 mod written;
 
 use std::io::Write as _;
 
+use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_client::{Client, Write};
+use mainstay_client::Client;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
-use super::bulk::Bulk;
 use super::keys::{Keys, KeysArgs};
-use super::put::AckLevel;
 use crate::failure::Hint;
 use crate::notation::{Json, Notation};
 use crate::output::{self, Format};
 use crate::{Global, connect};
-use differences::{Difference, Differences, Moments, WRITE_BYTES, WRITE_KEYS};
+use covered::Covered;
+use differences::{Difference, Differences, Kind, Moments};
+use revert::{Revert, UndoReport};
+use written::{Writes, Written};
 
 /// Number of changes to show before asking for a confirmation.
 const SHOWN: u64 = 20;
@@ -37,16 +43,18 @@ Examples:
   mainstay undo --write $lsn --yes                             # Ada is back, and later writes stay
   mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what reverting all later writes would change
 
-Exit code 3 if a key was left as it is, because another write has changed it.
+Exit code 3 if a key was left as it is, because a later write has put or deleted it; if the write only ends a
+series of deletes; or if the moment is in the future.
 Old values are available for a while, 10 minutes by default (storage.history_window_s).
 `mainstay history` shows the changes and their LSNs.")]
 pub struct UndoArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
-    /// Revert only the write at this LSN, except for the keys that have changed since; KEY or --prefix narrows it
-    #[arg(long, value_name = "LSN", value_parser = clap::value_parser!(u64).range(1..))]
-    write: Option<u64>,
+    /// Revert only the write at this LSN, except for the keys that have changed since; KEY or --prefix narrows it.
+    /// FIRST..LAST reverts a delete that was sent in several writes
+    #[arg(long, value_name = "LSN")]
+    write: Option<Writes>,
     /// Revert all writes of these keys after this moment: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
     to: Option<Moment>,
@@ -62,22 +70,31 @@ pub struct UndoArgs {
 }
 
 impl UndoArgs {
-    /// Returns the keys, and what to compare.
-    async fn moments(&self, client: &Client) -> anyhow::Result<(Keys<'_>, Moments)> {
-        let keys = if self.write.is_some() && !self.keys.is_given() { Keys::Prefix("") } else { self.keys.keys()? };
-        let range = keys.range(self.notation)?;
-        let moments = match (self.to, self.write.unwrap_or(0)) {
-            (Some(to), _) => {
-                let old = connect::lsn(client, to).await?;
-                Moments { ranges: vec![range], old, new: client.lsn_at(0).await?, checks_later_changes: false }
-            }
-            (None, lsn) => {
-                let prefix = range.0.clone();
-                let ranges = written::ranges(client, lsn, range, &prefix).await?;
-                Moments { ranges, old: lsn.saturating_sub(1), new: lsn, checks_later_changes: true }
-            }
+    fn keys(&self) -> anyhow::Result<Keys<'_>> {
+        if self.write.is_some() && !self.keys.is_given() { Ok(Keys::Prefix("")) } else { self.keys.keys() }
+    }
+
+    /// Adds advice to the error of a moment that can no longer be read.
+    fn explain(&self, e: anyhow::Error) -> anyhow::Error {
+        let code = e.downcast_ref::<mainstay_client::Error>().map(mainstay_client::Error::code);
+        if !matches!(code, Some("HISTORY_GONE" | "LOG_GONE")) {
+            return e;
+        }
+        let target = match (self.to, self.write) {
+            (Some(Moment::Time(us)), _) => format!("--to-time {}", time::utc(us)),
+            (Some(Moment::Lsn(lsn)), _) => format!("--to-lsn {lsn}"),
+            (None, writes) => format!("--to-lsn {}", writes.map_or(0, |writes| writes.first - 1)),
         };
-        Ok((keys, moments))
+        let prefix = match self.keys() {
+            Ok(Keys::One(text) | Keys::Prefix(text)) if self.notation.is_text() && !text.is_empty() => shell_word(text),
+            _ => "PREFIX".to_owned(),
+        };
+        let next = format!(
+            "`mainstay restore {target} --prefix {prefix} | mainstay import -` takes them from the repository, but also replaces \
+             later values of all keys with that prefix; if keys were only deleted, \
+             `mainstay restore --before {prefix} --prefix {prefix} | mainstay import - --if-absent` keeps those"
+        );
+        Hint { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
     }
 }
 
@@ -87,35 +104,6 @@ struct Line<'a> {
     key: Json<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Json<'a>>,
-}
-
-#[derive(Debug, Default, Serialize)]
-struct UndoReport {
-    /// LSN of the moment.
-    to_lsn: u64,
-    put: u64,
-    deleted: u64,
-    /// Number of keys that were changed meanwhile, and that this command has not changed.
-    changed_meanwhile: u64,
-    /// Number of keys that were not written, because their lease has ended.
-    lease_ended: u64,
-    /// LSN of the last write.
-    lsn: u64,
-}
-
-impl UndoReport {
-    fn count(&mut self, difference: &Difference) {
-        match difference.old {
-            _ if difference.has_changed_later => self.changed_meanwhile += 1,
-            Some(_) => self.put += 1,
-            None => self.deleted += 1,
-        }
-    }
-
-    fn leave(&mut self, difference: &Difference, notation: Notation) {
-        self.changed_meanwhile += 1;
-        output::eprint(format!("{} was changed meanwhile, and was left as it is", notation.column(&difference.key)));
-    }
 }
 
 fn show(out: &mut impl std::io::Write, format: Format, notation: Notation, d: &Difference) -> anyhow::Result<()> {
@@ -136,63 +124,109 @@ fn show(out: &mut impl std::io::Write, format: Format, notation: Notation, d: &D
     Ok(())
 }
 
-/// Adds advice to the error of a moment that can no longer be read.
-fn too_old(e: anyhow::Error) -> anyhow::Error {
-    let code = e.downcast_ref::<mainstay_client::Error>().map(mainstay_client::Error::code);
-    if code != Some("HISTORY_GONE") {
-        return e;
-    }
-    let next = "take them from the repository with `mainstay restore --before PREFIX --prefix PREFIX | mainstay import - --if-absent`";
-    Hint { what: format!("the cluster no longer has the old values: {e}"), next: next.into(), exit: Exit::Failed }
-        .into()
+pub(crate) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit> {
+    let client = connect::client(global)?;
+    Box::pin(undo(global, &args, &client)).await.map_err(|e| args.explain(e))
 }
 
-pub(crate) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit> {
-    let notation = args.notation;
-    let client = connect::client(global)?;
-    let (keys, moments) = args.moments(&client).await.map_err(too_old)?;
-    let then = moments.old;
+async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Result<Exit> {
+    let keys = args.keys()?;
+    let range = keys.range(args.notation)?;
+    let prefix = range.0.clone();
+    let written = match (args.write, args.to) {
+        (Some(writes), _) => writes.read(client, range, &prefix).await?,
+        (None, to) => {
+            let (old, is_future) = connect::find_moment(client, to.context("--write or --to is required")?).await?;
+            if is_future {
+                return nothing_done(global, args, &UndoReport::at(old)).map(|()| Exit::Warnings);
+            }
+            let all = Moments { ranges: vec![range], old, new: client.lsn_at(0).await?, kind: Kind::Everything };
+            Written { steps: vec![all], ..Written::default() }
+        }
+    };
+    let kind = written.steps.first().map(|step| step.kind);
+    let covered = matches!(kind, Some(Kind::Write(_))).then(|| Covered::after(&written, &prefix));
+    let mut revert = Revert { client, steps: &written.steps, covered, notation: args.notation };
+    let planned = preview(global, args, &mut revert).await?;
+    let mut warnings = Vec::new();
+    if let Some(((first, commit_ts_us), writes)) = written.series_began.zip(args.write) {
+        warnings.push(format!(
+            "LSN {} only ends a series of deletes that began at LSN {first} ({}); {} reverts all of them",
+            writes.last,
+            time::utc(commit_ts_us),
+            series_command(first, writes.last, Some(keys), args.notation)
+        ));
+    }
+    if kind == Some(Kind::WriteWithoutLog) && planned.put > 0 {
+        let unknown = "whether it ends a series of deletes, and whether clients have deleted its keys again";
+        warnings.push(format!("the log no longer has this write, so it is unknown {unknown}"));
+    }
+    warnings.iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
+    let exit = carry_out(global, args, &mut revert, &planned).await?;
+    Ok(if exit == Exit::Ok && !warnings.is_empty() { Exit::Warnings } else { exit })
+}
 
-    let mut planned = UndoReport { to_lsn: then, ..UndoReport::default() };
+/// Returns the command that reverts a series of deletes, in backticks.
+pub(super) fn series_command(first: u64, last: u64, keys: Option<Keys<'_>>, notation: Notation) -> String {
+    match keys.filter(|_| notation.is_text()) {
+        Some(Keys::Prefix(prefix)) if !prefix.is_empty() => {
+            format!("`mainstay undo --write {first}..{last} --prefix={}`", shell_word(prefix))
+        }
+        _ => format!("`mainstay undo --write {first}..{last}`"),
+    }
+}
+
+/// Counts what would change, and shows all of it or its start.
+async fn preview(global: &Global, args: &UndoArgs, revert: &mut Revert<'_>) -> anyhow::Result<UndoReport> {
+    let mut planned = revert.new_report();
     let mut out = output::stdout();
-    let mut differences = Differences::new(&client, &moments);
-    while let Some(difference) = differences.next().await.map_err(|e| too_old(e.into()))? {
+    let mut differences = Differences::new(revert.client, revert.steps);
+    revert.catch_up().await?;
+    while let Some(mut difference) = differences.next().await? {
+        revert.mark(&mut difference);
         planned.count(&difference);
-        if args.dry_run {
-            show(&mut out, global.output, notation, &difference)?;
+        if difference.has_ended() && !difference.has_changed_later {
+            args.dry_run.then(|| revert.name_expired(&difference));
+        } else if args.dry_run {
+            show(&mut out, global.output, args.notation, &difference)?;
         } else if !args.yes && planned.put + planned.deleted + planned.changed_meanwhile <= SHOWN {
-            show(&mut std::io::stderr(), Format::Table, notation, &difference)?;
+            show(&mut std::io::stderr(), Format::Table, args.notation, &difference)?;
         }
     }
     out.flush()?;
-    let UndoReport { put, deleted, changed_meanwhile: kept, .. } = planned;
-    if put + deleted + kept == 0 {
+    Ok(planned)
+}
+
+async fn carry_out(
+    global: &Global,
+    args: &UndoArgs,
+    revert: &mut Revert<'_>,
+    planned: &UndoReport,
+) -> anyhow::Result<Exit> {
+    let UndoReport { to_lsn: then, put, deleted, changed_meanwhile: kept, expired, .. } = *planned;
+    if put + deleted + kept + expired == 0 {
         match args.write {
-            Some(lsn) => {
-                output::eprint(format!("nothing to undo: LSN {lsn} changed no value, or the old ones have expired"))
+            Some(Writes { last, .. }) => {
+                output::eprint(format!("nothing to undo: LSN {last} has no effect on the data"))
             }
-            None => explain_no_change(keys, then),
+            None => explain_no_change(args.keys()?, then),
         }
-        if global.output == Format::Json && !args.dry_run {
-            output::print(global.output, &planned, String::new)?;
-        }
-        return Ok(Exit::Ok);
+        return nothing_done(global, args, planned).map(|()| Exit::Ok);
     }
-    let keeping = |kept| if kept > 0 { format!(", and keep {kept} that have changed since") } else { String::new() };
+    let keeping = if kept > 0 { format!(", and keep {kept} that have changed since") } else { String::new() };
     if args.dry_run {
         let all = put + deleted + kept;
-        let keeping = keeping(kept);
         output::eprint(format!(
             "the values at LSN {then} differ in {all} keys: {put} to put, {deleted} to delete{keeping}"
         ));
         return Ok(Exit::Ok);
     }
-    let question = format!("Put {put} keys and delete {deleted}, as they were at LSN {then}{}?", keeping(kept));
+    let question = format!("Put {put} keys and delete {deleted}, as they were at LSN {then}{keeping}?");
     if put + deleted > 0 && !output::confirm(&question, args.yes)? {
         output::eprint("nothing was changed");
         return Ok(Exit::Failed);
     }
-    let done = write_back(&client, &moments, notation).await?;
+    let done = revert.write_back().await?;
     output::print(global.output, &done, || match done.lsn {
         0 => "nothing was changed".to_owned(),
         lsn => {
@@ -202,7 +236,14 @@ pub(crate) async fn run(global: &Global, args: UndoArgs) -> anyhow::Result<Exit>
     if done.lease_ended > 0 {
         output::eprint(format!("{} keys were left as they are, because their leases have ended", done.lease_ended));
     }
-    Ok(if done.changed_meanwhile > 0 { Exit::Warnings } else { Exit::Ok })
+    Ok(if done.changed_meanwhile > 0 || done.keeps_wrong_value { Exit::Warnings } else { Exit::Ok })
+}
+
+fn nothing_done(global: &Global, args: &UndoArgs, report: &UndoReport) -> anyhow::Result<()> {
+    if global.output == Format::Json && !args.dry_run {
+        output::print(global.output, report, String::new)?;
+    }
+    Ok(())
 }
 
 fn explain_no_change(keys: Keys<'_>, lsn: u64) {
@@ -215,60 +256,4 @@ fn explain_no_change(keys: Keys<'_>, lsn: u64) {
          next: `mainstay history {selection}` lists the changes; choose an LSN before the change that you want to undo"
     ));
     keys.advice().into_iter().for_each(output::eprint);
-}
-
-async fn write_back(client: &Client, moments: &Moments, notation: Notation) -> anyhow::Result<UndoReport> {
-    let mut done = UndoReport { to_lsn: moments.old, ..UndoReport::default() };
-    let mut differences = Differences::new(client, moments);
-    let bulk = Bulk::new(client.clone(), AckLevel::Committed);
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    loop {
-        let next = differences.next().await.map_err(|e| too_old(e.into()))?;
-        let is_last = next.is_none();
-        match next {
-            Some(difference) if difference.has_changed_later => done.leave(&difference, notation),
-            Some(difference) => {
-                bytes += difference.bytes();
-                batch.push(difference);
-            }
-            None => {}
-        }
-        if is_last || batch.len() >= WRITE_KEYS || bytes >= WRITE_BYTES {
-            write_batch(&bulk, std::mem::take(&mut batch), &mut done, notation).await?;
-            bytes = 0;
-        }
-        if is_last {
-            bulk.confirm().await?;
-            return Ok(done);
-        }
-    }
-}
-
-/// Writes a batch atomically, without the keys that were changed meanwhile.
-async fn write_batch(
-    bulk: &Bulk,
-    mut batch: Vec<Difference>,
-    done: &mut UndoReport,
-    notation: Notation,
-) -> anyhow::Result<()> {
-    while !batch.is_empty() {
-        let write = batch.iter().fold(Write::new(), |write, difference| difference.add_to(write));
-        let error = match bulk.write(write).await {
-            Ok((written, skipped)) => {
-                done.lsn = written.lsn;
-                batch.iter().for_each(|difference| done.count(difference));
-                done.put = done.put.saturating_sub(skipped.len() as u64);
-                done.lease_ended += skipped.len() as u64;
-                return Ok(());
-            }
-            Err(error) => error,
-        };
-        let Some(changed) = error.current().map(|c| c.condition).filter(|n| *n < batch.len()) else {
-            let before = done.put + done.deleted;
-            return Err(anyhow::Error::new(error).context(format!("stopped after {before} keys")));
-        };
-        done.leave(&batch.remove(changed), notation);
-    }
-    Ok(())
 }

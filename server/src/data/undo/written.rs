@@ -1,32 +1,114 @@
-//! Finds the keys that one write may have changed.
+//! Finds the writes that `--write` names, and the keys that they may have changed.
 
-use mainstay_client::{Client, Operation};
+use mainstay_client::{Change, Client, Operation};
 use mainstay_node::codes::Exit;
 
-use super::differences::Range;
+use super::differences::{Moments, Range};
+use super::series::{Earlier, deletes};
 use crate::failure::Hint;
 
-/// Returns the ranges within `selected` that the write at `lsn` has touched. `prefix` is common to the selected keys.
-pub(super) async fn ranges(client: &Client, lsn: u64, selected: Range, prefix: &[u8]) -> anyhow::Result<Vec<Range>> {
-    let read = async {
-        // A watch would wait for a future LSN.
-        if lsn > client.lsn_at(0).await? {
-            return Ok(None);
-        }
-        client.watch(lsn, prefix, lsn).await?.next().await
-    };
-    match read.await {
-        Ok(Some(write)) => Ok(within(write.operations.into_iter().map(range).collect(), &selected)),
-        // The old values can outlive the log, and the two moments differ only in what this write has changed.
-        Err(e) if e.code() == "LOG_GONE" && lsn > 1 => Ok(vec![selected]),
-        Err(e) => Err(e.into()),
-        Ok(None) => Err(Hint {
-            what: format!("there is no write{} at LSN {lsn}", if prefix.is_empty() { "" } else { " of these keys" }),
-            next: "`mainstay history --prefix PREFIX` lists the writes with their LSNs".to_owned(),
-            exit: Exit::NotFound,
-        }
-        .into()),
+/// One write, or the series of deletes between two.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Writes {
+    pub(super) first: u64,
+    pub(super) last: u64,
+}
+
+impl std::str::FromStr for Writes {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (first, last) = text.split_once("..").unwrap_or((text, text));
+        let found = first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| 1 <= *first && first <= last);
+        found.map(|(first, last)| Self { first, last }).ok_or("expected an LSN of at least 1, or two such as 17..28")
     }
+}
+
+/// What the log says about the writes.
+#[derive(Debug, Default)]
+pub(super) struct Written {
+    /// The moments around each write, newest first.
+    pub(super) steps: Vec<Moments>,
+    /// The LSN and the time of the first delete of a series that only ends with the write.
+    pub(super) series_began: Option<(u64, u64)>,
+    /// The key that a further part of the same delete would repeat.
+    pub(super) next_part_key: Option<Vec<u8>>,
+}
+
+impl Writes {
+    /// Reads the writes. `prefix` is common to the `selected` keys.
+    pub(super) async fn read(self, client: &Client, selected: Range, prefix: &[u8]) -> anyhow::Result<Written> {
+        let Self { first, last } = self;
+        let read = async {
+            // A watch would wait for a future LSN.
+            if last > client.lsn_at(0).await? {
+                return Ok(None);
+            }
+            client.watch(last, prefix, last).await?.next().await
+        };
+        let write = match read.await {
+            Ok(Some(write)) => write,
+            // The old values can outlive the log, and the two moments differ only in what this write has changed.
+            Err(e) if e.code() == "LOG_GONE" && first == last && last > 1 => {
+                return Ok(Written { steps: vec![Moments::without_log(selected, last)], ..Written::default() });
+            }
+            Err(e) => return Err(e.into()),
+            Ok(None) => {
+                let keys = if prefix.is_empty() { "" } else { " of these keys" };
+                return Err(not_found(format!("there is no write{keys} at LSN {last}")));
+            }
+        };
+        let is_series = first < last;
+        let mut earlier = Earlier::than(client, &write, prefix, is_series.then_some(first));
+        let next_part_key = deletes(&write).next_part_key().map(<[u8]>::to_vec);
+        let mut written =
+            Written { steps: vec![around(write, &selected, is_series)], series_began: None, next_part_key };
+        while let Some(write) = earlier.next().await? {
+            match is_series {
+                true => written.steps.push(around(write, &selected, true)),
+                false => written.series_began = Some((write.lsn, write.commit_ts_us)),
+            }
+        }
+        if let Some(found) = written.steps.last().map(|step| step.new).filter(|found| *found > first) {
+            self.check_start(client, found, prefix).await?;
+        }
+        Ok(written)
+    }
+
+    /// Fails unless the series begins at `found` only because its earlier writes have deleted other keys than the selected ones.
+    async fn check_start(self, client: &Client, found: u64, prefix: &[u8]) -> anyhow::Result<()> {
+        let Self { first, last } = self;
+        let (mut changes, mut is_other) = (client.watch(first, prefix, found - 1).await?, prefix.is_empty());
+        while !is_other && let Some(write) = changes.next().await? {
+            is_other = write.lsn == first || deletes(&write).is_bulk();
+        }
+        match is_other {
+            true => Err(not_found(format!(
+                "the series of deletes that ends at LSN {last} begins at LSN {found}, not at LSN {first}"
+            ))),
+            false => Ok(()),
+        }
+    }
+}
+
+fn not_found(what: String) -> anyhow::Error {
+    let next = "`mainstay history --prefix PREFIX` lists the writes with their LSNs".to_owned();
+    Hint { what, next, exit: Exit::NotFound }.into()
+}
+
+/// Returns the moments before and after a write. The keys of a part of a series are adjacent, so one range has all of them.
+fn around(write: Change, selected: &Range, is_part: bool) -> Moments {
+    let mut ranges = within(write.operations.into_iter().map(range).collect(), selected);
+    if is_part && let Some(((start, _), (_, end))) = ranges.first().zip(ranges.last()) {
+        ranges = vec![(start.clone(), end.clone())];
+    }
+    Moments::around(ranges, write.lsn, write.commit_ts_us)
+}
+
+/// Returns the start that all keys have in common.
+pub(super) fn common_prefix<'a>(keys: impl Iterator<Item = &'a [u8]>) -> &'a [u8] {
+    let common = |a: &'a [u8], b: &[u8]| a.split_at(a.iter().zip(b).take_while(|(a, b)| a == b).count()).0;
+    keys.reduce(common).unwrap_or_default()
 }
 
 fn range(operation: Operation) -> Range {

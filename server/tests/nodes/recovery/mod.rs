@@ -1,5 +1,6 @@
 //! Restores, standbys, and what becomes of the cluster that they replace.
 
+mod accidents;
 mod end_to_end;
 mod evidence;
 mod instant;

@@ -1,0 +1,142 @@
+//! Follows a series of deletes back through the log; [`mainstay_backup::restore::series`] decides what belongs to it.
+
+use mainstay_backup::restore::series::{Deletes, MANY, Series};
+use mainstay_client::{Change, Client, Consistency, Operation, ReadOptions, Result, Scan};
+use mainstay_engine::{CommitTs, Lsn};
+use mainstay_node::service::prefix_end;
+
+use super::differences::Range;
+use super::written::common_prefix;
+
+/// How many records are searched for the previous write of a series, unless the user has said where it begins.
+const RECORDS_MAX: u64 = 100_000;
+/// Number of records that are read at once, at first and at most.
+const WINDOW_FIRST: u64 = 16;
+const WINDOW_MAX: u64 = 16_384;
+
+/// The earlier writes of a series, newest first.
+pub(super) struct Earlier<'a> {
+    client: &'a Client,
+    /// The prefix that the user has named.
+    selected: &'a [u8],
+    /// Where the series begins according to the user.
+    first: Option<u64>,
+    series: Series,
+    /// The prefix under which the oldest known write has deleted.
+    scope: Vec<u8>,
+}
+
+impl<'a> Earlier<'a> {
+    pub(super) fn than(client: &'a Client, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
+        Self { client, selected, first, series: Series::ending_with(deletes(last)), scope: scope(last, selected) }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Change>> {
+        let Some(lsn) = self.find().await? else { return Ok(None) };
+        let found = self.read_whole(lsn).await?;
+        if let Some(write) = &found {
+            (self.series.first, self.scope) = (deletes(write), scope(write, self.selected));
+        }
+        Ok(found)
+    }
+
+    /// A write may also have deleted keys outside of the scope.
+    async fn read_whole(&self, lsn: u64) -> Result<Option<Change>> {
+        self.client.watch(lsn, self.selected, lsn).await?.next().await
+    }
+
+    async fn find(&mut self) -> Result<Option<u64>> {
+        let (mut upto, mut window) = (self.series.first.lsn.0 - 1, WINDOW_FIRST);
+        let mut lowest = self.first.unwrap_or_else(|| upto.saturating_sub(RECORDS_MAX)).max(1);
+        let mut is_adjacent = true;
+        while lowest <= upto && self.series.open_since().is_some() {
+            let from = upto.saturating_sub(window - 1).max(lowest);
+            let writes = match self.read(from, upto).await {
+                Err(e) if e.code() == "LOG_GONE" => {
+                    (lowest, window) = (from + 1, (upto - from).div_ceil(2).max(1));
+                    continue;
+                }
+                writes => writes?,
+            };
+            for (mut write, ranges) in writes.into_iter().rev() {
+                if self.series.open_since().is_none_or(|since| write.ts < since && self.first.is_none()) {
+                    return Ok(None);
+                }
+                if std::mem::take(&mut is_adjacent) {
+                    write.in_ranges = self.count(&ranges, write.lsn.0 - 1).await?;
+                }
+                if self.series.repeats_end_of(&write) {
+                    write = self.read_whole(write.lsn.0).await?.as_ref().map_or(write, deletes);
+                    write.may_have_more = self.first.is_some();
+                }
+                if self.series.see(&write) {
+                    return Ok(Some(write.lsn.0));
+                }
+            }
+            (upto, window) = (from - 1, (window * 8).min(WINDOW_MAX));
+        }
+        Ok(None)
+    }
+
+    /// Returns the writes to the scope, each with the ranges that it deletes.
+    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(Deletes, Vec<Range>)>> {
+        let mut changes = self.client.watch(from, &self.scope[..], upto).await?;
+        let mut writes = Vec::new();
+        while let Some(change) = changes.next().await? {
+            let deletes = deletes(&change);
+            let ranges = change.operations.into_iter().filter_map(|operation| match operation {
+                Operation::DeleteRange { start, end } => Some((start, end)),
+                Operation::Put { .. } | Operation::Delete { .. } => None,
+            });
+            writes.push((deletes, ranges.take(MANY as usize).collect()));
+        }
+        Ok(writes)
+    }
+
+    /// Counts the keys in ranges, until they are many. Those that can no longer be read count for nothing.
+    async fn count(&self, ranges: &[Range], at_lsn: u64) -> Result<u64> {
+        let (mut keys, options) = (0, ReadOptions { consistency: Consistency::Primary, at_lsn });
+        for (start, end) in ranges {
+            let scan = Scan::range(&start[..], &end[..]).keys_only().limit(MANY).read(options);
+            let mut entries = match self.client.scan(scan).await {
+                Err(e) if e.code() == "HISTORY_GONE" => break,
+                entries => entries?,
+            };
+            while keys < MANY && entries.next().await?.is_some() {
+                keys += 1;
+            }
+        }
+        Ok(keys)
+    }
+}
+
+pub(super) fn deletes(write: &Change) -> Deletes {
+    let keys = write.operations.iter().filter_map(|operation| match operation {
+        Operation::Delete { key } => Some(&key[..]),
+        Operation::Put { .. } | Operation::DeleteRange { .. } => None,
+    });
+    let has_range = write.operations.iter().any(|operation| matches!(operation, Operation::DeleteRange { .. }));
+    Deletes::new(Lsn(write.lsn), CommitTs(write.commit_ts_us), keys, has_range)
+}
+
+/// Returns the selected prefix, or else the one that a write has deleted. Single keys give their common start up to a separator:
+/// `user/17` and `user/18` give `user/`.
+fn scope(write: &Change, selected: &[u8]) -> Vec<u8> {
+    if let [Operation::DeleteRange { start, end }] = &write.operations[..]
+        && selected.is_empty()
+        && prefix_end(start) == *end
+    {
+        return start.clone();
+    }
+    let common = common_prefix(write.operations.iter().flat_map(|operation| {
+        match operation {
+            Operation::Put { .. } => [None, None],
+            Operation::Delete { key } => [Some(&key[..]), None],
+            Operation::DeleteRange { start, end } => [Some(&start[..]), Some(&end[..])],
+        }
+        .into_iter()
+        .flatten()
+    }));
+    let directory = common.iter().rposition(u8::is_ascii_punctuation).and_then(|last| common.get(..=last));
+    directory.filter(|_| selected.is_empty()).unwrap_or(selected).to_vec()
+}
