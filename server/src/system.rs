@@ -49,7 +49,6 @@ fn watch_parent() -> io::Result<()> {
 }
 
 /// Whether this process ignores SIGHUP. `None` without Linux's `/proc`.
-#[expect(clippy::disallowed_methods, reason = "a file of the kernel, not of a store")]
 pub(crate) fn ignores_hangup() -> Option<bool> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;

@@ -5,8 +5,8 @@
 
 use mainstay_engine::{CommitTs, Lsn};
 
-/// This many keys are many.
-pub const MANY: u64 = 100;
+/// This many keys are many. It is the size of a batch of `mainstay import`.
+pub const MANY: u64 = 50;
 /// A part of `mainstay delete` has at least this many keys, unless it is the last one.
 const PART_KEYS_MIN: u64 = 16;
 /// Maximum time between two writes of a series, in microseconds.
@@ -42,6 +42,12 @@ impl Deletes {
     #[must_use]
     pub fn next_part_key(&self) -> Option<&[u8]> {
         self.ends.as_ref().filter(|_| self.keys >= PART_KEYS_MIN).map(|(_, last)| &last[..])
+    }
+
+    /// Whether it has removed [`MANY`] keys, or names that many.
+    #[must_use]
+    pub const fn is_many(&self) -> bool {
+        self.keys + self.in_ranges >= MANY
     }
 
     /// Whether it can have removed more than one key.
@@ -87,7 +93,7 @@ impl Series {
     pub fn see(&mut self, write: &Deletes) -> bool {
         let is_part = self.repeats_end_of(write) && (write.keys >= PART_KEYS_MIN || write.may_have_more);
         let is_adjacent = !self.is_separated && !self.has_parts && self.first.is_bulk();
-        let belongs = is_part || (is_adjacent && write.keys + write.in_ranges >= MANY);
+        let belongs = is_part || (is_adjacent && write.is_many());
         if belongs {
             (self.first, self.has_parts) = (write.clone(), is_part);
         }
@@ -114,13 +120,13 @@ mod tests {
         let put = |lsn| keys(lsn, 0..0);
         for (what, writes, first) in [
             ("batches", vec![put(1), keys(2, 0..100), keys(3, 100..200), keys(4, 200..202)], 2),
-            ("small batches", vec![keys(1, 0..99), keys(2, 99..198)], 2),
+            ("small batches", vec![keys(1, 0..49), keys(2, 49..98)], 2),
             ("a key in common by chance", vec![keys(1, 0..3), keys(2, 2..4)], 2),
             ("the keys were written again", vec![keys(1, 0..500), put(2), keys(3, 0..500)], 3),
             ("one key after many", vec![keys(1, 0..500), keys(2, 500..501)], 2),
             ("parts among puts", vec![keys(1, 0..500), put(2), keys(3, 499..999), put(4), keys(5, 998..1000)], 1),
             ("parts after another delete", vec![keys(1, 0..500), keys(2, 500..1000), keys(3, 999..1500)], 2),
-            ("ranges", vec![range(1, 99), range(2, 100), range(3, 1)], 2),
+            ("ranges", vec![range(1, 49), range(2, 50), range(3, 1)], 2),
         ] {
             let mut series = Series::ending_with(writes.last().unwrap().clone());
             writes.iter().rev().skip(1).for_each(|write| _ = series.see(write));

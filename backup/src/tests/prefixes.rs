@@ -178,6 +178,45 @@ async fn overwritten_values_do_not_fill_the_disk() {
 }
 
 #[tokio::test]
+async fn a_series_of_deletes_is_followed_across_a_base_backup() {
+    for (is_separated, first) in [(false, Some(2)), (true, None)] {
+        let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+        world.put(&rng, (0..400).map(|n| format!("a/{n:03}")));
+        world.back_up(&store, &Options::default()).await;
+        world.delete("a/0", "a/1");
+        world.delete("a/1", "a/2");
+        world.back_up(&store, &Options::default()).await;
+        world.delete("a/2", "a/3");
+        world.put(&rng, [if is_separated { "a/new" } else { "other" }.to_owned()].into_iter());
+        world.delete("a/3", "a/4");
+        archive_all(&store, &world.history, primary(1), 100).await;
+        for prefix in [None, Some("a/")] {
+            let plan = plan_keys(&repository(&store), Target::Before("a/"), None, prefix).await.unwrap();
+            let began = plan.problems.first().and_then(|text| text.split("began at LSN ").nth(1)?[..1].parse().ok());
+            assert_eq!((plan.landing_lsn, began), (Lsn(5), first), "{plan}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen_but_both_are_named() {
+    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    world.put(&rng, ["a/", "a/1", "b/1"].map(str::to_owned).into_iter());
+    world.delete("a/", "a0");
+    world.put(&rng, ["a/", "a/2"].map(str::to_owned).into_iter());
+    world.write(|batch, _| _ = batch.delete(b"a/2").unwrap().delete(b"b/1").unwrap());
+    archive_all(&store, &world.history, primary(1), 100).await;
+    let plan = plan_keys(&repository(&store), Target::Before("a/"), None, Some("a/")).await.unwrap();
+    let notes = plan.notes.join("; ");
+    assert!(
+        plan.landing_lsn == Lsn(1) && notes.contains("there, at LSN 4") && notes.contains("key at LSN 3"),
+        "{plan}"
+    );
+    let as_key = plan_keys(&repository(&store), Target::Before("a/"), None, None).await.unwrap();
+    assert_eq!(as_key.landing_lsn, Lsn(2));
+}
+
+#[tokio::test]
 async fn before_names_the_choice_of_the_previous_release_and_tells_clients_from_links() {
     let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
     let remove_two = |world: &mut World, first: u32, system: &dyn Fn(&mut Batch)| {

@@ -257,14 +257,14 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Ex
 
 async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
     let stop = CancellationToken::new();
+    let next =
+        if args.prefix.is_some() { "run the same command again" } else { "run the same command again to continue it" };
     match interruptible(&stop, Box::pin(restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
-        Some((Err(_), true)) | None => Err(Hint {
-            what: "the restore was interrupted".to_owned(),
-            next: "run the same command again to continue it".to_owned(),
-            exit: Exit::Interrupted,
+        Some((Err(_), true)) | None => {
+            Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
+                .into())
         }
-        .into()),
     }
 }
 

@@ -105,10 +105,9 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
         return Ok(Exit::Failed);
     }
     let bulk = Bulk::new(client, args.ack);
-    let undo = |first, last| series_command(first, last, args.keys.keys().ok(), notation);
     let written = match bulk.write(write).await {
         // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
-        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, start, &end, undo).await?.ok_or(e)?,
+        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, &args, start, &end).await?.ok_or(e)?,
         written => written?.0,
     };
     if is_range {
@@ -117,37 +116,41 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
     show(global, &written)
 }
 
-/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys. `undo` returns the command that
-/// reverts those between two LSNs.
-async fn in_parts(
-    bulk: &Bulk,
-    mut start: Vec<u8>,
-    end: &[u8],
-    undo: impl Fn(u64, u64) -> String,
-) -> anyhow::Result<Option<Written>> {
-    let (mut first, mut last, mut deleted) = (None, None::<Written>, 0u64);
-    let sent = async {
-        // Each part begins with the last key of the one before. So `undo` and `restore` know that they belong together.
-        let mut write = Write::new();
-        while let Some(keys) = next_part(&bulk.client, &start, end).await? {
-            let written = bulk.write(keys.iter().fold(write, |write, key| write.delete(&key[..]))).await?.0;
-            first.get_or_insert(written.lsn);
-            (last, deleted) = (Some(written), deleted + keys.len() as u64);
-            start = keys.into_iter().next_back().unwrap_or_default();
-            write = Write::new().delete(&start[..]);
-            start.push(0);
-        }
-        anyhow::Ok(())
-    };
-    let sent = sent.await;
-    if let Some((first, last)) = first.zip(last.as_ref().map(|written| written.lsn)) {
+/// The parts of a delete that were written. However the command ends, also by Ctrl-C, dropping this says how to revert them.
+struct Parts<'a> {
+    args: &'a DeleteArgs,
+    keys: u64,
+    /// The LSNs of the first and the last one.
+    lsns: Option<(u64, u64)>,
+}
+
+impl Drop for Parts<'_> {
+    fn drop(&mut self) {
+        let Some((first, last)) = self.lsns else { return };
         output::eprint(format!(
-            "deleted {deleted} keys in several writes, from LSN {first} to LSN {last}, because one write cannot delete that many; \
+            "deleted {} keys in several writes, from LSN {first} to LSN {last}, because one write cannot delete that many; \
              {} reverts all of them",
-            undo(first, last)
+            self.keys,
+            series_command(first, last, self.args.keys.keys().ok(), self.args.notation)
         ));
     }
-    sent.with_context(|| format!("{deleted} keys were deleted; run the command again to delete the others"))?;
+}
+
+/// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
+async fn in_parts(bulk: &Bulk, args: &DeleteArgs, mut start: Vec<u8>, end: &[u8]) -> anyhow::Result<Option<Written>> {
+    let (mut parts, mut last) = (Parts { args, keys: 0, lsns: None }, None);
+    let partly = |deleted| format!("{deleted} keys were deleted; run the command again to delete the others");
+    // Each part begins with the last key of the one before. So `undo` and `restore` know that they belong together.
+    let mut write = Write::new();
+    while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(parts.keys))? {
+        let part = keys.iter().fold(write, |write, key| write.delete(&key[..]));
+        let lsn = last.insert(bulk.write(part).await.with_context(|| partly(parts.keys))?.0).lsn;
+        parts.lsns = Some((parts.lsns.map_or(lsn, |(first, _)| first), lsn));
+        parts.keys += keys.len() as u64;
+        start = keys.into_iter().next_back().unwrap_or_default();
+        write = Write::new().delete(&start[..]);
+        start.push(0);
+    }
     Ok(last)
 }
 

@@ -43,7 +43,8 @@ impl Found {
     }
 
     /// `is_complete` says whether the search has reached the beginning of the archive.
-    fn of_prefix(removals: &Removals, is_complete: bool) -> Option<Self> {
+    fn of_prefix(search: &Search, is_complete: bool) -> Option<Self> {
+        let removals = search.removals()?;
         let chosen = removals.of_client().or_else(|| removals.of_link())?;
         let mut found = Self::new(chosen.deletes.lsn, chosen.deletes.ts, "delete of keys under");
         let name = |removal: &Removal| format!("LSN {} ({})", removal.deletes.lsn, utc(removal.deletes.ts));
@@ -58,14 +59,24 @@ impl Found {
         let first = removals.series(&chosen.deletes).first;
         if first.lsn < found.lsn {
             found.warnings.push(format!(
-                "this write ends a series of deletes that began at LSN {} ({}), so keys are missing; for all of them, use \
-                 --to-lsn {} instead of --before",
+                "this write ends a series of deletes that began at LSN {} ({}), so keys are missing; use --to-lsn {} \
+                 instead of --before, for the moment before all of them",
                 first.lsn,
                 utc(first.ts),
                 first.lsn.prev()
             ));
         }
+        if let Some(later) = removals.of_one_key().filter(|later| later.deletes.lsn > found.lsn) {
+            found.notes.push(format!("a later delete of several keys has removed only one there, at {}", name(later)));
+        }
         found.notes.extend(match removals.of_range() {
+            _ if search.changed().is_some_and(|change| change.lsn == found.lsn) => None,
+            _ if search.has_existed() => Some(match search.changed() {
+                Some(Change { lsn, ts, .. }) => {
+                    format!("release 0.5.0 would choose the change of that very key at LSN {lsn} ({})", utc(ts))
+                }
+                None => "release 0.5.0 would choose the last change of that very key".to_owned(),
+            }),
             Some(range) if range.deletes.lsn == found.lsn => None,
             Some(range) => Some(format!("release 0.5.0 would choose the range delete at {}", name(range))),
             None if is_complete => None,
@@ -125,15 +136,17 @@ impl Planner {
     /// Returns the last change after the record `after`. The search ends at the oldest base backup, or at a gap. If the text is
     /// also the wanted prefix, nobody needs to know whether it was a key long ago, so the search ends at its answer.
     async fn last_change(&mut self, history: &History, key: &str, after: Lsn) -> Result<Option<Found>> {
-        let (mut search, is_prefix) = (Search::new(key.as_bytes()), self.prefix.as_deref() == Some(key));
+        let is_prefix = self.prefix.as_deref() == Some(key);
+        // Some programs mark a directory with a key of the same name.
+        let mut search = Search::new(key.as_bytes(), is_prefix && key.ends_with(['/', ':']));
         let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
         let (mut doubt, mut is_complete) = (None, true);
-        while search.changed().is_none() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
+        while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             let Some(base) = self.newest_base(history, |_, base| base.at.lsn < upto).await? else { break };
             let Path { mut pieces, missing } = self.path(history, base.at.lsn, upto).await?;
             let after_gap = pieces.split_off(pieces.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
             let mut objects = fetch_ahead(self.access.clone(), after_gap.into_iter().rev().collect());
-            while search.changed().is_none()
+            while !search.has_ended()
                 && let Some((piece, object)) = objects.try_next().await?
             {
                 each_write(&piece, &object, |lsn, ts, author, ops| search.see_write(lsn, ts, author, ops))?;
@@ -160,9 +173,9 @@ impl Planner {
         if removals.is_some_and(|removals| removals.has_failed() && removals.of_client().is_none()) {
             return Err(Error::SeveralTargets(format!("{key} is no key, and too many deletes concern that prefix")));
         }
-        let mut removed = removals.and_then(|removals| Found::of_prefix(removals, is_complete));
+        let mut removed = Found::of_prefix(&search, is_complete);
         removed.iter_mut().for_each(|found| found.warnings.extend(doubt.take()));
-        match (search.changed().map(Found::of_key).or(removed), unread) {
+        match (removed.or(search.changed().map(Found::of_key)), unread) {
             (None, Some(error)) => Err(error),
             (found, _) => Ok(found.filter(|found| found.lsn > after)),
         }

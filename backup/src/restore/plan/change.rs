@@ -40,13 +40,15 @@ pub(super) struct Search {
     /// The write that has set this state, unless it is known to have changed nothing.
     write: Option<Change>,
     has_existed: bool,
+    /// Whether a removal under the prefix goes before a change of the key.
+    prefers_prefix: bool,
     changed: Option<Change>,
     pub(super) prefix: Removals,
 }
 
 impl Search {
-    pub(super) fn new(key: &[u8]) -> Self {
-        Self { key: key.to_vec(), prefix: Removals::new(key), ..Self::default() }
+    pub(super) fn new(key: &[u8], prefers_prefix: bool) -> Self {
+        Self { key: key.to_vec(), prefers_prefix, prefix: Removals::new(key), ..Self::default() }
     }
 
     /// Looks at the next older write.
@@ -55,7 +57,7 @@ impl Search {
             self.see_state(state(envelope)?);
             self.write = Some(Change { lsn, ts, what: if envelope.is_some() { What::Put } else { What::Delete } });
         }
-        if self.has_existed { Ok(()) } else { self.prefix.see_write(lsn, ts, author, ops) }
+        if self.is_key() { Ok(()) } else { self.prefix.see_write(lsn, ts, author, ops) }
     }
 
     fn see_state(&mut self, before: State) {
@@ -67,15 +69,28 @@ impl Search {
 
     /// Whether the answer depends on the state before the writes that were seen.
     pub(super) fn needs_state(&self) -> bool {
-        let is_prefix_open = self.prefix.needs_state();
-        self.changed.is_none() && (self.write.is_some() || (!self.has_existed && is_prefix_open))
+        (self.changed.is_none() && self.write.is_some()) || (!self.is_key() && self.prefix.needs_state())
+    }
+
+    const fn is_key(&self) -> bool {
+        self.has_existed && !self.prefers_prefix
+    }
+
+    /// Whether the text was seen as a key.
+    pub(super) const fn has_existed(&self) -> bool {
+        self.has_existed
+    }
+
+    /// Whether the last change of the key is known, and is the answer.
+    pub(super) const fn has_ended(&self) -> bool {
+        self.changed.is_some() && self.is_key()
     }
 
     /// Looks at the data before the writes that were seen. `None` if there was none.
     pub(super) fn see_base(&mut self, data: Option<&View>) -> Result<()> {
         let found = data.map(|view| view.get(Keyspace::USER, &self.key)).transpose()?.flatten();
         self.see_state(state(found.as_ref().map(|found| found.envelope.as_slice()))?);
-        if self.has_existed { Ok(()) } else { self.prefix.see_base(data) }
+        if self.is_key() { Ok(()) } else { self.prefix.see_base(data) }
     }
 
     /// Returns the last change of the key, as soon as that is certain.
@@ -83,8 +98,8 @@ impl Search {
         self.changed
     }
 
-    /// Returns what was removed under the prefix, unless the prefix was seen as a key.
+    /// Returns what was removed under the prefix, unless the text counts as a key.
     pub(super) fn removals(&self) -> Option<&Removals> {
-        (!self.has_existed).then_some(&self.prefix)
+        (!self.is_key()).then_some(&self.prefix)
     }
 }

@@ -182,25 +182,30 @@ impl Removals {
         Ok(())
     }
 
+    /// Counts the keys of a base backup. Each look costs requests, so it stops as soon as more keys would change no answer.
     fn count_in(&mut self, view: &View, mut open: Vec<(Range<Edge>, Remover)>) -> Result<()> {
         open.sort_by_key(|(_, remover)| *remover);
-        // Each look costs requests, and only range deletes matter before the chosen write.
-        let mut chosen = self.all.iter().position(Removal::is_choice);
+        let (mut chosen, mut has_range, mut is_series, mut seen) = (false, false, false, 0);
         for (range, remover) in open {
-            let Some(removal) = self.all.get(remover.index) else { continue };
-            let is_needless = match remover.is_range {
-                true => removal.deletes.in_ranges >= MANY,
-                false => removal.counts() || chosen.is_some_and(|chosen| chosen < remover.index),
-            };
-            if is_needless {
-                continue;
+            for newer in self.all.get(seen..remover.index).unwrap_or_default() {
+                is_series = if chosen {
+                    is_series && !newer.is_separated && newer.deletes.is_many()
+                } else {
+                    newer.is_choice()
+                };
+                (chosen, has_range) = (chosen || newer.is_choice(), has_range || newer.is_range());
             }
+            seen = remover.index;
+            let wants_more = |removal: &Removal| match remover.is_range {
+                true if is_series && !removal.is_separated => !removal.deletes.is_many(),
+                true => !has_range && !removal.is_range(),
+                false => !chosen && !removal.counts(),
+            };
             let mut scan = view.scan(Keyspace::USER, range.start.bytes(), range.end.bytes(), false);
-            while let Some(entry) = scan.next_entry()?.filter(|entry| entry.key.starts_with(&self.prefix))
-                && self.count(remover, entry.envelope)?
-            {}
-            if self.all.get(remover.index).is_some_and(Removal::is_choice) {
-                chosen = Some(chosen.map_or(remover.index, |chosen| chosen.min(remover.index)));
+            while self.all.get(remover.index).is_some_and(wants_more)
+                && let Some(entry) = scan.next_entry()?.filter(|entry| entry.key.starts_with(&self.prefix))
+            {
+                self.count(remover, entry.envelope)?;
             }
         }
         Ok(())
@@ -219,6 +224,11 @@ impl Removals {
     /// Returns the last record of a link that removed several keys.
     pub(super) fn of_link(&self) -> Option<&Removal> {
         self.newest(|removal| removal.counts() && removal.is_from_link)
+    }
+
+    /// Returns the last write of a client that deleted several keys, but removed only one under the prefix.
+    pub(super) fn of_one_key(&self) -> Option<&Removal> {
+        self.all.iter().take(self.decided).find(|removal| removal.single_keys == 1 && !removal.is_from_link)
     }
 
     /// Returns the last range delete that removed a key.

@@ -7,6 +7,7 @@ use mainstay_backup::key_map::{Edge, KeyMap};
 use mainstay_client::{Change, Client, Operation};
 
 use super::differences::Difference;
+use super::series::deletes;
 use super::written::{Written, common_prefix};
 
 /// Maximum memory for later deletes, and what each costs besides its keys.
@@ -32,6 +33,8 @@ pub(super) struct Covered {
     prefix: Vec<u8>,
     /// See [`Written::next_part_key`]. Nobody means to delete it again.
     next_part_key: Option<Vec<u8>>,
+    /// The LSN of the last such part.
+    pub(super) last_part: Option<u64>,
     /// The first LSN that was not read yet.
     next: u64,
     deletes: KeyMap<Delete>,
@@ -50,6 +53,7 @@ impl Covered {
             wanted: ranges().map(|(start, end)| (Edge::between(start, end), ())).collect(),
             prefix: if common.starts_with(selected) { common } else { selected }.to_vec(),
             next_part_key: next_part_key.clone(),
+            last_part: None,
             next: writes.iter().map(|write| write.new + 1).min().unwrap_or(u64::MAX),
             deletes: KeyMap::new(),
             bytes: 0,
@@ -73,11 +77,17 @@ impl Covered {
         Ok(())
     }
 
-    fn add(&mut self, Change { lsn, commit_ts_us, operations, .. }: &Change) {
-        let is_repeated =
-            |first: &mut Vec<u8>| matches!(&operations[..], [Operation::Delete { key }, _, ..] if key == first);
-        let skipped = usize::from(self.next_part_key.take_if(is_repeated).is_some());
-        for operation in operations.iter().skip(skipped).filter(|_| !self.reverted.contains(lsn)) {
+    fn add(&mut self, change: &Change) {
+        let Change { lsn, commit_ts_us, operations, .. } = change;
+        if self.reverted.contains(lsn) {
+            return;
+        }
+        let is_part =
+            matches!(&operations[..], [Operation::Delete { key }, _, ..] if Some(key) == self.next_part_key.as_ref());
+        if is_part {
+            (self.next_part_key, self.last_part) = (deletes(change).next_part_key().map(<[u8]>::to_vec), Some(*lsn));
+        }
+        for operation in operations.iter().skip(usize::from(is_part)) {
             let (range, commit_ts_us) = match operation {
                 Operation::Put { .. } => continue,
                 Operation::Delete { key } => (Edge::only(key), *commit_ts_us),

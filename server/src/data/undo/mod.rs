@@ -43,8 +43,8 @@ Examples:
   mainstay undo --write $lsn --yes                             # Ada is back, and later writes stay
   mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what reverting all later writes would change
 
-Exit code 3 if a key was left as it is, because a later write has put or deleted it; if the write only ends a
-series of deletes; or if the moment is in the future.
+Exit code 3 if a key was left as it is, because a later write has put or deleted it; if the write is only a part of
+a series of deletes; or if the moment is in the future.
 Old values are available for a while, 10 minutes by default (storage.history_window_s).
 `mainstay history` shows the changes and their LSNs.")]
 pub struct UndoArgs {
@@ -91,7 +91,7 @@ impl UndoArgs {
         };
         let next = format!(
             "`mainstay restore {target} --prefix {prefix} | mainstay import -` takes them from the repository, but also replaces \
-             later values of all keys with that prefix; if keys were only deleted, \
+             later values of all keys with that prefix, and deletes none; if keys were only deleted, \
              `mainstay restore --before {prefix} --prefix {prefix} | mainstay import - --if-absent` keeps those"
         );
         Hint { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
@@ -149,12 +149,12 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
     let mut revert = Revert { client, steps: &written.steps, covered, notation: args.notation };
     let planned = preview(global, args, &mut revert).await?;
     let mut warnings = Vec::new();
-    if let Some(((first, commit_ts_us), writes)) = written.series_began.zip(args.write) {
+    let last_part = revert.covered.as_ref().and_then(|covered| covered.last_part);
+    if let Some(writes) = args.write.filter(|_| written.series_began.or(last_part).is_some()) {
+        let (first, last) = (written.series_began.unwrap_or(writes.first), last_part.unwrap_or(writes.last));
         warnings.push(format!(
-            "LSN {} only ends a series of deletes that began at LSN {first} ({}); {} reverts all of them",
-            writes.last,
-            time::utc(commit_ts_us),
-            series_command(first, writes.last, Some(keys), args.notation)
+            "this is only a part of a series of deletes, from LSN {first} to LSN {last}; {} reverts all of them",
+            series_command(first, last, Some(keys), args.notation)
         ));
     }
     if kind == Some(Kind::WriteWithoutLog) && planned.put > 0 {

@@ -93,13 +93,13 @@ impl<'a> Earlier<'a> {
         Ok(writes)
     }
 
-    /// Counts the keys in ranges, until they are many. Those that can no longer be read count for nothing.
+    /// Counts the keys in ranges, until they are many. Those that can no longer be read may have been many.
     async fn count(&self, ranges: &[Range], at_lsn: u64) -> Result<u64> {
         let (mut keys, options) = (0, ReadOptions { consistency: Consistency::Primary, at_lsn });
         for (start, end) in ranges {
             let scan = Scan::range(&start[..], &end[..]).keys_only().limit(MANY).read(options);
             let mut entries = match self.client.scan(scan).await {
-                Err(e) if e.code() == "HISTORY_GONE" => break,
+                Err(e) if e.code() == "HISTORY_GONE" => return Ok(MANY),
                 entries => entries?,
             };
             while keys < MANY && entries.next().await?.is_some() {

@@ -29,8 +29,8 @@ impl std::str::FromStr for Writes {
 pub(super) struct Written {
     /// The moments around each write, newest first.
     pub(super) steps: Vec<Moments>,
-    /// The LSN and the time of the first delete of a series that only ends with the write.
-    pub(super) series_began: Option<(u64, u64)>,
+    /// The LSN of the first delete of a series that only ends with the write.
+    pub(super) series_began: Option<u64>,
     /// The key that a further part of the same delete would repeat.
     pub(super) next_part_key: Option<Vec<u8>>,
 }
@@ -38,6 +38,17 @@ pub(super) struct Written {
 impl Writes {
     /// Reads the writes. `prefix` is common to the `selected` keys.
     pub(super) async fn read(self, client: &Client, selected: Range, prefix: &[u8]) -> anyhow::Result<Written> {
+        // The selected keys alone may not show what belongs to a series. But not every user may read the others.
+        if self.first < self.last
+            && !prefix.is_empty()
+            && let Ok(written) = self.read_under(client, selected.clone(), b"").await
+        {
+            return Ok(written);
+        }
+        self.read_under(client, selected, prefix).await
+    }
+
+    async fn read_under(self, client: &Client, selected: Range, prefix: &[u8]) -> anyhow::Result<Written> {
         let Self { first, last } = self;
         let read = async {
             // A watch would wait for a future LSN.
@@ -66,7 +77,7 @@ impl Writes {
         while let Some(write) = earlier.next().await? {
             match is_series {
                 true => written.steps.push(around(write, &selected, true)),
-                false => written.series_began = Some((write.lsn, write.commit_ts_us)),
+                false => written.series_began = Some(write.lsn),
             }
         }
         if let Some(found) = written.steps.last().map(|step| step.new).filter(|found| *found > first) {

@@ -330,7 +330,9 @@ async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
     let one = site.node.run(&["undo", "--write", &last, "--dry-run"]);
     assert_eq!((one.status.code(), &advice(&one)[..3]), (Some(3), &advice(&deleted)[..3]), "{}", said(&one));
     let part = site.node.run(&["undo", "--write", &first.to_string(), "--dry-run"]);
-    assert!(said(&part).contains("1000 to put"), "{}", said(&part));
+    assert!(said(&part).contains("1000 to put") && advice(&part) == advice(&one), "{}", said(&part));
+    let narrow = site.node.run(&["undo", "--write", &advice(&one)[2], "--prefix", "user/009", "--dry-run"]);
+    assert!(narrow.status.success() && said(&narrow).contains("100 to put"), "{}", said(&narrow));
     let too_far = site.node.run(&["undo", "--write", &format!("{meant}..{last}"), "--yes"]);
     assert!(too_far.status.code() == Some(5) && said(&too_far).contains(&format!("begins at LSN {first}")));
 
