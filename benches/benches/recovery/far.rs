@@ -128,7 +128,8 @@ impl Bench {
         let read: usize = bucket.requests().iter().skip(earlier).filter(|r| r.method == "GET").filter_map(size).sum();
         self.far_figure("restore", place, whole.as_secs_f64(), "s")?;
         self.far_figure("keys-restore", place, taken.as_secs_f64(), "s")?;
-        self.far_figure("keys-time-ratio", place, taken.div_duration_f64(whole), "times the whole restore")?;
+        self.far_figure("keys-time", place, 100.0 * taken.div_duration_f64(whole), "% of the whole restore")?;
+        self.far_figure("keys-download", place, read as f64 / 1e6, "MB")?;
         self.far_figure("keys-bytes", place, 100.0 * read as f64 / bytes, "% of the whole restore")
     }
 

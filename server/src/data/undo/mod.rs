@@ -134,13 +134,14 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
     let range = keys.range(args.notation)?;
     let prefix = range.0.clone();
     let written = match (args.write, args.to) {
-        (Some(writes), _) => writes.read(client, range, &prefix).await?,
+        (Some(writes), _) => writes.read(client, range.clone(), &prefix).await?,
         (None, to) => {
             let (old, is_future) = connect::find_moment(client, to.context("--write or --to is required")?).await?;
             if is_future {
                 return nothing_done(global, args, &UndoReport::at(old)).map(|()| Exit::Warnings);
             }
-            let all = Moments { ranges: vec![range], old, new: client.lsn_at(0).await?, kind: Kind::Everything };
+            let all =
+                Moments { ranges: vec![range.clone()], old, new: client.lsn_at(0).await?, kind: Kind::Everything };
             Written { steps: vec![all], ..Written::default() }
         }
     };
@@ -149,9 +150,12 @@ async fn undo(global: &Global, args: &UndoArgs, client: &Client) -> anyhow::Resu
     let mut revert = Revert { client, steps: &written.steps, covered, notation: args.notation };
     let planned = preview(global, args, &mut revert).await?;
     let mut warnings = Vec::new();
-    let last_part = revert.covered.as_ref().and_then(|covered| covered.last_part);
-    if let Some(writes) = args.write.filter(|_| written.series_began.or(last_part).is_some()) {
-        let (first, last) = (written.series_began.unwrap_or(writes.first), last_part.unwrap_or(writes.last));
+    let series = match revert.covered.as_ref().and_then(|covered| covered.last_part) {
+        // Only its end shows where a series begins.
+        Some(last) => Writes { first: last, last }.read(client, range, &prefix).await?.series_began.zip(Some(last)),
+        None => written.series_began.zip(args.write.map(|writes| writes.last)),
+    };
+    if let Some((first, last)) = series {
         warnings.push(format!(
             "this is only a part of a series of deletes, from LSN {first} to LSN {last}; {} reverts all of them",
             series_command(first, last, Some(keys), args.notation)

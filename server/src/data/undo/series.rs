@@ -132,11 +132,17 @@ fn scope(write: &Change, selected: &[u8]) -> Vec<u8> {
         match operation {
             Operation::Put { .. } => [None, None],
             Operation::Delete { key } => [Some(&key[..]), None],
-            Operation::DeleteRange { start, end } => [Some(&start[..]), Some(&end[..])],
+            Operation::DeleteRange { start, end } => [Some(prefix_of(start, end)), None],
         }
         .into_iter()
         .flatten()
     }));
     let directory = common.iter().rposition(u8::is_ascii_punctuation).and_then(|last| common.get(..=last));
     directory.filter(|_| selected.is_empty()).unwrap_or(selected).to_vec()
+}
+
+/// Returns the longest prefix that all keys of a range have.
+fn prefix_of<'a>(start: &'a [u8], end: &'a [u8]) -> &'a [u8] {
+    let common = common_prefix([start, end].into_iter());
+    start.get(..=common.len()).filter(|longer| prefix_end(longer) == end).unwrap_or(common)
 }

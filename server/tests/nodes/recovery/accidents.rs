@@ -364,6 +364,13 @@ async fn what_cannot_be_brought_back_is_named() {
     assert!(said(&undone).contains("a/short would have expired") || bad.commit_ts_us >= expiry_us, "{undone:?}");
     assert!(said(&undone).contains("a/leased was left as it is") && undone.status.code() == Some(3), "{undone:?}");
 
+    client.write((0..100).fold(Write::new(), |write, n| write.put(format!("s/{n:02}"), "x"))).await.unwrap();
+    let first = client.write(Write::new().delete_range("s/", "s/50")).await.unwrap().lsn;
+    client.put("elsewhere", "x").await.unwrap();
+    let last = client.write(Write::new().delete_range("s/50", "s0")).await.unwrap().lsn;
+    let half = node.run(&["undo", "--write", &last.to_string(), "--dry-run"]);
+    assert_eq!((half.status.code(), &advice(&half)[2]), (Some(3), &format!("{first}..{last}")));
+
     let soon = format!("@{}", now_us() + 3_600_000_000);
     for (args, code) in [(&["export", "--at", &soon][..], 0), (&["undo", "a/plain", "--to", &soon, "--yes"], 3)] {
         let out = node.run(args);
