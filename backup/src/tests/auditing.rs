@@ -170,3 +170,18 @@ async fn frozen_objects_are_named_and_replaced_if_that_is_allowed() {
     back_up().await.unwrap();
     assert_eq!(restore_latest(&node).await.unwrap(), END.0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repository_that_disappears_during_an_audit_is_not_damaged() {
+    for seconds in 0.. {
+        let store = FaultStore::new(1);
+        let (mut auditor, _) = audited(&repository(&store), 30).await;
+        store.set(Faults { slow_list: 1, ..Faults::default() });
+        let mut audit = auditor.run(END, &[]);
+        if tokio::time::timeout(std::time::Duration::from_millis(seconds * 1000 + 500), &mut audit).await.is_ok() {
+            return assert!(seconds > 1);
+        }
+        store.mount(false);
+        assert_eq!(audit.await.ok().and_then(|audit| audit.damage), None, "after {seconds} s");
+    }
+}

@@ -141,6 +141,12 @@ impl Auditor {
                 }
                 Err(e) => return Err(e),
             };
+            // Objects are also missing if the whole repository has disappeared meanwhile.
+            if audit.damage.is_some()
+                && let Err(gone @ Error::RepositoryGone(_)) = self.repository.check_present(self.writer.cluster).await
+            {
+                return Err(gone);
+            }
             Ok(audit)
         })
     }
