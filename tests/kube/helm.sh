@@ -88,9 +88,35 @@ for wrong in replicas=17 replicas=many voters=4; do
 done
 ok "the apiserver accepts the chart, and the chart rejects wrong numbers"
 
+# A node runs with the key variables of the chart. Its Secrets are files in the directories that the chart mounts.
+keyed=$(helm template "$chart" --set keySecret=backup-secret,copyKeySecret=copy-secret)
+for name in backup copy; do
+  grep -qF "{ name: $name-key, secret: { secretName: \"$name-secret\", defaultMode: 0440 } }" <<<"$keyed"
+  grep -qF "{ name: $name-key, mountPath: /$name-key, readOnly: true }" <<<"$keyed"
+  mkdir "$dir/$name-key"
+  "$MAINSTAY" backup create-key "$dir/$name-key/$name.key" >>"$dir/keys.log" 2>&1
+  chmod 0440 "$dir/$name-key/$name.key"
+done
+mapfile -t key_variables < <(sed -nE "s|.*name: (MAINSTAY_\w*KEY_FILE), value: (\S+) \}|\1=$dir\2|p" <<<"$keyed")
+read -r client peer http < <(free_ports 3)
+spawn keyed env "${key_variables[@]}" "$MAINSTAY" server --data "$dir/keyed" --repository "file://$dir/first" \
+  --copy-to "file://$dir/second" --listen "127.0.0.1:$client" --peer-listen "127.0.0.1:$peer" --http-listen "127.0.0.1:$http"
+eventually "$MAINSTAY" put secret value --ack archived --endpoints "127.0.0.1:$client"
+eventually env "${key_variables[@]}" "$MAINSTAY" backup verify --repository "file://$dir/first"
+eventually "$MAINSTAY" backup verify --repository "file://$dir/second" --key-file "$dir/copy-key/copy.key"
+crash keyed
+for repository in first second; do
+  { "$MAINSTAY" backup list --repository "file://$dir/$repository" 2>&1 || true; } | grep "is encrypted" >/dev/null
+done
+for twice in keySecret=key,settings.archive.key_file=/key copyKeySecret=key,settings.copy.key_file=/key; do
+  { helm template "$chart" --set $twice 2>&1 || true; } | grep "${twice%%=*} sets" >/dev/null
+done
+ok "the keys from Secrets encrypt the repository and its copy"
+
 kubectl create namespace strict >/dev/null
 kubectl label namespace strict pod-security.kubernetes.io/enforce=restricted >/dev/null
 echo '{ image: "registry:5000/mainstay", imagePullSecrets: [pull], serviceAccountAnnotations: { role: backup },
+  keySecret: backup-secret, copyKeySecret: copy-secret,
   tolerations: [{ key: database, operator: Exists }], podLabels: { azure.workload.identity/use: true }, replicas: 1 }' | helm install strict "$chart" -n strict --values - >/dev/null
 eventually kubectl get pod strict-1 -n strict
 same "$(kubectl get pod strict-1 -n strict -o json | jq -r '.spec | [.containers[].image, .imagePullSecrets[0].name, .tolerations[0].key] | unique | join(" ")')" \

@@ -25,6 +25,10 @@ settings: {}
 
 # A Secret with environment variables for the repository, such as AWS_ACCESS_KEY_ID.
 credentialsSecret: ""
+# A Secret with backup.key from `mainstay backup create-key`. It sets `archive.key_file`, so a new repository is encrypted.
+keySecret: ""
+# A Secret with copy.key, if the second repository has its own key. It sets `copy.key_file`.
+copyKeySecret: ""
 
 # Annotations of the pods' service account, for example to give it a role at your cloud.
 serviceAccountAnnotations: {}

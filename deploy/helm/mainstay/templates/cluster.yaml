@@ -5,6 +5,13 @@
 {{- /* The pods that create the cluster. From three pods on, scaling does not change the pod template, so it restarts nothing. */}}
 {{- $founders := min 3 $voters (default 3 $replicas) | int }}
 {{- $checkUrl := printf "%s://127.0.0.1:7402/primary" (ternary "http" "https" (empty .Values.tlsSecret)) }}
+{{- $settings := include "mainstay.variables" (list "mainstay" (default dict .Values.settings)) }}
+{{- if and .Values.keySecret (contains "name: MAINSTAY__ARCHIVE__KEY_FILE," $settings) }}
+{{- fail "keySecret sets archive.key_file; remove that key from settings" }}
+{{- end }}
+{{- if and .Values.copyKeySecret (contains "name: MAINSTAY__COPY__KEY_FILE," $settings) }}
+{{- fail "copyKeySecret sets copy.key_file; remove that key from settings" }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -125,7 +132,15 @@ spec:
             # For commands that run in the pod.
             - { name: MAINSTAY_TLS_CERT, value: {{ $certificate }} }
             {{- end }}
-            {{- include "mainstay.variables" (list "mainstay" (default dict .Values.settings)) | indent 12 }}
+            {{- if .Values.keySecret }}
+            - { name: MAINSTAY__ARCHIVE__KEY_FILE, value: /backup-key/backup.key }
+            # For commands that run in the pod.
+            - { name: MAINSTAY_KEY_FILE, value: /backup-key/backup.key }
+            {{- end }}
+            {{- if .Values.copyKeySecret }}
+            - { name: MAINSTAY__COPY__KEY_FILE, value: /copy-key/copy.key }
+            {{- end }}
+            {{- $settings | indent 12 }}
           {{- with .Values.credentialsSecret }}
           envFrom: [{ secretRef: { name: {{ . }} } }]
           {{- end }}
@@ -138,6 +153,12 @@ spec:
             - { name: account, mountPath: /account, readOnly: true }
             {{- if .Values.tlsSecret }}
             - { name: tls, mountPath: /tls, readOnly: true }
+            {{- end }}
+            {{- if .Values.keySecret }}
+            - { name: backup-key, mountPath: /backup-key, readOnly: true }
+            {{- end }}
+            {{- if .Values.copyKeySecret }}
+            - { name: copy-key, mountPath: /copy-key, readOnly: true }
             {{- end }}
         {{- if .Values.primaryService }}
         - name: label-primary
@@ -157,6 +178,12 @@ spec:
       volumes:
         {{- with .Values.tlsSecret }}
         - { name: tls, secret: { secretName: {{ . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- with .Values.keySecret }}
+        - { name: backup-key, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- with .Values.copyKeySecret }}
+        - { name: copy-key, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
         - name: account
           projected:
