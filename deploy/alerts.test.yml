@@ -191,7 +191,13 @@ tests:
       - { series: 'mainstay_archive_diverged{job="old", instance="c"}', values: 1x40 }
       - { series: 'mainstay_backup_problem{job="keyless", instance="d"}', values: 1x40 }
       - { series: 'mainstay_backup_problem{job="restarted", instance="e"}', values: 0x30 1x10 }
+      - { series: 'mainstay_findings{job="locked", instance="f", kind="upkeep_failing"}', values: 1x130 }
+      - { series: 'mainstay_findings{job="merged", instance="g", kind="upkeep_failing"}', values: 0x60 1x70 }
     promql_expr_test:
+      - expr: count by (job) (ALERTS{alertstate="firing", alertname="MainstayUpkeepFailing"})
+        eval_time: 130m
+        exp_samples:
+          - { labels: '{job="locked"}', value: 1 }
       - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~".*(TimeDiffers|Diverged|BackupProblem)"})
         eval_time: 40m
         exp_samples:

@@ -250,6 +250,15 @@ groups:
           description: Backups would change or stop if {{ $labels.instance }} became the primary.
           runbook: mainstay runbook backup-problem
 
+      - alert: MainstayUpkeepFailing
+        expr: mainstay_findings{kind="upkeep_failing"} > 0
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: Background work for the backups keeps failing
+          description: A base backup, a prune or a merge keeps failing on {{ $labels.instance }}; `mainstay status` says why.
+          runbook: mainstay runbook upkeep-failing
+
       - alert: MainstayBackupTooOld
         # Twice the time between two base backups. If you change `backup.schedule` (every 24h), change this limit, too.
         expr: mainstay_backup_age_seconds > 2 * 86400

@@ -11,6 +11,9 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use crate::names::{ObjectName, UnknownNames};
 use crate::window::{Missing, Window};
 
+/// The remedy for a store that ignores or rejects "create only if absent".
+pub(crate) const NO_CONDITIONS: &str = "a repository needs conditional writes (If-None-Match), so use another store, or a version of this one that has them";
+
 /// Result of a repository call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -58,7 +61,7 @@ pub enum Error {
     #[error("not all writes are backed up yet: {0}")]
     Unprotected(String),
     /// The object store returned an error.
-    #[error("cannot {action} {object} in {url}: {text}")]
+    #[error("cannot {action} {object} in {url}: {text}{}", remedy.map_or(String::new(), |remedy| format!("; {remedy}")))]
     Store {
         /// The attempted action, as a verb.
         action: &'static str,
@@ -70,9 +73,11 @@ pub enum Error {
         text: String,
         /// The kind of error.
         kind: StoreKind,
+        /// What the operator must change, if that is known. Waiting is unlikely to help then.
+        remedy: Option<&'static str>,
     },
     /// The object store lacks a guarantee that a repository needs.
-    #[error("{url} cannot be used as a repository: {what}")]
+    #[error("{url} cannot be used as a repository: {what}; {NO_CONDITIONS}")]
     Probe {
         /// The repository, without credentials.
         url: String,
@@ -400,6 +405,24 @@ impl Error {
         matches!(self, Error::Store { kind: StoreKind::Transient, .. })
     }
 
+    /// Returns what the operator must change, if the message ends with that.
+    #[must_use]
+    pub const fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Error::Store { remedy, .. } => *remedy,
+            Error::Probe { .. } => Some(NO_CONDITIONS),
+            _ => None,
+        }
+    }
+
+    /// Adds a remedy to an error of the store that has none.
+    pub(crate) fn or_remedy(mut self, next: Option<&'static str>) -> Self {
+        if let Error::Store { remedy, .. } = &mut self {
+            *remedy = remedy.or(next);
+        }
+        self
+    }
+
     /// Whether the store reported that the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
@@ -431,6 +454,11 @@ impl Error {
     #[must_use]
     pub fn is_denied(&self) -> bool {
         matches!(self, Error::Store { kind: StoreKind::Denied, .. })
+    }
+
+    /// Whether the store does not support the request, or the configuration is wrong.
+    pub(crate) const fn is_unsupported(&self) -> bool {
+        matches!(self, Error::Store { kind: StoreKind::Unsupported, .. })
     }
 
     /// Whether the object is in cold storage.

@@ -344,7 +344,13 @@ const UNKNOWN_MAX: usize = 1_000;
 /// Number of unknown names that a message contains.
 const UNKNOWN_SHOWN: usize = 3;
 
-/// Names of objects that this program does not understand. A newer program may have written them.
+/// Whether a file manager or a file system has left this name, which is relative to the root of the repository. No release may use one.
+fn is_foreign(name: &str) -> bool {
+    let is_known = |part: &str| ["Thumbs.db", "desktop.ini"].iter().any(|known| part.eq_ignore_ascii_case(known));
+    name.split('/').any(|part| part.starts_with('.') || is_known(part))
+}
+
+/// Names of objects that this program does not understand, although a newer one may have written them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnknownNames(BTreeSet<String>);
 
@@ -360,7 +366,7 @@ impl UnknownNames {
     }
 
     pub(crate) fn insert(&mut self, name: &str) {
-        if self.0.len() < UNKNOWN_MAX {
+        if self.0.len() < UNKNOWN_MAX && !is_foreign(name) {
             self.0.insert(name.to_owned());
         }
     }

@@ -1,5 +1,4 @@
-//! Watermarks: LSNs that only increase and that others can wait for (`appended → durable → committed → applied →
-//! archived`).
+//! Watermarks: LSNs that others can wait for (`appended → durable → committed → applied → archived`). They rise, unless they are reset.
 //!
 //! Each has a single writer. Lower layers report progress to upper ones only through watermarks.
 
@@ -92,7 +91,7 @@ impl Watermark {
         ready.into_values().for_each(Waker::wake);
     }
 
-    /// Lowers the watermark after uncommitted records were truncated. Waiters stay.
+    /// Lowers the watermark after uncommitted records were truncated, or when a node stops archiving. Waiters stay.
     pub fn reset_after_truncation(&self, lsn: Lsn) {
         self.inner.at.fetch_min(lsn.0, Ordering::AcqRel);
     }

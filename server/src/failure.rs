@@ -109,6 +109,8 @@ pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
 fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
     use mainstay_backup::{Error as E, StoreKind as K};
     let step = match e {
+        // The message ends with it.
+        _ if e.remedy().is_some() => return None,
         E::Gap { .. } => {
             "choose a target before the gap, or at or after the next base; `mainstay backup list` shows the bases"
         }

@@ -168,6 +168,7 @@ impl Builder {
         let key = self.key_file.as_deref().map(Key::read).transpose()?;
         let mut stored = Settings { key_id: key.as_ref().map(Key::id).unwrap_or_default(), ..Settings::default() };
         let repository = Repository::open_with(&self.url, key)?;
+        repository.warnings().iter().for_each(|warning| tracing::warn!("backups: {warning}"));
         if repository.is_within(data) {
             return invalid_url("it would be lost together with the database; choose a directory outside of that");
         }

@@ -48,6 +48,8 @@ pub(super) enum Part {
     LeftBehind,
     Audit,
     Prune,
+    /// Any other duty that keeps failing.
+    Upkeep,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +85,7 @@ impl State {
                     supervisor.left_behind().into_iter().map(|(_, text)| text).reduce(|a, b| format!("{a}; {b}")),
                 ),
                 (Part::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),
+                (Part::Upkeep, supervisor.failing().into_iter().next()),
             ]
         });
         let all = of_supervisor.filter_map(|(part, text)| Some((part, text?))).chain(self.problems.clone());

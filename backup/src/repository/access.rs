@@ -17,7 +17,7 @@ use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
 use super::encryption::{Key, Keys, plain_size, stored_range};
-use super::failure::{full_text, kind_of};
+use super::failure::{full_text, kind_of, remedy_of};
 use super::patience::Patience;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line};
@@ -189,7 +189,7 @@ impl Access {
     pub(crate) fn error(&self, action: &'static str, object: impl ToString, e: &object_store::Error) -> Error {
         match kind_of(e) {
             StoreKind::Frozen => self.error_text(action, object, FROZEN, StoreKind::Frozen),
-            kind => self.error_text(action, object, &full_text(e), kind),
+            kind => self.error_text(action, object, &full_text(e), kind).or_remedy(remedy_of(e)),
         }
     }
 
@@ -205,6 +205,7 @@ impl Access {
             url: self.url.to_string(),
             text: one_line(&redact(text)),
             kind,
+            remedy: None,
         }
     }
 

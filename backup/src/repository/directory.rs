@@ -28,6 +28,9 @@ use crate::names::ObjectName;
 /// Number of bytes between two syncs.
 const SYNC_BYTES: usize = 1 << 20;
 
+/// The start of the message of an error that shows that a file system has no hard links.
+pub(super) const NO_HARD_LINKS: &str = "cannot create a hard link";
+
 /// A directory that exists.
 #[derive(Debug)]
 pub(super) struct Directory {
@@ -64,9 +67,9 @@ impl Directory {
                 }
                 opened => opened?,
             };
-            let file = NewFile { fs, file, path, target, length: 0, is_renamed: false };
-            owner.receive(&file.path)?;
-            Ok(file)
+            let temporary = Temporary { file, name: TemporaryName { fs, path } };
+            owner.receive(&temporary.name.path)?;
+            Ok(NewFile { temporary: Arc::new(temporary), target, length: 0 })
         });
         file.await
     }
@@ -124,36 +127,45 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     tokio::task::spawn_blocking(work).await.map_err(|e| failed(Box::new(e)))?.map_err(|e| failed(Box::new(e)))
 }
 
-/// A file with a temporary name, which is removed in the end.
+/// An object that has no name yet.
 #[derive(Debug)]
 struct NewFile {
-    fs: Arc<dyn Fs>,
-    file: Arc<dyn File>,
-    path: PathBuf,
+    temporary: Arc<Temporary>,
     target: PathBuf,
     length: u64,
-    is_renamed: bool,
 }
 
-impl Drop for NewFile {
+/// An open file. The order of the fields closes it before its name is removed: NFS renames an open file to `.nfs…` instead.
+#[derive(Debug)]
+struct Temporary {
+    file: Arc<dyn File>,
+    name: TemporaryName,
+}
+
+/// A name that is removed in the end.
+#[derive(Debug)]
+struct TemporaryName {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+}
+
+impl Drop for TemporaryName {
     fn drop(&mut self) {
-        if !self.is_renamed {
-            // Nothing uses this file, so it is harmless if it stays.
-            let _ = self.fs.remove_file(&self.path);
-        }
+        // Nothing uses this name, so it is harmless if it stays. After a rename, it is gone already.
+        let _ = self.fs.remove_file(&self.path);
     }
 }
 
 impl NewFile {
     /// Adds `payload` to the end of the file, and syncs after every `sync_bytes`.
     fn append(&mut self, payload: PutPayload, sync_bytes: usize) -> UploadPart {
-        let file = Arc::clone(&self.file);
+        let temporary = Arc::clone(&self.temporary);
         let mut at = self.length;
         self.length += payload.content_length() as u64;
         let write = move || {
             for chunk in payload.iter().flat_map(|bytes| bytes.chunks(sync_bytes)) {
-                file.write_all_at(chunk, at)?;
-                file.sync_data()?;
+                temporary.file.write_all_at(chunk, at)?;
+                temporary.file.sync_data()?;
                 at += chunk.len() as u64;
             }
             Ok(())
@@ -162,18 +174,28 @@ impl NewFile {
     }
 
     /// Gives the file its name. Fails with `AlreadyExists` if there is one of this name, unless that may be replaced.
-    fn publish(mut self, may_replace: bool) -> io::Result<()> {
+    fn publish(self, may_replace: bool) -> io::Result<()> {
         let directory = self.target.parent().unwrap_or(Path::new("/")).to_owned();
+        let TemporaryName { fs, path } = &self.temporary.name;
         if may_replace {
-            self.fs.rename(&self.path, &self.target)?;
-            self.is_renamed = true;
-            return self.fs.sync_dir(&directory);
+            fs.rename(path, &self.target)?;
+            return fs.sync_dir(&directory);
         }
-        self.fs.hard_link(&self.path, &self.target)?;
-        self.fs.sync_dir(&directory).inspect_err(|_| {
+        fs.hard_link(path, &self.target).map_err(link_error)?;
+        fs.sync_dir(&directory).inspect_err(|_| {
             // The next attempt must not find an object that can still disappear.
-            let _ = self.fs.remove_file(&self.target);
+            let _ = fs.remove_file(&self.target);
         })
+    }
+}
+
+/// Recognizes a file system without hard links. The caller has just created a file in the same directory, so it lacks no permission.
+fn link_error(e: io::Error) -> io::Error {
+    match e.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
+            io::Error::other(format!("{NO_HARD_LINKS}: {e}"))
+        }
+        _ => e,
     }
 }
 
@@ -305,6 +327,16 @@ mod tests {
         std::fs::remove_dir(dir.path()).unwrap();
         assert!(store.put(&"owner/1".into(), "late".into()).await.is_err());
         assert!(!dir.path().exists());
+    }
+
+    #[tokio::test]
+    async fn a_file_system_without_hard_links_is_a_permanent_error_with_a_remedy() {
+        use io::ErrorKind::{PermissionDenied, StorageFull, Unsupported};
+        for (kind, is_permanent) in [(PermissionDenied, true), (Unsupported, true), (StorageFull, false)] {
+            let error = blocking(move || Err::<(), _>(link_error(kind.into()))).await.unwrap_err();
+            assert_eq!(super::super::kind_of(&error) != crate::error::StoreKind::Transient, is_permanent, "{error}");
+            assert_eq!(super::super::failure::remedy_of(&error).is_some(), is_permanent, "{error}");
+        }
     }
 
     /// Returns the names of all files, with their rights.

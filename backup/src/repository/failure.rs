@@ -6,6 +6,7 @@ use std::io;
 use object_store::client::HttpError;
 
 use super::credentials::NoCredentials;
+use super::directory::NO_HARD_LINKS;
 use crate::error::StoreKind;
 
 /// Codes of S3 in answers with the status 400 that say that the same request can succeed later.
@@ -20,6 +21,39 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 
 /// Parts of the messages, in lower case, with which disks and stores say that they are full.
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
+
+/// Parts of messages that show a wrong setup, and the remedy. The first one that matches counts.
+const MISCONFIGURED: [(&[&str], &str); 6] = [
+    (
+        &["CaUsedAsEndEntity"],
+        "the certificate of the store is marked as a CA; create it again with basicConstraints=CA:FALSE, and trust it with \
+         AWS_CA_BUNDLE",
+    ),
+    (
+        &["invalid peer certificate: UnknownIssuer", "invalid peer certificate: BadSignature"],
+        "to trust a private CA, name its PEM file in AWS_CA_BUNDLE, or for any kind of store in SSL_CERT_FILE",
+    ),
+    (
+        &["invalid peer certificate"],
+        "the store needs a certificate that is valid now, is trusted (AWS_CA_BUNDLE), and has the host of the endpoint as an \
+         alternative name",
+    ),
+    (
+        &["received corrupt message of type InvalidContentType"],
+        "the endpoint does not speak TLS; write it with http://",
+    ),
+    (
+        &[
+            "redirect without LOCATION",
+            "PermanentRedirect",
+            "IllegalLocationConstraintException",
+            "region is wrong",
+            "' is wrong; expecting '",
+        ],
+        "the bucket is in another region; set AWS_REGION, or add the option `region` to the URL",
+    ),
+    (&[NO_HARD_LINKS], "a repository needs hard links to create files safely, so use another file system or a bucket"),
+];
 
 /// Whether the store has no room for an object. The kind of the error does not show that, because the statuses differ.
 pub(crate) fn is_full(e: &crate::error::Error) -> bool {
@@ -36,6 +70,16 @@ fn chain(e: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)
     })
 }
 
+fn misconfigured(e: &object_store::Error) -> Option<&'static str> {
+    let text = full_text(e);
+    MISCONFIGURED.iter().find(|(signs, _)| signs.iter().any(|sign| text.contains(sign))).map(|(_, remedy)| *remedy)
+}
+
+/// Returns what the operator must change, if an error of the store shows that.
+pub(super) fn remedy_of(e: &object_store::Error) -> Option<&'static str> {
+    misconfigured(e).or_else(|| chain(e).find_map(|c| c.downcast_ref::<NoCredentials>()).map(|none| none.remedy))
+}
+
 /// Classifies an error of the store.
 pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
     use object_store::Error as E;
@@ -48,6 +92,7 @@ pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
         | E::NotSupported { .. }
         | E::NotImplemented { .. }
         | E::UnknownConfigurationKey { .. } => StoreKind::Unsupported,
+        _ if misconfigured(e).is_some() => StoreKind::Unsupported,
         // The status of a metadata service proves nothing: it can be 403 or 404 until a new role is ready.
         _ if chain(e).any(|c| c.is::<NoCredentials>()) => StoreKind::Transient,
         _ if chain(e).any(|c| c.is::<HttpError>()) => StoreKind::Transient,
@@ -70,10 +115,6 @@ pub(crate) fn kind_of_local(e: &io::Error) -> StoreKind {
 
 /// Classifies an answer by its HTTP status, which the client of the store only returns as text.
 fn kind_of_answer(text: &str) -> StoreKind {
-    // S3 answers so if the bucket is in another region.
-    if text.contains("redirect without LOCATION") {
-        return StoreKind::Unsupported;
-    }
     // A request to delete several objects succeeds, and has an error for each. Every store has its own code for a lock.
     if let Some((_, code)) = text.split_once("request failed for key").and_then(|(_, rest)| rest.rsplit_once("(code: "))
     {

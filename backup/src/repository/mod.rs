@@ -4,6 +4,7 @@
 //! object store. Readers never create anything.
 
 pub mod access;
+pub(crate) mod client;
 mod credentials;
 mod data_format;
 mod directory;
@@ -25,7 +26,7 @@ pub(crate) mod spelling;
 pub mod table_copy;
 pub(crate) mod table_upload;
 mod upload_checksum;
-pub(crate) mod url;
+mod url;
 pub mod wal_object;
 
 use std::collections::BTreeSet;
@@ -56,6 +57,7 @@ use failure::{full_text, kind_of, kind_of_local};
 use patience::Patience;
 pub use probe::Rights;
 pub(crate) use probe::new_ulid;
+pub use url::check_url;
 
 /// Parts of the messages of S3, Google Cloud Storage and Azure that say that a bucket does not exist.
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "ContainerNotFound"];
@@ -63,9 +65,20 @@ const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "bucket does not exist", "Containe
 /// Start of the names of variables with the credentials for a copy, as in `MAINSTAY_COPY_AWS_ACCESS_KEY_ID`.
 pub const COPY_VARIABLES: &str = "MAINSTAY_COPY_";
 
+/// Where a repository is stored.
+#[derive(Debug)]
+enum Location {
+    /// A directory. Only writers create it.
+    Directory(PathBuf),
+    /// A bucket.
+    Store(Arc<dyn ObjectStore>),
+}
+
 #[derive(Debug)]
 struct Inner {
-    location: url::Location,
+    location: Location,
+    /// What is wrong with the environment, but does not prevent its use.
+    warnings: Vec<String>,
     /// The URL with its options.
     address: String,
     url: Arc<str>,
@@ -91,6 +104,37 @@ struct Inner {
     damaged: Mutex<BTreeSet<ObjectName>>,
 }
 
+impl Inner {
+    fn new(
+        location: Location,
+        address: String,
+        url: Arc<str>,
+        env: Env,
+        policy: RetryPolicy,
+        key: Option<Key>,
+    ) -> Self {
+        Self {
+            location,
+            warnings: Vec::new(),
+            address,
+            url,
+            policy,
+            env,
+            key,
+            stored: OnceCell::new(),
+            access: OnceCell::new(),
+            max_rate: None,
+            patience: None,
+            uploads: Pace::new(0),
+            exists: AtomicBool::new(false),
+            data_format: OnceLock::new(),
+            // Every program reads the first format.
+            stated_format: AtomicU32::new(1),
+            damaged: Mutex::default(),
+        }
+    }
+}
+
 /// A repository. Clones are cheap, and opening one does no I/O.
 #[derive(Clone, Debug)]
 pub struct Repository {
@@ -114,8 +158,7 @@ impl Repository {
     /// # Errors
     /// As [`Repository::open`].
     pub fn open_with(url: &str, key: Option<Key>) -> Result<Self> {
-        let address = url::parse(url)?;
-        Ok(Self::new(address, Env::real(), RetryPolicy::default(), key))
+        Self::with_variables(url, &[], key)
     }
 
     /// As [`Repository::open_with`], with the credentials in [`copy_variables`] if there are any.
@@ -123,8 +166,27 @@ impl Repository {
     /// # Errors
     /// As [`Repository::open`].
     pub fn open_copy(url: &str, key: Option<Key>) -> Result<Self> {
-        let address = url::parse_with(url, &copy_variables())?;
-        Ok(Self::new(address, Env::real(), RetryPolicy::default(), key))
+        Self::with_variables(url, &copy_variables(), key)
+    }
+
+    /// If there are `variables` for the store, they replace all of the environment.
+    pub(crate) fn with_variables(url: &str, variables: &client::Variables, key: Option<Key>) -> Result<Self> {
+        let url::Address { place, full, shown } = url::parse(url)?;
+        let (location, warnings) = match place {
+            url::Place::Directory(dir) => (Location::Directory(dir), Vec::new()),
+            url::Place::Bucket(url) => {
+                let client::Client { store, warnings } = client::open(&url, variables)?;
+                (Location::Store(store), warnings)
+            }
+        };
+        let inner = Inner::new(location, full, shown.into(), Env::real(), RetryPolicy::default(), key);
+        Ok(Self { inner: Arc::new(Inner { warnings, ..inner }) })
+    }
+
+    /// Returns a sentence for each variable of the environment that is ignored, because its value is invalid.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.inner.warnings
     }
 
     /// Returns a repository in `store`, which messages call `label`.
@@ -136,9 +198,7 @@ impl Repository {
         policy: RetryPolicy,
         key: Option<Key>,
     ) -> Self {
-        let location = url::Location::Store(store);
-        let address = url::Address { location, full: label.to_owned(), shown: label.to_owned() };
-        Self::new(address, env, policy, key)
+        Self { inner: Arc::new(Inner::new(Location::Store(store), label.into(), label.into(), env, policy, key)) }
     }
 
     /// Replaces the environment. Call this before the repository is cloned.
@@ -146,28 +206,6 @@ impl Repository {
     pub(crate) fn with_env(mut self, env: Env) -> Self {
         Arc::get_mut(&mut self.inner).unwrap().env = env;
         self
-    }
-
-    fn new(address: url::Address, env: Env, policy: RetryPolicy, key: Option<Key>) -> Self {
-        let inner = Inner {
-            location: address.location,
-            address: address.full,
-            url: address.shown.into(),
-            policy,
-            env,
-            key,
-            stored: OnceCell::new(),
-            access: OnceCell::new(),
-            max_rate: None,
-            patience: None,
-            uploads: Pace::new(0),
-            exists: AtomicBool::new(false),
-            data_format: OnceLock::new(),
-            // Every program reads the first format.
-            stated_format: AtomicU32::new(1),
-            damaged: Mutex::default(),
-        };
-        Self { inner: Arc::new(inner) }
     }
 
     /// Limits the rate of downloads, in bytes per second. Call this before the repository is used.
@@ -188,7 +226,7 @@ impl Repository {
         report: impl Fn(&Error, Duration) + Send + Sync + 'static,
     ) -> Self {
         // The errors of a disk rarely pass.
-        if let Some(inner) = Arc::get_mut(&mut self.inner).filter(|i| matches!(i.location, url::Location::Store(_))) {
+        if let Some(inner) = Arc::get_mut(&mut self.inner).filter(|i| matches!(i.location, Location::Store(_))) {
             inner.patience = Some(Arc::new(Patience::new(stop, Box::new(report))));
         }
         self
@@ -231,7 +269,7 @@ impl Repository {
 
     /// Whether it is a directory in `dir`, or that one itself.
     pub(crate) fn is_within(&self, dir: &std::path::Path) -> bool {
-        matches!(&self.inner.location, url::Location::Directory(own) if own.starts_with(dir))
+        matches!(&self.inner.location, Location::Directory(own) if own.starts_with(dir))
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -265,14 +303,13 @@ impl Repository {
     /// Returns access to the objects as they are stored.
     pub(crate) async fn stored(&self, write: bool) -> Result<Access> {
         // No upload creates the directory, which may have been removed since it was opened.
-        if let (true, url::Location::Directory(dir)) = (write && self.inner.stored.initialized(), &self.inner.location)
-        {
+        if let (true, Location::Directory(dir)) = (write && self.inner.stored.initialized(), &self.inner.location) {
             self.directory(dir.clone(), write).await?;
         }
         let make = || async {
             let (store, lists_in_order) = match &self.inner.location {
-                url::Location::Store(store) => (Arc::clone(store), true),
-                url::Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
+                Location::Store(store) => (Arc::clone(store), true),
+                Location::Directory(dir) => (self.directory(dir.clone(), write).await?, false),
             };
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
             access.patience.clone_from(&self.inner.patience);
@@ -287,7 +324,7 @@ impl Repository {
         blocking(move || {
             let failed = |action, text, kind| {
                 let object = "the directory".to_owned();
-                Error::Store { action, object, url: url.clone(), text, kind }
+                Error::Store { action, object, url: url.clone(), text, kind, remedy: None }
             };
             let failed_local = |action| move |e: std::io::Error| failed(action, e.to_string(), kind_of_local(&e));
             if write {
@@ -425,10 +462,8 @@ impl Repository {
 /// Returns the variables whose names start with [`COPY_VARIABLES`], without that start.
 #[must_use]
 pub fn copy_variables() -> Vec<(String, String)> {
-    let own = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.to_str()?.strip_prefix(COPY_VARIABLES)?.to_owned(), value.into_string().ok()?))
-    };
-    std::env::vars_os().filter_map(own).collect()
+    let own = |(name, value): (String, String)| Some((name.strip_prefix(COPY_VARIABLES)?.to_owned(), value));
+    client::environment().into_iter().filter_map(own).collect()
 }
 
 /// Downloads and decodes a document.

@@ -150,7 +150,7 @@ impl Parts {
     }
 
     /// Sends a whole object, all parts at once. Removes the parts if that fails.
-    async fn send_all(&mut self, mut rest: Bytes) -> Result<()> {
+    pub(super) async fn send_all(&mut self, mut rest: Bytes) -> Result<()> {
         let sent = async {
             let mut tasks = Vec::new();
             while !rest.is_empty() {
@@ -176,8 +176,8 @@ impl Access {
     /// # Errors
     /// An error of the store.
     pub(crate) async fn put_content_parts(&self, name: &ObjectName, replace: bool) -> Result<Parts> {
-        let is_conditional = !replace && (self.is_local() || self.parts_condition().await != PartsCondition::Rejected);
-        self.start_parts(name, is_conditional).await
+        let takes_condition = self.is_local() || self.parts_condition().await != PartsCondition::Rejected;
+        self.start_parts(name, takes_condition && !replace).await
     }
 
     async fn start_parts(&self, name: &ObjectName, is_conditional: bool) -> Result<Parts> {
@@ -217,7 +217,11 @@ impl Access {
             _ => {}
         }
         let name = ObjectName::Probe(new_ulid(&Env::real()));
-        let result = self.race_in_parts(&name).await;
+        let mut result = self.race_in_parts(&name).await;
+        if result.as_ref().is_err_and(Error::is_unsupported) {
+            // If the store has rejected the checksums of the parts, the next ones have none.
+            result = self.race_in_parts(&name).await;
+        }
         self.discard(&name).await;
         let error = result.as_ref().err().map(Error::to_string);
         let found = result.unwrap_or(PartsCondition::Unknown);
@@ -255,9 +259,7 @@ impl Access {
         for refusal in results.into_iter().filter_map(Result::err) {
             match refusal {
                 Error::Store { kind: StoreKind::AlreadyExists, .. } if !winners.is_empty() => {}
-                Error::Store { kind: StoreKind::Unsupported, .. } if winners.is_empty() => {
-                    return Ok(PartsCondition::Rejected);
-                }
+                e if e.is_unsupported() && winners.is_empty() => return Ok(PartsCondition::Rejected),
                 e => return Err(e),
             }
         }

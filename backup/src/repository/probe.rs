@@ -14,14 +14,13 @@ use mainstay_engine::{Env, rng::Rng};
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 use ulid::Ulid;
 
-use super::Repository;
 use super::access::{Access, in_time};
 use super::directory::missing;
 use super::failure::kind_of;
 use super::parts::PartsCondition;
-use super::url::Location;
+use super::{Location, Repository};
 use crate::blocking::blocking;
-use crate::error::{Error, Result, StoreKind};
+use crate::error::{Error, NO_CONDITIONS, Result, StoreKind};
 use crate::names::{Listing, ObjectName};
 
 /// Number of creates to send at the same time.
@@ -95,9 +94,11 @@ impl Repository {
             Err(e) => return Err(e),
         }
         let first = new_ulid(&self.inner.env).0 & !3;
-        let names = [0, 1, 2].map(|n| ObjectName::Probe(Ulid(first + n)));
+        let names = [0, 1, 2, 3].map(|n| ObjectName::Probe(Ulid(first + n)));
         let tested = async {
             test_order(&stored, &names).await?;
+            stored.list_logs().await?;
+            test_parts(&stored, &names[3]).await?;
             test_rights(&stored, &names).await
         };
         let rights = tested.await;
@@ -109,7 +110,7 @@ impl Repository {
 }
 
 /// Tests that a listing starts after a given name, and is in order.
-async fn test_order(access: &Access, [first, second, third]: &[ObjectName; 3]) -> Result<()> {
+async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
     // A store may list in the order of creation.
     for name in [third, first, second] {
         access.create(name, Bytes::from_static(b"order")).await?;
@@ -126,8 +127,22 @@ async fn test_order(access: &Access, [first, second, third]: &[ObjectName; 3]) -
     Ok(())
 }
 
+/// Uploads an object in the way of a large table.
+async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
+    let uploaded = async {
+        let mut parts = access.put_content_parts(name, false).await?;
+        parts.send_all(Bytes::from_static(b"parts")).await?;
+        parts.complete().await
+    };
+    let remedy = "large backups need multipart uploads, so allow them, or use another store";
+    uploaded.await.map_err(|e| {
+        let is_permanent = !e.is_transient();
+        e.or_remedy(is_permanent.then_some(remedy))
+    })
+}
+
 /// Tries to overwrite and to delete test objects.
-async fn test_rights(access: &Access, names: &[ObjectName; 3]) -> Result<Rights> {
+async fn test_rights(access: &Access, names: &[ObjectName; 4]) -> Result<Rights> {
     let is_allowed = |result: Result<()>| match result {
         Err(e) if e.is_transient() => Err(e),
         result => Ok(result.is_ok()),
@@ -170,7 +185,11 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
         let mut errors: Vec<_> = results.into_iter().filter_map(|r| r.err()).collect();
         errors.sort_by_key(|e| !is_permanent(kind_of(e)));
         match errors.into_iter().next() {
-            Some(e) if is_permanent(kind_of(&e)) || attempt == ATTEMPTS => return Err(access.error("create", name, &e)),
+            Some(e) if is_permanent(kind_of(&e)) || attempt == ATTEMPTS => {
+                let error = access.error("create", name, &e);
+                let is_about_condition = error.is_unsupported() && access.put_content(name, Bytes::new()).await.is_ok();
+                return Err(error.or_remedy(is_about_condition.then_some(NO_CONDITIONS)));
+            }
             None if attempt == ATTEMPTS => return Err(unfit(access, name, "created objects do not appear")),
             _ => {}
         }
@@ -189,7 +208,8 @@ fn overwrites(access: &Access, what: &str) -> Error {
 
 /// Another error of the store. Its operator may correct that.
 fn unfit(access: &Access, name: &ObjectName, what: &str) -> Error {
-    access.error_text("use", name, what, StoreKind::Unsupported)
+    let remedy = "use another store or another kind of bucket, or bypass a cache in front of it";
+    access.error_text("use", name, what, StoreKind::Unsupported).or_remedy(Some(remedy))
 }
 
 async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
@@ -201,7 +221,7 @@ async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
             Ok(()) => {
                 return Err(overwrites(
                     access,
-                    "a create can overwrite an existing object, because conditional create is ignored; use a store that supports If-None-Match",
+                    "a create can overwrite an existing object, because conditional create is ignored",
                 ));
             }
             Err(e) if matches!(kind_of(&e), StoreKind::AlreadyExists | StoreKind::Denied) => break,

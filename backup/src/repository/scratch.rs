@@ -9,8 +9,7 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use super::access::{Access, DELETE_TIMEOUT, with_timeout};
-use super::url::Location;
-use super::{Repository, new_ulid};
+use super::{Location, Repository, new_ulid};
 use crate::blocking::blocking;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;

@@ -1,18 +1,20 @@
 //! Sends a checksum with each upload to S3.
 //!
 //! Buckets with Object Lock require one, and the store then rejects bytes that changed on their way. But some compatible
-//! stores, such as Backblaze B2, reject the checksum. Those get none.
+//! stores reject the checksum, or only that of a part, as Cloudflare R2 is reported to. Those get none there.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use futures::{FutureExt, TryFutureExt};
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
-    PutOptions, PutPayload, PutResult, Result,
+    PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
 use super::failure::{full_text, kind_of};
@@ -22,14 +24,20 @@ use crate::error::StoreKind;
 #[derive(Debug)]
 pub(super) struct Checksummed {
     /// Sends checksums.
-    pub(super) with: AmazonS3,
+    with: AmazonS3,
     /// Sends none.
-    pub(super) without: AmazonS3,
+    without: AmazonS3,
     /// Whether the store has rejected a checksum.
-    pub(super) is_rejected: AtomicBool,
+    is_rejected: AtomicBool,
+    /// Whether it has rejected that of a part.
+    is_rejected_in_parts: Arc<AtomicBool>,
 }
 
 impl Checksummed {
+    pub(super) fn new(with: AmazonS3, without: AmazonS3) -> Self {
+        Self { with, without, is_rejected: AtomicBool::new(false), is_rejected_in_parts: Arc::default() }
+    }
+
     fn sends_checksums(&self) -> bool {
         !self.is_rejected.load(Ordering::Relaxed)
     }
@@ -47,6 +55,35 @@ impl Checksummed {
 
 fn is_about_checksum(e: &object_store::Error) -> bool {
     kind_of(e) == StoreKind::Unsupported && full_text(e).to_lowercase().contains("x-amz-checksum")
+}
+
+/// An upload in parts with checksums. It cannot go on without them, but the next one can.
+#[derive(Debug)]
+struct Parts {
+    upload: Box<dyn MultipartUpload>,
+    is_rejected: Arc<AtomicBool>,
+}
+
+#[async_trait]
+impl MultipartUpload for Parts {
+    fn put_part(&mut self, data: PutPayload) -> UploadPart {
+        let is_rejected = Arc::clone(&self.is_rejected);
+        let note = move |e: &object_store::Error| {
+            // The store has begun the upload, so it implements everything about a part but its checksum.
+            if is_about_checksum(e) || full_text(e).contains("status code: 501") {
+                is_rejected.store(true, Ordering::Relaxed);
+            }
+        };
+        self.upload.put_part(data).inspect_err(note).boxed()
+    }
+
+    async fn complete(&mut self) -> Result<PutResult> {
+        self.upload.complete().await
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        self.upload.abort().await
+    }
 }
 
 impl fmt::Display for Checksummed {
@@ -68,10 +105,10 @@ impl ObjectStore for Checksummed {
     }
 
     async fn put_multipart_opts(&self, at: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        if self.sends_checksums() {
+        if self.sends_checksums() && !self.is_rejected_in_parts.load(Ordering::Relaxed) {
             let result = self.with.put_multipart_opts(at, options.clone()).await;
             if !self.rejects(&result) {
-                return result;
+                return Ok(Box::new(Parts { upload: result?, is_rejected: Arc::clone(&self.is_rejected_in_parts) }));
             }
         }
         self.without.put_multipart_opts(at, options).await

@@ -1,44 +1,56 @@
-//! Turns the URL of a repository into an object store, without I/O.
+//! Parses and checks the URL of a repository. The result depends on nothing but the text.
 //!
 //! Credentials come from the environment. A URL that contains any is rejected, and no message repeats them.
 
 use std::path::PathBuf;
-use std::str::FromStr;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path as ObjectPath;
-use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use url::Url;
 
-use super::credentials;
-use super::parts::Connector;
-use super::upload_checksum::Checksummed;
 use crate::error::{Error, Result};
 use crate::repository::redact::redact;
-
-/// Where a repository is stored.
-#[derive(Debug)]
-pub(crate) enum Location {
-    /// A directory. Only writers create it.
-    Directory(PathBuf),
-    /// A bucket.
-    Store(Arc<dyn ObjectStore>),
-}
 
 /// The parts of a repository's URL. None of them contains credentials.
 #[derive(Debug)]
 pub(crate) struct Address {
-    pub(crate) location: Location,
+    pub(super) place: Place,
     /// The URL with its options, which opens the repository again.
-    pub(crate) full: String,
+    pub(super) full: String,
     /// The URL without options, to print.
-    pub(crate) shown: String,
+    pub(super) shown: String,
+}
+
+/// What a URL names.
+#[derive(Debug)]
+pub(super) enum Place {
+    Directory(PathBuf),
+    Bucket(Box<BucketUrl>),
+}
+
+/// A URL with the scheme `s3`, `gs` or `az`.
+#[derive(Debug)]
+pub(super) struct BucketUrl {
+    url: Url,
+    pub(super) prefix: ObjectPath,
+    pub(super) endpoint: Option<String>,
+    pub(super) region: Option<String>,
+}
+
+impl BucketUrl {
+    pub(super) fn scheme(&self) -> &str {
+        self.url.scheme()
+    }
+
+    /// Returns the URL without options, for the client of a store.
+    pub(super) fn bucket(&self) -> String {
+        let mut url = self.url.clone();
+        url.set_query(None);
+        url.into()
+    }
+
+    pub(super) fn invalid(&self, what: impl Into<String>) -> Error {
+        invalid(&self.url, what)
+    }
 }
 
 fn invalid(url: &Url, what: impl Into<String>) -> Error {
@@ -72,40 +84,15 @@ fn has_password(text: &str) -> bool {
     scheme != "file" && authority.contains(':') && rest.contains('@')
 }
 
-/// Returns the repository that a URL names.
+/// Checks the URL of a repository, as [`Repository::open`](super::Repository::open) does before it looks at the environment.
 ///
 /// # Errors
 /// `Url` with what to write instead.
-pub(crate) fn parse(text: &str) -> Result<Address> {
-    parse_with(text, &[])
+pub fn check_url(text: &str) -> Result<()> {
+    parse(text).map(drop)
 }
 
-/// Returns the builder of a store with those `variables` that start with `prefix`, or from the environment if there are none.
-///
-/// Values lose the line end that a file has left in them. The store's client would panic at one in a header.
-fn configured<B: Default, K: FromStr>(
-    variables: &[(String, String)],
-    prefix: &str,
-    from_env: fn() -> B,
-    set: fn(B, K, String) -> B,
-) -> B {
-    let known = |name: &str, value: &str| {
-        Some((name.to_lowercase().parse().ok().filter(|_| name.starts_with(prefix))?, value.trim_end().to_owned()))
-    };
-    let mut values: Vec<_> = variables.iter().filter_map(|(name, value)| known(name, value)).collect();
-    let mut builder = B::default();
-    if values.is_empty() {
-        builder = from_env();
-        let untrimmed = std::env::vars_os().filter_map(|(name, value)| {
-            known(name.to_str()?, value.to_str().filter(|value| value.ends_with(char::is_whitespace))?)
-        });
-        values.extend(untrimmed);
-    }
-    values.into_iter().fold(builder, |builder, (key, value)| set(builder, key, value))
-}
-
-/// As [`parse`]. If there are `variables` for the store, they replace all of the environment.
-pub(crate) fn parse_with(text: &str, variables: &[(String, String)]) -> Result<Address> {
+pub(super) fn parse(text: &str) -> Result<Address> {
     const NO_CREDENTIALS: &str = "it must not contain credentials; set them in the environment";
     if has_password(text) {
         return Err(Error::Url { url: hide_credentials(text), what: NO_CREDENTIALS.to_owned() });
@@ -131,51 +118,48 @@ pub(crate) fn parse_with(text: &str, variables: &[(String, String)]) -> Result<A
         url.query_pairs_mut().clear().extend_pairs(&options);
         full = url.to_string();
     }
-    let location = match url.scheme() {
-        "file" => {
-            let path =
-                url.to_file_path().map_err(|()| invalid(&url, "the path must be absolute, as in file:///dir"))?;
-            Location::Directory(path)
-        }
-        "s3" => {
-            let store = configured(variables, "AWS_", AmazonS3Builder::from_env, AmazonS3Builder::with_config);
-            Location::Store(s3(store, &url, &options)?)
-        }
-        "gs" => {
-            let store = configured(
-                variables,
-                "GOOGLE_",
-                GoogleCloudStorageBuilder::from_env,
-                GoogleCloudStorageBuilder::with_config,
-            );
-            let store = store.with_url(bucket(&url));
-            let store = store.with_client_options(client_options()).with_retry(retry());
-            let store = credentials::gs(store).and_then(GoogleCloudStorageBuilder::build);
-            Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
-        }
-        "az" => {
-            let store =
-                configured(variables, "AZURE_", MicrosoftAzureBuilder::from_env, MicrosoftAzureBuilder::with_config);
-            let store = store.with_url(bucket(&url));
-            let store = store.with_client_options(client_options()).with_retry(retry());
-            let store = credentials::az(store).and_then(MicrosoftAzureBuilder::build);
-            Location::Store(prefixed(store.map_err(|e| invalid(&url, redact(&e.to_string())))?, &url)?)
-        }
+    let place = match url.scheme() {
+        "file" => Place::Directory(
+            url.to_file_path().map_err(|()| invalid(&url, "the path must be absolute, as in file:///dir"))?,
+        ),
+        "s3" | "gs" | "az" => Place::Bucket(Box::new(bucket(&url, &options)?)),
         other => return Err(invalid(&url, format!("unknown scheme {other:?}; use file, s3, gs or az"))),
     };
-    Ok(Address { location, full, shown: to_print(&url) })
+    Ok(Address { place, full, shown: to_print(&url) })
 }
 
-/// Returns a URL without options, for the client of a store.
-fn bucket(url: &Url) -> String {
-    let mut url = url.clone();
-    url.set_query(None);
-    url.into()
+fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
+    let option = |name: &str| options.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
+    let (endpoint, region) = (option("endpoint"), option("region"));
+    if url.host_str().is_none_or(|bucket| check_endpoint(&format!("https://host/{bucket}")).is_err()) {
+        return Err(invalid(url, format!("it must name a bucket, as in {}://bucket/prefix", url.scheme())));
+    }
+    if let Some(endpoint) = &endpoint {
+        check_endpoint(endpoint).map_err(|what| invalid(url, format!("the endpoint {what}")))?;
+    }
+    // Amazon's region is a part of a host name, and that of any store is a part of a header.
+    let is_wrong = |c: char| if endpoint.is_some() { c.is_control() } else { !c.is_ascii_alphanumeric() && c != '-' };
+    if let Some(region) = region.as_ref().filter(|region| region.contains(is_wrong)) {
+        return Err(invalid(url, format!("{region:?} is not the name of a region, such as eu-west-1")));
+    }
+    let prefix = ObjectPath::from_url_path(url.path()).map_err(|e| invalid(url, e.to_string()))?;
+    Ok(BucketUrl { url: url.clone(), prefix, endpoint, region })
+}
+
+/// Returns whether an endpoint is unencrypted, or what is wrong with it, as the rest of a sentence. The client of a store parses the
+/// URL of each request with both of these libraries, and panics if one fails.
+pub(super) fn check_endpoint(endpoint: &str) -> std::result::Result<bool, &'static str> {
+    let is_uri = endpoint.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
+    let url = Url::parse(endpoint).ok().filter(|url| is_uri && url.query().is_none() && url.fragment().is_none());
+    match url.as_ref().map(Url::scheme) {
+        Some(scheme @ ("http" | "https")) => Ok(scheme == "http"),
+        _ => Err("must be a URL with https:// or http://, such as https://host:9000"),
+    }
 }
 
 /// Removes the user and the password from the URL of an endpoint. The client of the store does not use them, but would
 /// print them. Returns `None` if the URL is not valid.
-fn without_user(endpoint: &str) -> Option<String> {
+pub(super) fn without_user(endpoint: &str) -> Option<String> {
     let mut url = Url::parse(endpoint).ok().filter(Url::has_host)?;
     url.set_password(None).ok()?;
     url.set_username("").ok()?;
@@ -183,74 +167,8 @@ fn without_user(endpoint: &str) -> Option<String> {
     (!url.as_str().contains('@')).then(|| url.as_str().trim_end_matches('/').to_owned())
 }
 
-fn s3(builder: AmazonS3Builder, url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectStore>> {
-    let option = |name: &str| options.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-    let mut builder = builder.with_url(bucket(url));
-    let configured = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    let endpoint = option("endpoint").or_else(|| configured.iter().find_map(|key| builder.get_config_value(key)));
-    // Use unencrypted HTTP only if the configured endpoint says so.
-    let allow_http = endpoint.as_ref().is_some_and(|e| e.starts_with("http://"));
-    if let Some(endpoint) = endpoint {
-        let endpoint = if endpoint.contains('@') { without_user(&endpoint).unwrap_or(endpoint) } else { endpoint };
-        builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
-    }
-    if let Some(region) = option("region") {
-        builder = builder.with_region(region);
-    }
-    let client = client_options().with_allow_http(allow_http);
-    let builder = builder.with_client_options(client).with_retry(retry()).with_http_connector(Connector);
-    let builder = credentials::s3(builder).map_err(|e| invalid(url, redact(&e.to_string())))?;
-    let build = |builder: AmazonS3Builder| -> Result<AmazonS3> {
-        builder.build().map_err(|e| invalid(url, redact(&e.to_string())))
-    };
-    let store = Checksummed {
-        with: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
-        without: build(builder.with_disable_bulk_delete(true))?,
-        is_rejected: AtomicBool::new(false),
-    };
-    prefixed(store, url)
-}
-
-/// Returns a bucket with the credentials of `builder`, not with those of the environment.
-#[cfg(test)]
-pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> Arc<dyn ObjectStore> {
-    let url = Url::parse(&text.replace('#', "%23")).unwrap();
-    let options: Vec<_> = url.query_pairs().into_owned().collect();
-    s3(builder, &url, &options).unwrap()
-}
-
-fn prefixed(store: impl ObjectStore, url: &Url) -> Result<Arc<dyn ObjectStore>> {
-    let prefix = ObjectPath::from_url_path(url.path()).map_err(|e| invalid(url, e.to_string()))?;
-    if prefix.as_ref().is_empty() { Ok(Arc::new(store)) } else { Ok(Arc::new(PrefixStore::new(store, prefix))) }
-}
-
-/// [`super::access`] limits the time of each request by the number of bytes that it transfers. The timeouts of the client
-/// would also run while a large object is uploaded.
-fn client_options() -> ClientOptions {
-    ClientOptions::new()
-        .with_connect_timeout(Duration::from_secs(5))
-        .with_read_timeout_disabled()
-        .with_timeout_disabled()
-}
-
-/// Retries inside the store's client. There are few, because `Access` retries too, and it first checks whether a failed
-/// request took effect.
-fn retry() -> RetryConfig {
-    RetryConfig {
-        backoff: BackoffConfig {
-            init_backoff: Duration::from_millis(100),
-            max_backoff: Duration::from_secs(1),
-            base: 2.0,
-        },
-        max_retries: 2,
-        retry_timeout: Duration::from_secs(15),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use object_store::ClientConfigKey;
-
     use super::*;
 
     fn refusal(text: &str) -> String {
@@ -259,9 +177,8 @@ mod tests {
 
     #[test]
     fn a_url_is_accepted_or_rejected_with_a_hint() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let directory = parse("file:///var/backup").unwrap();
-        assert!(matches!(directory.location, Location::Directory(_)) && directory.shown == "file:///var/backup");
+        assert!(matches!(directory.place, Place::Directory(_)) && directory.shown == "file:///var/backup");
         let bucket = parse("s3://bucket/pre/fix?endpoint=http://127.0.0.1:9000&region=eu").unwrap();
         assert_eq!(bucket.shown, "s3://bucket/pre/fix");
         assert_eq!(bucket.full, "s3://bucket/pre/fix?endpoint=http://127.0.0.1:9000&region=eu");
@@ -270,6 +187,15 @@ mod tests {
             ("memory:///x", "scheme \"memory\""),
             ("s3://bucket/x?endpont=http://h", "\"endpont\""),
             ("file:///x?region=eu", "\"region\""),
+            ("s3://bucket/x?endpoint=127.0.0.1:9000", "https://host:9000"),
+            ("s3://bucket/x?endpoint=localhost:9000", "https://host:9000"),
+            ("s3://bucket/x?endpoint=", "https://host:9000"),
+            ("s3://bucket/x?endpoint=http://host:90000", "https://host:9000"),
+            ("s3://bucket/x?endpoint=http://host:9000%20", "https://host:9000"),
+            ("s3://bucket/x?endpoint=http://host:9000?region=eu", "https://host:9000"),
+            ("s3://bucket/x?region=eu%20west", "name of a region"),
+            ("s3:///x", "must name a bucket"),
+            ("gs://`bucket`/x", "must name a bucket"),
         ] {
             assert!(refusal(text).contains(part), "{text}: {}", refusal(text));
         }
@@ -277,7 +203,6 @@ mod tests {
 
     #[test]
     fn no_message_and_no_address_contains_a_secret() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         for text in [
             "s3://AKIA:secret@bucket/x",
             "s3://AKIA:SECRET/secret+/secret@bucket/x",
@@ -297,21 +222,12 @@ mod tests {
         assert_eq!(parse(&open.full).unwrap().full, open.full);
     }
 
-    /// They would end the upload of a large object over a slow connection.
-    #[test]
-    fn the_client_has_no_timeouts_for_transfers() {
-        for key in [ClientConfigKey::Timeout, ClientConfigKey::ReadTimeout] {
-            assert_eq!(client_options().get_config_value(&key), None);
-        }
-    }
-
     #[test]
     fn a_number_sign_belongs_to_the_path() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let address = parse("file:///var/a#b/c").unwrap();
-        assert!(matches!(&address.location, Location::Directory(path) if path.ends_with("a#b/c")), "{address:?}");
+        assert!(matches!(&address.place, Place::Directory(path) if path.ends_with("a#b/c")), "{address:?}");
         assert_eq!(address.shown, "file:///var/a#b/c");
-        let Location::Store(store) = parse("s3://bucket/a#b").unwrap().location else { panic!("not a bucket") };
-        assert!(store.to_string().contains("a#b"), "{store}");
+        let Place::Bucket(url) = parse("s3://bucket/a#b").unwrap().place else { panic!("not a bucket") };
+        assert_eq!(url.prefix.as_ref(), "a#b");
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Host, Source, Supervisor, detach};
+use super::{Duty, Host, Source, Supervisor, detach};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::newest_bases;
 use crate::catalog::owners::BaseRef;
@@ -179,6 +179,7 @@ impl<'a> Duties<'a> {
         .await;
         *self.next_prune.lock() =
             Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
+        self.owner.note(Duty::Prune, pruned.as_ref().err());
         self.host.pruned(pruned);
         self.owner.save().await;
     }

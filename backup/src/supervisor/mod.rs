@@ -5,6 +5,7 @@
 
 mod audits;
 mod duties;
+mod failures;
 pub mod known_repository;
 mod log;
 pub mod of_store;
@@ -41,6 +42,8 @@ use crate::upkeep::schedule::Schedule;
 use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
 pub use audits::{Audits, Checked, LossTimes, News};
 use duties::Duties;
+pub use failures::Duty;
+use failures::Failures;
 use known_repository::send_heartbeats;
 pub use log::{Retained, StoreLog};
 
@@ -136,6 +139,7 @@ pub struct Supervisor {
     audits: Arc<Audits>,
     /// The size that the last audit has found, and what the archiver had uploaded before it.
     audited_size: Mutex<Option<(Size, (u64, u64))>>,
+    failures: Mutex<Failures>,
     /// Held during a base backup.
     backing_up: tokio::sync::Mutex<()>,
 }
@@ -163,6 +167,7 @@ impl Supervisor {
             bases,
             audits,
             audited_size: Mutex::default(),
+            failures: Mutex::default(),
             backing_up: Default::default(),
         }
     }
@@ -185,6 +190,19 @@ impl Supervisor {
         &self.audits
     }
 
+    /// Notes the result of an attempt. While the archiver fails, its error is the news, and another one does not count.
+    pub fn note(&self, duty: Duty, error: Option<&Error>) {
+        if error.is_none() || self.status().last_error.is_none() {
+            self.failures.lock().note(duty, error);
+        }
+    }
+
+    /// Returns a sentence for each duty that keeps failing.
+    #[must_use]
+    pub fn failing(&self) -> Vec<String> {
+        self.failures.lock().texts()
+    }
+
     /// Returns what the takeovers of the last day have left behind: for each, the timeline that lacks writes, and a text for users.
     #[must_use]
     pub fn left_behind(&self) -> Vec<(TimelineId, String)> {
@@ -199,6 +217,7 @@ impl Supervisor {
             let mut record = self.fence.record();
             (record.base, record.audited_us, record.pruned_us) = (Some(BaseRef::from(&base)), 0, 0);
             drop(record);
+            self.note(Duty::Base, None);
             self.bases.send_replace(Bases::of(Some(base), self.now()));
         }
     }
@@ -251,12 +270,13 @@ impl Supervisor {
                 }
                 Ok(())
             };
+            let merged = |error: Option<&Error>| self.note(Duty::Merge, error);
             let ended = tokio::select! {
                 ended = work => ended,
                 () = self.save_regularly() => Ok(()),
                 () = retained.follow(store, &self.archived) => Ok(()),
                 () = send_heartbeats(store, writer.epoch, repository, &self.archived) => Ok(()),
-                () = merge_regularly(repository.clone(), *writer, Some(Arc::clone(&self.fence))) => Ok(()),
+                () = merge_regularly(repository.clone(), *writer, Some(Arc::clone(&self.fence)), merged) => Ok(()),
             };
             retained.advance(store, self.archived.get());
             ended
@@ -319,6 +339,7 @@ impl Supervisor {
         })
         .await;
         host.base_taken(made.as_ref());
+        self.note(Duty::Base, made.as_ref().err());
         let Ok(base) = made else { return false };
         self.add_base(&self.source.repository, base);
         if self.audits.needs_base() {
@@ -336,9 +357,7 @@ impl Supervisor {
         if let Some(json) = stored.filter(|json| serde_json::from_str(json).is_ok_and(is_own)) {
             self.fence.record().settings = Some(json);
         }
-        if let Err(error) = self.fence.save(&self.source.repository).await {
-            tracing::debug!(%error, "cannot update the record of the owner");
-        }
+        self.note(Duty::OwnerRecord, self.fence.save(&self.source.repository).await.as_ref().err());
     }
 
     /// Does that after each upload.

@@ -46,7 +46,7 @@ use crate::catalog::base::BaseInfo;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::repository::access::RetryPolicy;
-use crate::repository::url::s3_with;
+use crate::repository::client::s3_with;
 use crate::repository::wal_object::WriterId;
 use crate::testing::{FaultStore, History, MemoryLog, WRITER, opaque_checkpoint, repository};
 use crate::upkeep::copy::{Copier, CopyProgress, Scope};

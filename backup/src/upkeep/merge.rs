@@ -165,8 +165,14 @@ impl Work {
     }
 }
 
-/// Merges the small log objects of a writer once an hour, until the future is dropped. A copy has no fence.
-pub fn merge_regularly(repository: Repository, writer: WriterId, fence: Option<Arc<Fence>>) -> BoxFuture<'static, ()> {
+/// Merges the small log objects of a writer once an hour, until the future is dropped. A copy has no fence. `report` gets
+/// the error of each attempt, if it has one.
+pub fn merge_regularly<'a>(
+    repository: Repository,
+    writer: WriterId,
+    fence: Option<Arc<Fence>>,
+    report: impl Fn(Option<&Error>) + Send + 'a,
+) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let mut merger = Merger::new(repository, writer);
         loop {
@@ -176,7 +182,9 @@ pub fn merge_regularly(repository: Repository, writer: WriterId, fence: Option<A
             {
                 continue;
             }
-            match merger.run().await {
+            let merged = merger.run().await;
+            report(merged.as_ref().err());
+            match merged {
                 Ok(Merged { created: 0, deleted: 0 }) => {}
                 Ok(Merged { created, deleted }) => tracing::info!(created, deleted, "merged small log objects"),
                 Err(e) => tracing::warn!(error = %e, "cannot merge small log objects; trying again in an hour"),

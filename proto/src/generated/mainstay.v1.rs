@@ -3325,6 +3325,9 @@ pub struct ArchiveStatus {
     /// On a primary: the figure that is compared with `rpo_ms`. Absent before release 0.6.0.
     #[prost(message, optional, tag = "26")]
     pub exposure: ::core::option::Option<Exposure>,
+    /// On a primary: a sentence for each background duty that keeps failing, such as a prune.
+    #[prost(string, repeated, tag = "27")]
+    pub failing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The oldest acknowledged write of a client that is not archived, whether or not it is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -62,7 +62,7 @@ struct Report {
 pub(super) async fn run(global: &Global, args: CopyArgs) -> anyhow::Result<Exit> {
     let from = args.rate.limit(args.repository.open(global).await?);
     let key = args.to_key_file.as_deref().or(args.repository.key.file()).map(Key::read).transpose()?;
-    let to = Repository::open_copy(&args.to, key)?;
+    let to = super::with_warnings(Repository::open_copy(&args.to, key)?);
     let state = CopyProgress::default();
     let copying = async {
         let scope = if args.latest { Scope::Latest } else { Scope::All };

@@ -27,8 +27,14 @@ impl KeyArgs {
 
     /// Opens a repository with this key.
     pub(crate) fn open(&self, url: &str) -> mainstay_backup::Result<Repository> {
-        Repository::open_with(url, self.key_file.as_deref().map(Key::read).transpose()?)
+        Repository::open_with(url, self.key_file.as_deref().map(Key::read).transpose()?).map(with_warnings)
     }
+}
+
+/// Prints what is wrong with the environment of a repository.
+pub(crate) fn with_warnings(repository: Repository) -> Repository {
+    repository.warnings().iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
+    repository
 }
 
 /// Create a key file for a new, encrypted repository

@@ -23,6 +23,7 @@ use super::observe::status::{ask, primary};
 use super::progress::Progress;
 use super::{Global, connect, output};
 use copy::CopyArgs;
+pub(super) use key::with_warnings;
 use key::{ChangeKeyArgs, CreateKeyArgs, KeyArgs};
 pub(super) use of_cluster::ClusterRepositoryArgs;
 use retention::{PinArgs, PruneArgs, UnpinArgs};

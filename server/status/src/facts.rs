@@ -225,6 +225,8 @@ pub struct Archive {
     pub(crate) unapplied: Vec<String>,
     /// Describes the archived writes that recent takeovers have left behind.
     pub(crate) left_behind: Vec<String>,
+    /// Describes the background duties that keep failing.
+    pub(crate) failing: Vec<String>,
     pub(crate) copy: Option<Repository>,
 }
 
@@ -553,6 +555,7 @@ impl Archive {
             predicted_restore_ms: number(a.predicted_rto_ms),
             unapplied: a.notes.clone(),
             left_behind: a.left_behind.clone(),
+            failing: a.failing.clone(),
             copy: a.copy.as_ref().map(copy),
         }
     }

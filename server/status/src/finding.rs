@@ -112,6 +112,8 @@ kinds! {
     TestRestoreFailed = "test_restore_failed", Warning, Some("test-restore");
     /// A repository lacks something that a restore needs, or cannot be checked.
     RepositoryDamaged = "repository_damaged", Warning, Some("repository-damaged");
+    /// A base backup, a prune or another background duty keeps failing.
+    UpkeepFailing = "upkeep_failing", Warning, Some("upkeep-failing");
     /// The second repository is not current.
     CopyBehind = "copy_behind", Warning, Some("copy-behind");
     /// A link does not work in both directions.

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::supervisor::Duty;
 use mainstay_backup::supervisor::known_repository::{Known, recall, remember};
 use mainstay_backup::supervisor::{Audits, Checked};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upkeep::copy::{Copier, CopyProgress, Scope};
-use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL};
+use mainstay_backup::upkeep::due::{CHECK_INTERVAL, PRUNE_INTERVAL, PRUNE_RETRY_PAUSE};
 use mainstay_backup::upkeep::merge::merge_regularly;
 use mainstay_backup::upkeep::prune::prune;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
@@ -134,8 +135,16 @@ impl Archive {
         let (copy, writer) = (&copying.audits.repository, copying.writer);
         recall(&store, Known::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, Known::Copy(copy));
-        let merging = merge_regularly(copy.clone(), writer, None);
+        let merging =
+            merge_regularly(copy.clone(), writer, None, |error| self.note_in_copy(&copying, Duty::MergeCopy, error));
         tokio::join!(remembering, merging, self.copy_forever(&driver, &store, &first, &copying));
+    }
+
+    /// Notes the result of an attempt. While copying fails, its error is the news, and another one does not count.
+    fn note_in_copy(&self, copying: &Copying, duty: Duty, error: Option<&Error>) {
+        if error.is_none() || copying.errors.lock().iter().all(Option::is_none) {
+            self.note(duty, error);
+        }
     }
 
     async fn copy_forever(&self, driver: &Arc<Driver>, store: &Arc<Store>, first: &Repository, copying: &Copying) {
@@ -239,8 +248,10 @@ impl Archive {
                 return Interruption::Damaged;
             }
             if let Some(keep) = self.settings().copy_keep.filter(|_| is_new || Instant::now() >= next_prune) {
-                next_prune = Instant::now() + scaled(PRUNE_INTERVAL);
-                report_prune(prune(&audits.repository, Some(store.identity()), &keep, false).await, &mut prune_fails);
+                let pruned = prune(&audits.repository, Some(store.identity()), &keep, false).await;
+                next_prune = Instant::now() + scaled(if pruned.is_ok() { PRUNE_INTERVAL } else { PRUNE_RETRY_PAUSE });
+                self.note_in_copy(copying, Duty::PruneCopy, pruned.as_ref().err());
+                report_prune(pruned, &mut prune_fails);
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::History;
 use mainstay_backup::evidence::recorder::{Backups, Observation, Recorder};
+use mainstay_backup::supervisor::Duty;
 use mainstay_backup::supervisor::LossTimes;
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upload::archive::{ArchiverState, Confirmed, Observer};
@@ -168,6 +169,7 @@ impl Archive {
     async fn upload_records(&self, store: &Store, repository: &Repository) -> bool {
         let history = self.recorder().take(store.time().0);
         let added = repository.add_history(store.identity().cluster, &history).await;
+        self.note(Duty::History, added.as_ref().err());
         match &added {
             Ok(()) => self.recorder().uploaded(store.time().0),
             Err(error) => tracing::debug!(%error, "cannot upload the history of the objectives"),

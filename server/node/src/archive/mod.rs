@@ -26,7 +26,7 @@ use mainstay_backup::evidence::speed::Speed;
 use mainstay_backup::owner::Verdict;
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
 use mainstay_backup::restore::remote::{Fetching, Remaining};
-use mainstay_backup::supervisor::{Retained, of_store};
+use mainstay_backup::supervisor::{Duty, Retained, of_store};
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_backup::{ArchiveStatus, ArchiverOptions, BaseInfo, Key, RemoteTables, Repository, WriterId};
 use mainstay_engine::rng::{OsRng, Rng};
@@ -214,6 +214,16 @@ impl Archive {
     #[must_use]
     pub fn checked(&self) -> Option<Checked> {
         Some(self.term()?.supervisor.audits().checked())
+    }
+
+    /// Notes the result of an attempt, if this node archives.
+    fn note(&self, duty: Duty, error: Option<&mainstay_backup::Error>) {
+        self.term().inspect(|term| term.supervisor.note(duty, error));
+    }
+
+    /// Returns a sentence for each background duty that keeps failing.
+    pub(crate) fn failing(&self) -> Vec<String> {
+        self.term().map(|term| term.supervisor.failing()).unwrap_or_default()
     }
 
     /// What the takeovers of the last day have left behind, by the timeline that lacks it. `None` unless this node archives.

@@ -132,9 +132,11 @@ impl Own {
         let backups = config.backups.clone();
         let mut own = Self { repository: None, key, copy_key, values, backups, is_moved: config.moved };
         let copy = config.copy.as_deref().map(|url| own.open_copy(url)).transpose()?;
+        copy.iter().flat_map(Repository::warnings).for_each(|warning| tracing::warn!("copy: {warning}"));
         own.values.extend(copy.map(|copy| (COPY.to_owned(), copy.address().to_owned())));
         own.repository = config.repository.as_deref().map(|url| own.open(url)).transpose()?;
         own.values.extend(own.repository.as_ref().map(|r| (REPOSITORY.to_owned(), r.address().to_owned())));
+        own.repository.iter().flat_map(Repository::warnings).for_each(|warning| tracing::warn!("{warning}"));
         Ok(own)
     }
 

@@ -183,6 +183,8 @@ mod tests {
             ("[storage]\nmemory_limit = -1", "storage.memory_limit", "64MiB"),
             ("[archive]\nrepository = '/tmp/x'", "archive.repository", "file:///"),
             ("[archive]\nrepository = 'ftp://x/y'", "archive.repository", "unknown scheme"),
+            ("[archive]\nrepository = 's3://b/p?endpoint=127.0.0.1:9000'", "archive.repository", "https://host:9000"),
+            ("[archive]\nrepository = 's3://user:pw@b/p?token=x'", "\"s3://b/p\"", "must not contain credentials"),
             ("[backup]\nschedule = 'daily'", "backup.schedule", "every 6h"),
             ("[node]\nreplace_data = 'true'", "node.replace_data", "16 hexadecimal digits"),
             ("[backup]\nkeep = '30 days ago'", "backup.keep", "30 daily"),
@@ -243,7 +245,7 @@ mod tests {
 
     #[test]
     fn every_key_has_a_text() {
-        let archive = "[archive]\nkey_file = 'k'\nrepository = 's3://user:pw@bucket/p?token=x'";
+        let archive = "[archive]\nkey_file = 'k'\nrepository = 's3://bucket/p?region=x'";
         let c = config(&format!("{archive}\n[backup]\nkeep = '7d'\n[recovery]\nrpo = '10s'\nrto = '90m'")).unwrap();
         for key in KEYS.iter().filter(|k| k.default.is_some()) {
             assert!(c.text(key.path).is_some(), "{}", key.path);

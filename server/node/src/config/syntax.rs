@@ -220,12 +220,10 @@ pub(super) fn loss_policy() -> Syntax<bool> {
 }
 
 pub(super) fn repository_url() -> Syntax<String> {
-    let parse = |text: &str| {
-        let expected = "expected a URL such as file:///var/backups/mainstay, without credentials";
-        match url::Url::parse(text).map_err(|e| format!("{e}; {expected}"))?.scheme() {
-            "file" | "s3" | "gs" | "az" => Ok(text.to_owned()),
-            other => Err(format!("unknown scheme {other}; use file, s3, gs or az")),
-        }
+    let parse = |text: &str| match mainstay_backup::repository::check_url(text) {
+        Ok(()) => Ok(text.to_owned()),
+        Err(mainstay_backup::Error::Url { what, .. }) => Err(what),
+        Err(other) => Err(other.to_string()),
     };
     Syntax::new(parse, |url| without_secrets(url))
 }

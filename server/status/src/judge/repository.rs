@@ -42,6 +42,7 @@ pub(super) fn findings(node: &NodeFacts, primary: &Primary, archive: &Archive) -
     out.extend(archive.copy.as_ref().and_then(copy));
     out.extend([backlog(archive), lag(archive), restore_time(archive)].into_iter().flatten());
     out.extend(archive.left_behind.iter().map(|text| Finding::new(Kind::WritesLeftBehind, text)));
+    out.extend(archive.failing.iter().map(|text| Finding::new(Kind::UpkeepFailing, text)));
     out.extend(archive.unapplied.iter().map(|text| Finding::new(Kind::RetentionUnapplied, text)));
     out
 }

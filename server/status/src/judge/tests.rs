@@ -201,6 +201,7 @@ const TABLE: &[Row] = &[
     (1, |f| (archive(f).predicted_restore_ms, archive(f).rto_ms) = (Some(450_000), Some(600_000)), &[]),
     (1, |f| (archive(f).predicted_restore_ms, archive(f).rto_ms) = (Some(480_000), Some(600_000)), &[(Kind::RtoAtRisk, "about 8 min")]),
     (1, |f| archive(f).left_behind = vec!["a command".into()], &[(Kind::WritesLeftBehind, "a command")]),
+    (1, |f| archive(f).failing = vec!["cannot delete".into()], &[(Kind::UpkeepFailing, "cannot delete")]),
     (1, |f| archive(f).unapplied = vec!["backup.keep".into()], &[(Kind::RetentionUnapplied, "backup.keep")]),
     (2, |f| primary(f).archive = None, &[(Kind::BackupProblem, "the primary has none")]),
     (1, |f| _ = copy(f), &[]),

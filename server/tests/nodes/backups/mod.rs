@@ -9,3 +9,4 @@ pub(crate) mod repository;
 mod retention;
 mod s3;
 mod settings;
+mod stores;

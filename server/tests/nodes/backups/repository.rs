@@ -151,7 +151,7 @@ async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_l
     let mut written = BTreeMap::new();
     write(&client, &mut written, 5).await;
     until_loss(&node, "nothing acknowledged would be lost").await;
-    until("the prune to give up", async || node.log(), |log| log.contains("may not delete")).await;
+    node.attention(&["may not delete"]).await;
     run_as(&node, &["backup", "create"], 0);
 
     // The newest log objects disappear.
@@ -165,7 +165,10 @@ async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_l
     bucket.set(locked);
     run_as(&node, &["backup", "create"], 0);
     assert!(node.log().contains("has written again"), "{}", node.log());
-    assert!(node.attention(&[]).await["repository_sentences"][0].as_str().unwrap().contains("protected again"));
+    let status = async || json(&["status", "--endpoints", &node.client], &[3]);
+    let status = until("only the prune to fail", status, |s| s["attention"].as_array().unwrap().len() == 1).await;
+    assert!(status["attention"].to_string().contains("may not delete"), "{status}");
+    assert!(status["repository_sentences"][0].as_str().unwrap().contains("protected again"));
 
     // A rule deletes by age: everything but the newest log.
     let old = bucket.names("");

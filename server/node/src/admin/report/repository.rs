@@ -55,6 +55,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
     out.check = archive.checked().map(|checked| check(store, checked));
     out.left_behind = archive.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
+    out.failing = archive.failing();
     out.notes = archive.notes();
     out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };

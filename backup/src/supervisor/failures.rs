@@ -1,0 +1,93 @@
+//! Remembers which background duties keep failing, so that none of them fails only in the log \[I13\].
+//!
+//! The archive, audits, test restores and the copy itself have a status of their own, and are not listed here.
+
+use std::collections::BTreeMap;
+
+use crate::error::Error;
+
+/// Work that an owner repeats in the background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Duty {
+    /// Takes a base backup.
+    Base,
+    /// Applies the retention policy.
+    Prune,
+    /// The same in the copy.
+    PruneCopy,
+    /// Merges small log objects.
+    Merge,
+    /// The same in the copy.
+    MergeCopy,
+    /// Uploads the owner's record.
+    OwnerRecord,
+    /// Uploads the history of the objectives.
+    History,
+}
+
+impl Duty {
+    const fn action(self) -> &'static str {
+        match self {
+            Self::Base => "create a base backup",
+            Self::Prune => "delete old backups",
+            Self::PruneCopy => "delete old backups in the copy",
+            Self::Merge => "merge small log objects",
+            Self::MergeCopy => "merge small log objects in the copy",
+            Self::OwnerRecord => "update the record of the repository's owner",
+            Self::History => "upload the history of the objectives",
+        }
+    }
+}
+
+/// The duties whose last attempt has failed. Those that keep failing have a text.
+#[derive(Debug, Default)]
+pub(super) struct Failures(BTreeMap<Duty, Option<String>>);
+
+impl Failures {
+    /// Notes the result of an attempt. An error that can pass by itself counts from the second one in a row on.
+    pub(super) fn note(&mut self, duty: Duty, error: Option<&Error>) {
+        match error {
+            None => drop(self.0.remove(&duty)),
+            // The duty has only waited for another one, or is no longer this owner's.
+            Some(Error::InUse { .. } | Error::Fenced(_)) => {}
+            Some(error) => {
+                let can_pass = error.is_transient() || matches!(error, Error::PinLost(_));
+                let counts = !can_pass || self.0.contains_key(&duty);
+                self.0.insert(duty, counts.then(|| format!("cannot {}: {error}", duty.action())));
+            }
+        }
+    }
+
+    pub(super) fn texts(&self) -> Vec<String> {
+        self.0.values().flatten().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_counts_if_it_is_permanent_or_repeats_and_ends_with_a_success() {
+        let (passing, permanent) = (Error::PinLost("r".into()), Error::CannotDelete("r".into()));
+        let waiting = Error::InUse { url: "r".into(), purpose: "a restore".into() };
+        let mut failures = Failures::default();
+        for (step, (error, count)) in [
+            (Some(&waiting), 0),
+            (Some(&passing), 0),
+            (None, 0),
+            (Some(&passing), 0),
+            (Some(&passing), 1),
+            (Some(&waiting), 1),
+            (None, 0),
+            (Some(&permanent), 1),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            failures.note(Duty::Prune, error);
+            failures.note(Duty::Merge, None);
+            assert_eq!(failures.texts().len(), count, "step {step}");
+        }
+    }
+}

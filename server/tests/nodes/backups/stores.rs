@@ -1,0 +1,223 @@
+//! Stores as users have them: behind a private CA or a proxy, with missing features, and with the files of other programs.
+
+use std::process::{Command, Output};
+use std::sync::Arc;
+
+use mainstay_bucket::{Answer, Bucket, Request};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ServerConfig, crypto};
+
+use crate::support::stores::no_cloud;
+use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, succeed, until};
+
+/// What a command says after it has reached an empty bucket.
+const REACHED: &str = "there is no repository";
+
+fn list(url: &str, variables: &[(&str, &str)], unset: &[&str]) -> Output {
+    let mut command = Command::new(BINARY);
+    command.args(["backup", "list", "--repository", url]).envs(no_cloud()).envs(variables.iter().copied());
+    unset.iter().for_each(|name| _ = command.env_remove(name));
+    command.output().unwrap()
+}
+
+/// Asserts that listing the backups fails with these texts, and without the advice to wait.
+fn says(url: &str, variables: &[(&str, &str)], code: i32, texts: &[&str]) {
+    let out = list(url, variables, &[]);
+    check_refusal(&out, &format!("{url} with {variables:?}"), code, texts);
+    assert!(!String::from_utf8_lossy(&out.stderr).contains("again later"), "{out:?}");
+}
+
+/// Puts TLS with `NAME.crt` in front of a bucket. Returns its port.
+async fn with_tls(bucket: &Bucket, scratch: &Scratch, name: &str) -> u16 {
+    let chain = vec![CertificateDer::from_pem_file(scratch.join(&format!("{name}.crt"))).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(scratch.join(&format!("{name}.key"))).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()));
+    let (listener, plain) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), bucket.endpoint().replace("http://", ""));
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (accepting, plain) = (acceptor.accept(client), plain.clone());
+            tokio::spawn(async move {
+                tokio::io::copy_bidirectional(&mut accepting.await?, &mut TcpStream::connect(plain).await?).await
+            });
+        }
+    });
+    port
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_private_ca_can_be_trusted_and_other_errors_of_tls_name_their_remedy() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let dir = scratch.path().to_str().unwrap();
+    succeed(&["cert", "create-ca", "--dir", dir]);
+    succeed(&["cert", "create-node", "store", "--host", "127.0.0.1", "--dir", dir]);
+    succeed(&["cert", "create-node", "nameless", "--dir", dir]);
+    let url =
+        async |name| format!("s3://bucket?endpoint=https://127.0.0.1:{}", with_tls(&bucket, &scratch, name).await);
+    let (store, ca) = (url("store").await, format!("{dir}/ca.crt"));
+    let trusted = [("AWS_CA_BUNDLE", &ca[..])];
+    says(&store, &[], 1, &["UnknownIssuer", "AWS_CA_BUNDLE", "SSL_CERT_FILE"]);
+    says(&store, &trusted, 1, &[REACHED]);
+    says(
+        &store,
+        &[("AWS_CA_BUNDLE", &format!("{dir}/ca.key"))],
+        1,
+        &["warning: AWS_CA_BUNDLE is ignored", "PEM format"],
+    );
+    says(&store, &[("AWS_CA_BUNDLE", &format!("{dir}/none"))], 1, &["warning: AWS_CA_BUNDLE is ignored: cannot read"]);
+    says(&url("nameless").await, &trusted, 1, &["the host of the endpoint"]);
+    let plain = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let without_tls = format!("s3://bucket?endpoint=https://{}", plain.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = plain.accept().await {
+            let _ = client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+            let _ = client.read_to_end(&mut Vec::new()).await;
+        }
+    });
+    says(&without_tls, &[], 1, &["write it with http://"]);
+    // macOS verifies certificates itself.
+    if cfg!(target_os = "linux") {
+        says(&store, &[("SSL_CERT_FILE", &ca)], 1, &[REACHED]);
+        says(&url("ca").await, &trusted, 1, &["CA:FALSE"]);
+    }
+}
+
+#[test]
+fn variables_reach_the_client_and_are_checked() {
+    let (bucket, proxy) = (Bucket::start(), Bucket::start());
+    let endpoint = bucket.endpoint();
+    says(&bucket.url(), &[("AWS_PROXY_URL", &proxy.endpoint())], 1, &[REACHED]);
+    assert!(bucket.requests().is_empty() && proxy.requests()[0].target.starts_with(&endpoint));
+    says(&bucket.url(), &[("AWS_CONNECT_TIMEOUT", "5")], 1, &["warning: AWS_CONNECT_TIMEOUT is ignored", REACHED]);
+    says("s3://bucket", &[("AWS_ENDPOINT_URL", "127.0.0.1:9000")], 2, &["AWS_ENDPOINT_URL must be a URL"]);
+
+    let azure =
+        [("AZURE_STORAGE_ACCOUNT_NAME", "a"), ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5"), ("AZURE_ALLOW_HTTP", "true")];
+    says("az://bucket", &[&azure[..], &[("AZURE_STORAGE_ENDPOINT", &endpoint)]].concat(), 1, &[REACHED]);
+    says("az://bucket", &[&azure[..], &[("AZURE_STORAGE_ENDPOINT", "localhost:1")]].concat(), 2, &["must be a URL"]);
+
+    let scratch = Scratch::new();
+    let file = scratch.join("federation.json");
+    std::fs::write(&file, r#"{"type": "external_account"}"#).unwrap();
+    says("gs://bucket", &[("GOOGLE_APPLICATION_CREDENTIALS", file.to_str().unwrap())], 2, &["federation"]);
+}
+
+#[test]
+fn a_wrong_region_and_a_profile_name_their_remedy() {
+    let bucket = Bucket::start();
+    let malformed = "The authorization header is malformed; the region 'us-east-1' is wrong; expecting 'eu-west-1'";
+    for (status, code, text) in
+        [(301, "PermanentRedirect", "Use another endpoint."), (400, "AuthorizationHeaderMalformed", malformed)]
+    {
+        bucket.answer(move |_| Some(Answer::refusal(status, code, text)));
+        says(&bucket.url(), &[], 1, &["set AWS_REGION"]);
+    }
+    // Without the last three, the client asks only the metadata address, which belongs to this test.
+    let credentials = [
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "AWS_WEB_IDENTITY_TOKEN_FILE",
+        "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    ];
+    let out = list(&bucket.url(), &[("AWS_PROFILE", "prod")], &credentials);
+    check_refusal(&out, "a profile", 1, &["AWS_PROFILE is not read"]);
+    assert!(!String::from_utf8_lossy(&out.stderr).contains("again later"), "{out:?}");
+}
+
+/// Returns what `doctor` says about a bucket that does not implement some requests.
+fn doctor_without(is_missing: fn(&Request) -> bool) -> (Bucket, serde_json::Value) {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    bucket
+        .answer(move |request| is_missing(request).then(|| Answer::refusal(501, "NotImplemented", "Not implemented.")));
+    let data = scratch.join("data").display().to_string();
+    let report = json(&["doctor", "--data", &data, "--repository", &bucket.url(), "--timeout", "60s"], &[0, 3, 4]);
+    assert_eq!(bucket.names(""), [""; 0]);
+    (bucket, report["findings"].as_array().unwrap().iter().find(|f| f["check"] == "repository").unwrap().clone())
+}
+
+#[test]
+fn doctor_tries_each_kind_of_request() {
+    for (is_missing, says) in [
+        ((|r| r.headers.contains_key("if-none-match")) as fn(&Request) -> bool, "conditional writes"),
+        (|r| r.parameter("uploads").is_some(), "multipart uploads"),
+        (|r| r.parameter("partNumber").is_some(), "multipart uploads"),
+        (|r| r.method == "POST" && r.parameter("uploadId").is_some(), "multipart uploads"),
+        (|r| r.parameter("delimiter").is_some(), "cannot list"),
+        (|r| r.headers.contains_key("range"), "cannot read"),
+    ] {
+        let (_, found) = doctor_without(is_missing);
+        assert!(found["result"] == "problem" && found.to_string().contains(says), "{says}: {found}");
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_rejects_only_the_checksums_of_parts_takes_large_backups() {
+    let (bucket, found) =
+        doctor_without(|r| r.parameter("partNumber").is_some() && r.headers.contains_key("x-amz-checksum-sha256"));
+    assert_eq!(found["result"], "ok", "{found}");
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
+    node.start();
+    let client = mainstay_client::Client::connect([node.client.clone()]).unwrap();
+    let mut random = blake3::Hasher::new().finalize_xof();
+    for n in 0..20 {
+        let mut value = vec![0; 512 << 10];
+        random.fill(&mut value);
+        client.put(format!("key/{n}"), value).await.unwrap();
+    }
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    succeed(&["backup", "verify", "--repository", &bucket.url()]);
+    let requests = bucket.requests();
+    assert!(requests.iter().any(|r| r.object().starts_with("sst/") && r.parameter("partNumber").is_some()));
+    let mut single = requests.iter().filter(|r| r.method == "PUT" && r.parameter("partNumber").is_none());
+    assert!(single.all(|r| r.headers.contains_key("x-amz-checksum-sha256")));
+}
+
+/// Leaves what file managers and NFS do, in this directory and all below it.
+fn litter(dir: &std::path::Path) {
+    for entry in std::fs::read_dir(dir).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
+        litter(&entry.path());
+    }
+    std::fs::create_dir(dir.join(".snapshot")).unwrap();
+    for name in [".DS_Store", ".nfs0001", "._repo.json", "Thumbs.db", "desktop.ini", ".snapshot/hourly"] {
+        std::fs::write(dir.join(name), "view").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn files_of_other_programs_are_ignored_and_a_prune_that_keeps_failing_shows_in_status() {
+    let scratch = Scratch::new();
+    // A dot above the root of the repository means nothing.
+    let (dir, copy) = (scratch.join(".backups"), scratch.bucket());
+    let url = format!("file://{}", dir.display());
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &url, "--set", "backup.keep=7d"]);
+    node.start();
+    node.archived("first").await;
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    node.archived("second").await;
+    node.stop();
+    litter(&dir);
+    assert!(succeed(&["restore", "--repository", &url, "--to-latest", "--prefix", ""]).contains("second"));
+    succeed(&["backup", "verify", "--repository", &url]);
+    succeed(&["backup", "copy", "--repository", &url, "--to", &copy]);
+    let mut standby = TestNode::new(&scratch, 2, &["--repository", &url, "--standby"]);
+    standby.start();
+    until("the standby", async || standby.run(&["get", "second", "--stale"]), |out| out.status.success()).await;
+    standby.promote("--exercise");
+
+    let unknown = dir.join("base/of-a-newer-release");
+    std::fs::write(&unknown, "").unwrap();
+    node.env.push((mainstay_backup::timers::VARIABLE.to_owned(), "1".to_owned()));
+    node.start();
+    node.attention(&["cannot delete old backups", "of-a-newer-release", "upkeep-failing"]).await;
+    std::fs::remove_file(unknown).unwrap();
+    node.attention(&[]).await;
+    assert!(dir.join("base/.DS_Store").exists());
+}
