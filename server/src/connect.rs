@@ -3,6 +3,7 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -64,7 +65,14 @@ impl TlsArgs {
 fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     let variable = std::env::var("MAINSTAY_TOKEN").ok().map(|token| token.replace('\u{feff}', ""));
     let Some(file) = file else { return Ok(variable.filter(|token| !token.is_empty())) };
-    String::from_utf8(read(file)?).map(Some).map_err(|_| usage(format!("{} contains no token", file.display())))
+    let token = String::from_utf8(read(file)?).map_err(|_| usage(format!("{} contains no token", file.display())))?;
+    if token.trim().is_empty() {
+        // A cluster without users accepts it. A command may create several clients.
+        static WARNED: Once = Once::new();
+        let advice = "`mainstay user token NAME` prints a new token";
+        WARNED.call_once(|| crate::output::eprint(format!("warning: {} is empty; {advice}", file.display())));
+    }
+    Ok(Some(token))
 }
 
 /// Returns a client for the cluster named by the global options. It connects on first use.

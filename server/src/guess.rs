@@ -1,4 +1,4 @@
-//! Advice for a command that does not exist, such as one of redis-cli, etcdctl or restic.
+//! Advice for a command or a flag that does not exist, such as one of redis-cli, etcdctl or restic.
 //!
 //! The advice is only printed. A guess is never run, because it could change data.
 
@@ -61,8 +61,12 @@ const RESTORE: &str = "`mainstay restore --repository URL --data DIR --to-latest
                        `mainstay restore --help` shows how to choose a point in time";
 const PRUNE: &str = "`mainstay backup prune --dry-run` shows which backups the retention policy would delete";
 
-/// Returns advice if `error` is about an unknown command whose meaning is known. `args` are the program's arguments.
+/// Returns advice if `error` is about an unknown command or flag whose meaning is known. `args` are the program's arguments.
 pub(super) fn hint(error: &clap::Error, args: &[String]) -> Option<Hint> {
+    if matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag == "--json") {
+        let (what, next) = ("there is no flag --json".to_owned(), "`-o json` prints JSON".to_owned());
+        return Some(Hint { what, next, exit: Exit::Usage });
+    }
     let unknown = error.get(ContextKind::InvalidSubcommand).filter(|_| error.kind() == ErrorKind::InvalidSubcommand);
     let Some(ContextValue::String(word)) = unknown else { return None };
     let (before, rest) = args.split_at_checked(args.iter().position(|arg| arg == word)?)?;

@@ -1,7 +1,6 @@
 //! `mainstay cert`: create the certificates for TLS. It needs no running node.
 
 use std::io::Write;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,13 +9,14 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use mainstay_client::Tls;
 use mainstay_node::codes::Exit;
-use mainstay_node::net::{ADMIN_UNIT, NODE_UNIT, read};
+use mainstay_node::net::{ADMIN_UNIT, NODE_UNIT, host_names, read};
 use mainstay_status::format::time::parse_units;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType,
+    SanType, SubjectPublicKeyInfo,
 };
 use serde::Serialize;
+use x509_parser::pem::parse_x509_pem;
 
 use crate::failure::{Hint, usage};
 use crate::{Global, output};
@@ -33,7 +33,8 @@ const NAME_BYTES_MAX: usize = 64;
 Examples:
   mainstay cert create-ca
   mainstay cert create-node node1 --host db1.example.com,10.0.0.1
-  mainstay cert create-client alice --admin")]
+  mainstay cert create-client alice --admin
+  mainstay cert renew node1")]
 pub enum CertCommand {
     /// Create a CA, which signs all other certificates
     #[command(name = "create-ca")]
@@ -44,6 +45,8 @@ pub enum CertCommand {
     /// Create the certificate of a client or an administrator
     #[command(name = "create-client")]
     Client(CreateClientArgs),
+    /// Renew the certificate of a node or a client, with the same names and the same key
+    Renew(RenewArgs),
 }
 
 #[derive(Debug, Args)]
@@ -107,6 +110,24 @@ pub struct CreateClientArgs {
     days: u32,
 }
 
+/// Renew the certificate of a node or a client, with the same names and the same key
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mainstay cert renew node1
+  mainstay cert renew alice --dir /secure/certs --days 90
+
+The command replaces NAME.crt in the directory of the CA. Copy that file to the node or the client, which keeps its key.")]
+pub struct RenewArgs {
+    /// Name of the certificate's file, without .crt
+    name: String,
+    #[command(flatten)]
+    place: Place,
+    /// How long the certificate is valid: days, or a duration such as 12w
+    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    days: u32,
+}
+
 fn days(text: &str) -> Result<u32, String> {
     parse_units(text, DAY, 1..=36_500).map(|days| days as u32)
 }
@@ -118,15 +139,27 @@ struct Created {
     expires: String,
 }
 
+impl Created {
+    fn new(certificate: &Path, key: &Path, days: u32) -> Self {
+        let expires = end(days).strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        Self { certificate: certificate.display().to_string(), key: key.display().to_string(), expires }
+    }
+}
+
 pub(crate) fn run(global: &Global, command: CertCommand) -> anyhow::Result<Exit> {
+    let is_renewal = matches!(command, CertCommand::Renew(_));
     let (created, advice) = match command {
+        CertCommand::Renew(args) => (renew(&args)?, ""),
         CertCommand::Ca(args) => (create_ca(&args)?, "\nkeep the key secret: it can create administrators"),
         CertCommand::Node(args) => (create_node(&args)?, ""),
         CertCommand::Client(args) => (create_client(&args)?, ""),
     };
     output::print(global.output, &created, || {
         let day = created.expires.get(..10).unwrap_or_default();
-        format!("created {} and {}, valid until {day}{advice}", created.certificate, created.key)
+        let Created { certificate, key, .. } = &created;
+        let done =
+            if is_renewal { format!("renewed {certificate}") } else { format!("created {certificate} and {key}") };
+        format!("{done}, valid until {day}{advice}")
     })?;
     Ok(Exit::Ok)
 }
@@ -139,30 +172,55 @@ fn create_ca(args: &CreateCaArgs) -> anyhow::Result<Created> {
     let mut params = params(&format!("Mainstay CA {id}"), None, args.days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.extended_key_usages.clear();
     let certificate = params.self_signed(&key)?;
     write(&args.place.dir, "ca", &certificate.pem(), &key, args.days)
 }
 
 fn create_node(args: &CreateNodeArgs) -> anyhow::Result<Created> {
     let mut params = params(&args.name, Some(NODE_UNIT), args.days)?;
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.subject_alt_names = vec![SanType::DnsName(Tls::NODE_NAME.try_into()?)];
-    for host in args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty()) {
-        let malformed = |_| usage(format!("--host {host}: expected a host name or an IP, without a port"));
-        let has_port = host.contains(':') && host.parse::<IpAddr>().is_err();
-        params.subject_alt_names.push(match host.parse() {
-            Ok(ip) => SanType::IpAddress(ip),
-            Err(_) if has_port => return Err(malformed(rcgen::Error::InvalidNameType)),
-            Err(_) => SanType::DnsName(host.try_into().map_err(malformed)?),
-        });
-    }
+    let hosts = args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty());
+    params.subject_alt_names =
+        [Tls::NODE_NAME].into_iter().chain(hosts).map(alternative_name).collect::<Result<_, _>>()?;
     sign(&args.place.dir, &args.name, params, args.days)
 }
 
 fn create_client(args: &CreateClientArgs) -> anyhow::Result<Created> {
-    let mut params = params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?;
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    sign(&args.place.dir, &args.name, params, args.days)
+    sign(&args.place.dir, &args.name, params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?, args.days)
+}
+
+fn renew(args: &RenewArgs) -> anyhow::Result<Created> {
+    let RenewArgs { name, place: Place { dir }, days } = args;
+    let (issuer, file) = (issuer(dir)?, format!("{name}.crt"));
+    let path = dir.join(&file);
+    let refuse = |what: String, next: &str| Hint { what, next: next.to_owned(), exit: Exit::Failed };
+    let pem =
+        read(&path).map_err(|e| refuse(format!("{e:#}"), "copy the old certificate into the directory of the CA"))?;
+    let malformed = || format!("{} contains no certificate", path.display());
+    let (_, pem) = parse_x509_pem(&pem).with_context(malformed)?;
+    let old = pem.parse_x509().with_context(malformed)?;
+    let (_, ca) = parse_x509_pem(&read(&dir.join("ca.crt"))?).context("ca.crt is malformed")?;
+    // A CA is replaced if a key has leaked, so the new one must not sign the old keys.
+    if old.is_ca() || old.issuer().as_raw() != ca.parse_x509()?.subject().as_raw() {
+        let what = format!("{} is not a certificate that this CA has issued to a node or a client", path.display());
+        return Err(refuse(what, "create a new one; `mainstay cert --help` lists the commands").into());
+    }
+    let owner = old.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    let unit = old.subject().iter_organizational_unit().next().and_then(|unit| unit.as_str().ok());
+    let mut params = params(owner.with_context(malformed)?, unit, *days)?;
+    params.subject_alt_names =
+        host_names(&pem.contents).iter().map(|host| alternative_name(host)).collect::<Result<_, _>>()?;
+    let renewed = params.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &issuer)?;
+    // The file keeps its mode, and a node that reads it meanwhile keeps the old certificate until its next look.
+    #[expect(clippy::disallowed_methods, reason = "the operator's files, not those of the store")]
+    std::fs::write(&path, renewed.pem()).with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(Created::new(&path, &path.with_extension("key"), *days))
+}
+
+fn alternative_name(host: &str) -> anyhow::Result<SanType> {
+    let name = || host.try_into().ok().filter(|_| !host.contains(':')).map(SanType::DnsName);
+    let parsed = host.parse().ok().map(SanType::IpAddress).or_else(name);
+    parsed.ok_or_else(|| usage(format!("--host {host}: expected a host name or an IP, without a port")))
 }
 
 fn end(days: u32) -> Timestamp {
@@ -184,6 +242,8 @@ fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<Certifica
     params.not_after = time(end(days));
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages.extend((unit == Some(NODE_UNIT)).then_some(ExtendedKeyUsagePurpose::ServerAuth));
+    params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     if let Some(unit) = unit {
@@ -192,8 +252,8 @@ fn params(name: &str, unit: Option<&str>, days: u32) -> anyhow::Result<Certifica
     Ok(params)
 }
 
-/// Signs a certificate with the CA in `dir`, and writes it there.
-fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow::Result<Created> {
+/// Reads the CA in `dir`.
+fn issuer(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let read = |file: &str| {
         let path = dir.join(file);
         let bytes = read(&path).map_err(|e| Hint {
@@ -204,9 +264,13 @@ fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow:
         String::from_utf8(bytes).with_context(|| format!("{} is not in PEM format", path.display()))
     };
     let ca_key = KeyPair::from_pem(&read("ca.key")?).context("ca.key is malformed")?;
-    let issuer = Issuer::from_ca_cert_pem(&read("ca.crt")?, ca_key).context("ca.crt is malformed")?;
+    Issuer::from_ca_cert_pem(&read("ca.crt")?, ca_key).context("ca.crt is malformed")
+}
+
+/// Signs a certificate for a new key with the CA in `dir`, and writes both there.
+fn sign(dir: &Path, name: &str, params: CertificateParams, days: u32) -> anyhow::Result<Created> {
     let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, &issuer)?;
+    let certificate = params.signed_by(&key, &issuer(dir)?)?;
     write(dir, name, &certificate.pem(), &key, days)
 }
 
@@ -227,15 +291,11 @@ fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) ->
     let [cert_path, key_path] = &paths;
     for path in &paths {
         if path.exists() {
-            let next = "choose another name, or move the old files away".to_owned();
+            let next = "choose another name, or renew the certificate with `mainstay cert renew NAME`".to_owned();
             return Err(Hint { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into());
         }
     }
     create_file(key_path, &key.serialize_pem(), 0o600)?;
     create_file(cert_path, certificate, 0o644)?;
-    Ok(Created {
-        certificate: cert_path.display().to_string(),
-        key: key_path.display().to_string(),
-        expires: end(days).strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
-    })
+    Ok(Created::new(cert_path, key_path, days))
 }

@@ -35,6 +35,9 @@ pub(crate) use keys::{mark_output_as_incomplete, prints_keys};
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
+/// A backup does not know the files or the addresses of a node, so the start command cannot have them.
+const CONFIGURED_ADVICE: &str = "that command has no TLS and no addresses; if the nodes have configuration files, start them as \
+                                 usual instead: see `mainstay runbook all-nodes-lost`";
 /// What the operator must know before starting a node that replaces its cluster.
 const SUCCESSOR_ADVICE: [&str; 3] = [
     "this node replaces the old cluster; if that stopped less than a minute ago, add --take-over, so that it archives at once",
@@ -525,6 +528,7 @@ fn text(l: &Summary, is_trial: bool) -> String {
         lines
             .push("it is a trial: it takes no backups and runs no hook until it gets a --repository of its own".into());
     } else {
+        lines.push(CONFIGURED_ADVICE.to_owned());
         lines.extend(l.start_note.clone());
         lines.push(match l.mode.as_deref() {
             Some("quorum") => "the old cluster had mode quorum, as this one has".to_owned(),

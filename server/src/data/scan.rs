@@ -7,6 +7,7 @@ use clap::Args;
 use mainstay_client::{Entry, Scan};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
+use mainstay_status::format::text::shell_word;
 use serde::Serialize;
 
 use super::get::ReadArgs;
@@ -80,10 +81,16 @@ pub(crate) async fn run(global: &Global, args: ScanArgs) -> anyhow::Result<Exit>
     }
     let mut entries = client.scan(scan).await?;
     let mut out = output::stdout();
+    let mut is_empty = true;
     while let Some(entry) = entries.next().await? {
+        is_empty = false;
         line(&mut out, global.output, notation, &entry, args.keys_only)?;
     }
     out.flush()?;
+    if is_empty && let Some((prefix, _)) = args.prefix.text()?.split_once('*') {
+        let prefix = shell_word(prefix);
+        output::eprint(format!("note: no key has this prefix, and * is no wildcard; try `mainstay scan {prefix}`"));
+    }
     Ok(Exit::Ok)
 }
 

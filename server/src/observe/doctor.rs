@@ -16,11 +16,13 @@ use mainstay_node::PORTS;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::Config;
 use mainstay_node::directory;
-use mainstay_node::net::{Tls, TlsFiles};
+use mainstay_node::net::{Tls, TlsFiles, host_names, read};
 use mainstay_status::format::size;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
+use x509_parser::pem::parse_x509_pem;
 
+use crate::backup::with_warnings;
 use crate::failure::classify;
 use crate::server::NodeArgs;
 use crate::system::{self, Storage};
@@ -312,13 +314,17 @@ fn certificate(files: &TlsFiles) -> Finding {
         Ok(tls) => {
             let expires = tls.expires();
             let soon = Timestamp::now() + CERTIFICATE_WARNING;
-            let found = format!("valid until {}", expires.strftime("%F"));
+            let pem = read(&files.cert).ok().and_then(|pem| Some(parse_x509_pem(&pem).ok()?.1.contents));
+            let mut hosts = host_names(&pem.unwrap_or_default());
+            hosts.retain(|host| host != mainstay_client::Tls::NODE_NAME);
+            let hosts = if hosts.is_empty() {
+                "no host name, so only for Mainstay's own clients".to_owned()
+            } else {
+                hosts.join(", ")
+            };
+            let found = format!("valid until {}, for {hosts}", expires.strftime("%F"));
             if expires < soon {
-                Finding::warning(
-                    CHECK,
-                    found,
-                    "create a new one with `mainstay cert create-node`, and replace the files",
-                )
+                Finding::warning(CHECK, found, "renew it; see `mainstay runbook certificate-expiring`")
             } else {
                 Finding::ok(CHECK, found)
             }
@@ -384,7 +390,7 @@ async fn repository(
     prunes: bool,
     timeout: Duration,
 ) -> Finding {
-    match tokio::time::timeout(timeout, async { opened?.test().await }).await {
+    match tokio::time::timeout(timeout, async { with_warnings(opened?).test().await }).await {
         Ok(Ok(rights)) if prunes && !rights.delete => Finding::warning(
             check,
             "it works, but these credentials may not delete, so this node cannot prune it",
@@ -401,9 +407,10 @@ async fn repository(
             )
         }
         Ok(Err(e)) => {
-            let e = anyhow::Error::new(e);
-            let fix = classify(&e).1.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
-            Finding::problem(check, format!("{e:#}"), fix)
+            let (remedy, e) = (e.remedy(), anyhow::Error::new(e));
+            let fix = remedy.map(str::to_owned).or(classify(&e).1);
+            let fix = fix.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
+            Finding::problem(check, format!("{e:#}").trim_end_matches(&format!("; {fix}")), fix)
         }
         Err(_) => {
             let found = format!("no answer within {} s", timeout.as_secs());

@@ -4,7 +4,7 @@
 use std::io::Write;
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use mainstay_node::codes::Exit;
 
 use crate::output;
@@ -17,6 +17,7 @@ macro_rules! pages {
 
 const OVERVIEW: &str = include_str!("../../embedded/runbooks/README.md");
 const PAGES: &[(&str, &str)] = pages![
+    "all-nodes-lost",
     "archive-behind",
     "archive-diverged",
     "backup-problem",
@@ -44,6 +45,7 @@ const PAGES: &[(&str, &str)] = pages![
     "test-restore",
     "time-differs",
     "two-clusters",
+    "upkeep-failing",
     "writes-slow",
     "zone-critical",
 ];
@@ -53,15 +55,22 @@ const PAGES: &[(&str, &str)] = pages![
 #[command(after_help = "\
 Examples:
   mainstay runbook  # list the runbooks, and show how to set up your shell
-  mainstay runbook no-primary")]
+  mainstay runbook no-primary
+  mainstay runbook MainstayNoPrimary")]
 pub struct RunbookArgs {
-    /// The runbook that the alert names
-    #[arg(value_parser = PossibleValuesParser::new(PAGES.iter().map(|(name, _)| *name)))]
+    /// The runbook, or the name of its alert
+    #[arg(value_parser = PossibleValuesParser::new(PAGES.iter().map(names)))]
     name: Option<String>,
 }
 
+/// Returns the name of a page, and as its aliases those of the alerts in its title.
+fn names(&(name, text): &(&'static str, &'static str)) -> PossibleValue {
+    let title = text.lines().next().unwrap_or_default().split([' ', ',']);
+    PossibleValue::new(name).aliases(title.filter(|word| word.starts_with("Mainstay")))
+}
+
 pub(crate) fn run(args: &RunbookArgs) -> anyhow::Result<Exit> {
-    let page = PAGES.iter().find(|(name, _)| Some(*name) == args.name.as_deref());
+    let page = PAGES.iter().find(|page| args.name.as_ref().is_some_and(|name| names(page).matches(name, false)));
     let mut out = output::stdout();
     out.write_all(page.map_or(OVERVIEW, |(_, text)| text).as_bytes())?;
     out.flush()?;

@@ -54,9 +54,11 @@ fn table(nodes: &[Row]) -> String {
     let rows = nodes.iter().map(|n| {
         let own = |figure: u64| n.version.as_ref().map_or_else(unknown, |_| figure.to_string());
         let durable = if n.durable_lsn > 0 { n.durable_lsn.to_string() } else { own(0) };
+        // Only a node that archives knows where the archive ends.
+        let archived = if n.archived_lsn == 0 && n.version.is_some() { "-".to_owned() } else { own(n.archived_lsn) };
         let mut row =
             vec![n.id.map_or_else(unknown, |id| id.to_string()), n.addr.clone(), n.role.clone(), own(n.epoch)];
-        row.extend([durable, own(n.commit_lsn), own(n.applied_lsn), own(n.archived_lsn), n.lag()]);
+        row.extend([durable, own(n.commit_lsn), own(n.applied_lsn), archived, n.lag()]);
         row.extend(are_mixed.then(|| n.version.clone().unwrap_or_else(unknown)));
         row.push(if n.trouble.is_empty() { "-".to_owned() } else { n.trouble.clone() });
         row

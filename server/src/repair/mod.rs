@@ -9,7 +9,7 @@ use clap::Args;
 use futures::Stream;
 use mainstay_client::{Client, DamagedTable, ListDamageResponse, StatusResponse};
 use mainstay_node::codes::Exit;
-use mainstay_proto::v1::ArchiveStatus;
+use mainstay_proto::v1::{ArchiveStatus, Member, PeerStatus};
 use mainstay_status::format::size;
 use mainstay_status::format::text::{escaped, hex, shell_word};
 use mainstay_status::repository_address;
@@ -449,7 +449,14 @@ fn next_step(
     archive: Option<&ArchiveStatus>,
 ) -> String {
     let me = s.node_id;
-    let other = |parts: &[&str]| s.members.iter().find(|m| !damaged.contains(&m.node_id) && parts.contains(&&*m.part));
+    // A damaged primary cannot transfer its data. So a node that does not vote yet helps only if the log lets it catch up.
+    let is_stuck = |m: &Member| {
+        let follows = |p: &PeerStatus| p.node_id == m.node_id && p.durable_lsn > 0 && p.state != "seeding";
+        s.role == "primary" && m.part != "voter" && !s.peers.iter().any(follows)
+    };
+    let other = |parts: &[&str]| {
+        s.members.iter().find(|m| !damaged.contains(&m.node_id) && parts.contains(&&*m.part) && !is_stuck(m))
+    };
     if damaged.len() > 1 && other(&["voter", "joining", "learner", "spare"]).is_none() {
         return last_resort(&format!("node {me} has no intact replicas"), archive, damage);
     }
@@ -460,7 +467,7 @@ fn next_step(
                 "node {me} is the only voter with data; run `mainstay cluster add-voter {}`, so that it can hand over and fetch all data",
                 m.node_id
             ),
-            None => last_resort(&format!("node {me} has no replicas"), archive, damage),
+            None => last_resort(&format!("node {me} has no replicas with data"), archive, damage),
         };
     }
     format!(
@@ -524,21 +531,24 @@ impl SourceFile {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_proto::v1::Member;
-
     use super::*;
 
     #[test]
     fn only_a_primary_with_another_intact_voter_heals_by_itself() {
-        for (part, damaged, advice) in [
-            ("voter", &[1][..], "by itself"),
-            ("learner", &[1], "add-voter 2"),
-            ("witness", &[1], "has no replicas"),
-            ("voter", &[1, 2], "has no intact replicas"),
+        for (part, (state, durable_lsn), damaged, advice) in [
+            ("voter", ("streaming", 9), &[1][..], "by itself"),
+            ("learner", ("streaming", 9), &[1], "add-voter 2"),
+            ("learner", ("seeding", 9), &[1], "has no replicas"),
+            ("learner", ("disconnected", 0), &[1], "has no replicas"),
+            ("joining", ("seeding", 0), &[1], "has no replicas"),
+            ("witness", ("streaming", 0), &[1], "has no replicas"),
+            ("voter", ("streaming", 9), &[1, 2], "has no intact replicas"),
         ] {
             let member = |node_id, part: &str| Member { node_id, part: part.to_owned(), ..Member::default() };
             let members = vec![member(1, "voter"), member(2, part)];
-            let status = StatusResponse { node_id: 1, role: "primary".to_owned(), members, ..Default::default() };
+            let peers = vec![PeerStatus { node_id: 2, state: state.to_owned(), durable_lsn, ..PeerStatus::default() }];
+            let status =
+                StatusResponse { node_id: 1, role: "primary".to_owned(), members, peers, ..Default::default() };
             let next = next_step("a:1", &status, &NodeDamage::default(), damaged, None);
             assert!(next.contains(advice), "{part}: {next}");
         }

@@ -56,7 +56,7 @@ pub(crate) async fn run(global: &Global, args: ServerArgs) -> anyhow::Result<Exi
     if let Some(note) = crate::UNOPTIMIZED {
         tracing::info!(target: "mainstay::cli::server", "{note}");
     }
-    for note in layers.notes().iter().cloned().chain(layers.warnings()).chain(config.warnings()) {
+    for note in layers.warnings().chain(config.warnings()) {
         tracing::warn!(target: "mainstay::cli::server", "{note}");
     }
     let ended = mainstay_node::run(config).await;

@@ -162,12 +162,12 @@ mod tests {
         let l = layers(&["--insecure", "--set", "storage.memory_limit=64MiB"]).unwrap();
         assert_eq!(l.get("listen.insecure").unwrap().text, "true");
         assert_eq!(l.get("storage.memory_limit").unwrap().text, "64MiB");
-        assert!(l.notes().is_empty());
+        assert_eq!(l.warnings().count(), 0);
     }
 
     #[test]
     fn settings_of_earlier_releases_are_accepted() {
-        let notes = layers(&["--primary", "2", "--set", "node.primary=2"]).unwrap().notes().to_vec();
+        let notes: Vec<_> = layers(&["--primary", "2", "--set", "node.primary=2"]).unwrap().warnings().collect();
         assert_eq!(notes.len(), 2);
         assert!(notes.iter().all(|n| n.contains("node.primary") && n.contains("no longer needed")), "{notes:?}");
     }

@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct Layers {
     values: BTreeMap<&'static str, Value>,
-    /// What to tell the user about settings that have no effect anymore.
+    /// What to tell the user about settings and variables that have no effect.
     notes: Vec<String>,
 }
 
@@ -38,19 +38,13 @@ impl Layers {
         Self { values, notes: Vec::new() }
     }
 
-    /// Returns a note for each setting that has no effect anymore.
-    #[must_use]
-    pub fn notes(&self) -> &[String] {
-        &self.notes
-    }
-
-    /// Returns a warning for each duration that may not mean what its author intended.
+    /// Returns a warning for each setting or variable that has no effect, and each duration that may not mean what its author intended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.values.iter().filter_map(|(path, value)| {
+        self.notes.iter().cloned().chain(self.values.iter().filter_map(|(path, value)| {
             // A schedule has this word before its duration.
             let warning = mainstay_backup::duration::warning(value.text.trim().trim_start_matches("every "))?;
             Some(format!("{path}: {warning}"))
-        })
+        }))
     }
 
     /// Returns the value of a key, if any layer has one.
@@ -155,7 +149,10 @@ impl Layers {
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<(), ConfigError> {
         for (name, text) in variables {
-            let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { continue };
+            let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else {
+                self.notes.extend(meant_for(&name).map(|right| format!("{name} sets nothing; did you mean {right}?")));
+                continue;
+            };
             let path = rest.to_lowercase().replacen("__", ".", 1);
             match self.set(&path, text, Origin::Environment(name.clone())) {
                 Err(ConfigError::UnknownKey { origin, nearest, .. }) => {
@@ -167,6 +164,14 @@ impl Layers {
         }
         Ok(())
     }
+}
+
+/// Returns the variable of a setting that differs from `name` only in its underscores.
+fn meant_for(name: &str) -> Option<String> {
+    let rest = name.strip_prefix("MAINSTAY_")?.replace("__", "_");
+    // The command line reads those of TLS, and passes them on.
+    let key = KEYS.iter().find(|key| key.section() != "tls" && key.path.replace('.', "_").to_uppercase() == rest)?;
+    Some(key.variable())
 }
 
 /// Converts a value to text. Lists become `a,b`, and tables become `k=a,l=b`.
@@ -245,6 +250,18 @@ mod tests {
         assert!(e.ends_with("did you mean `storage.memtable_bytes`?"), "{e}");
         let e = l.add_toml("[storage\n", "f.toml").unwrap_err().to_string();
         assert!(e.contains("line 1"), "{e}");
+    }
+
+    #[test]
+    fn a_variable_with_single_underscores_gets_a_warning() {
+        let mut l = Layers::defaults();
+        let names = ["MAINSTAY_RECOVERY_RPO", "MAINSTAY_NODE__ID", "MAINSTAY_TLS_CERT", "MAINSTAY_ENDPOINTS"];
+        l.add_environment(names.map(|name| (name.to_owned(), "2".to_owned()))).unwrap();
+        let expected = [
+            "MAINSTAY_RECOVERY_RPO sets nothing; did you mean MAINSTAY__RECOVERY__RPO?",
+            "MAINSTAY_NODE__ID sets nothing; did you mean MAINSTAY__NODE__ID?",
+        ];
+        assert_eq!(l.warnings().collect::<Vec<_>>(), expected);
     }
 
     #[test]

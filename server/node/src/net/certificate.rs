@@ -2,10 +2,11 @@
 //!
 //! A certificate is only trusted after TLS has verified it. This module reads the subject.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::validity::{Validity, has_passed};
 
@@ -50,6 +51,22 @@ impl Certificate {
         };
         Some(Self { name, kind, validity: Arc::new(Validity::until(expiry(der, intermediates)?)) })
     }
+}
+
+/// Returns the host names and IPs for which a certificate is valid.
+#[must_use]
+pub fn host_names(der: &[u8]) -> Vec<String> {
+    let Ok((_, x509)) = X509Certificate::from_der(der) else { return Vec::new() };
+    let names = x509.subject_alternative_name().ok().flatten().into_iter().flat_map(|names| &names.value.general_names);
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(ip) => {
+            let v4 = <[u8; 4]>::try_from(ip).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    names.filter_map(text).collect()
 }
 
 /// Returns when a certificate that was just verified expires, or the first of its intermediate ones.

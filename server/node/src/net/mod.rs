@@ -27,7 +27,7 @@ use std::sync::Arc;
 pub use addresses::{AddressBook, Addresses};
 pub use admin_token::AdminToken;
 pub use arrivals::{Arrival, Arrivals};
-pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT};
+pub use certificate::{ADMIN_UNIT, Certificate, Kind, NODE_UNIT, host_names};
 pub use channels::{AddressError, Channels, Identified};
 pub use frames::spawn_for_call;
 pub use limit::{Call, Places, calls_max, connections_max};

@@ -103,6 +103,7 @@ fn a_misspelled_flag_or_command_suggests_the_right_one() {
     fails(&["server", "--dat", "x"], 2, &["--data"]);
     fails(&["statsu"], 2, &["status"]);
     fails(&["put", "a", "b", "--if-absnt"], 2, &["--if-absent"]);
+    fails(&["status", "--json"], 2, &["-o json"]);
     fails(&["put", "a"], 2, &["<VALUE>"]);
     fails(&[], 2, &["Usage"]);
 }

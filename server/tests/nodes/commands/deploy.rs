@@ -131,7 +131,7 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
         let page = pages.iter().find(|(file, _)| file.strip_suffix(".md") == Some(*link));
         let (_, text) = page.unwrap_or_else(|| panic!("{name}: there is no {link}"));
         assert!(text.lines().next().unwrap().contains(name), "{link} does not explain {name}");
-        assert_eq!(&succeed(&["runbook", link]), text);
+        assert_eq!([link, name].map(|name| succeed(&["runbook", name])), [&text[..]; 2]);
         assert!(linked.contains(&format!(" runbook_url: https://example.com/pages/{link}.md\n")), "{linked}");
     }
     for (file, text) in pages.iter().filter(|(file, text)| file != "README.md" && text.contains("curl ")) {
@@ -142,7 +142,6 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
     let bucket = scratch.bucket();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &bucket]);
     cluster.start();
-    succeed(&["cert", "create-ca", "--dir", scratch.join("certs").to_str().unwrap()]);
     succeed(&["backup", "create", "--endpoints", &cluster.endpoint_list()]);
     let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut count = 0;
@@ -153,7 +152,15 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
         let data = node.data.to_str().unwrap().to_owned();
         let http = http(node);
         let blocks = text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
-        for line in blocks.flat_map(str::lines).map(str::trim).filter(|line| !line.is_empty()) {
+        // `tests/procedures.sh` runs the blocks that need a node's machine, or that change the cluster.
+        let is_procedure =
+            |block: &&str| file == "all-nodes-lost.md" || ["sudo ", "cert renew"].iter().any(|c| block.contains(c));
+        for line in blocks
+            .filter(|block| !is_procedure(block))
+            .flat_map(str::lines)
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+        {
             let command = line.replace("localhost:7402", &http);
             let command = command.replace("/var/lib/mainstay/data", &data);
             let out = Command::new("sh")

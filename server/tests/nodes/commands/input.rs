@@ -110,6 +110,24 @@ fn the_advice_for_the_files_of_consul_and_etcd_gives_the_original_values() {
 }
 
 #[test]
+fn a_wildcard_and_an_empty_token_file_get_a_hint() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let hint = |args: &[&str]| {
+        let out = run(&node, args);
+        assert!(out.status.success(), "{out:?}");
+        String::from_utf8(out.stderr).unwrap()
+    };
+    ok(&node, &["put", "user/1", "Ada"]);
+    assert!(hint(&["scan", "user/*"]).contains("`mainstay scan user/`"));
+    ok(&node, &["put", "user/*", "everybody"]);
+    assert_eq!([hint(&["scan", "user/*"]), hint(&["scan", "order/"])], ["", ""]);
+    let file = scratch.join("token");
+    std::fs::write(&file, "\n").unwrap();
+    assert!(hint(&["scan", "--token-file", file.to_str().unwrap(), "--token-without-tls"]).contains("token is empty"));
+}
+
+#[test]
 fn a_prefix_is_an_argument_or_a_flag() {
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);

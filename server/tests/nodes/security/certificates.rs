@@ -7,7 +7,9 @@ use mainstay_client::{Client, ErrorClass, Tls};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, refused, succeed, tls, until};
+use crate::support::{
+    Cluster, PATIENCE, Scratch, TestNode, check_refusal, json, mainstay, refused, succeed, tls, until,
+};
 
 /// Creates or replaces the certificate of a node or of an administrator.
 fn issue(dir: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) -> PathBuf {
@@ -37,6 +39,36 @@ fn client(node: &TestNode, tls: Tls) -> Client {
 /// Returns a client that gives up as soon as it cannot connect.
 fn impatient(node: &TestNode, certificate: &Path) -> Client {
     Client::builder().endpoints([&node.client]).tls(tls(certificate)).no_retries().connect().unwrap()
+}
+
+#[test]
+fn a_renewal_keeps_the_names_and_the_key_and_needs_the_same_ca() {
+    let scratch = Scratch::new();
+    let [dir, other] = ["certs", "other"].map(|name| scratch.join(name).display().to_string());
+    let cert = |dir: &str, words: &str| {
+        mainstay(&[&["cert"][..], &words.split(' ').collect::<Vec<_>>(), &["--dir", dir]].concat())
+    };
+    let describe = |name: &str| {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(format!("{dir}/{name}.crt")).unwrap()).unwrap();
+        let x509 = pem.parse_x509().unwrap();
+        (format!("{:?}", (x509.subject(), x509.public_key(), x509.extensions())), x509.validity().not_after)
+    };
+    assert!([&dir, &other].iter().all(|dir| cert(dir, "create-ca").status.success()));
+    for (name, create) in [
+        ("node1", "create-node node1 --host db1.example.com,*.example.com,10.0.0.1,::1"),
+        ("alice", "create-client alice --admin"),
+        ("shop", "create-client shop"),
+    ] {
+        assert!(cert(&dir, &format!("{create} --days 1")).status.success());
+        let old = describe(name);
+        assert!(cert(&dir, &format!("renew {name}")).status.success());
+        let new = describe(name);
+        assert!(new.0 == old.0 && new.1 > old.1, "{old:?}\n{new:?}");
+    }
+    check_refusal(&cert(&dir, "renew ca"), "the CA itself", 1, &["not a certificate that this CA has issued"]);
+    check_refusal(&cert(&other, "renew node1"), "a missing file", 1, &["copy the old certificate"]);
+    std::fs::copy(format!("{dir}/node1.crt"), format!("{other}/node1.crt")).unwrap();
+    check_refusal(&cert(&other, "renew node1"), "another CA", 1, &["not a certificate that this CA has issued"]);
 }
 
 #[tokio::test]
