@@ -3,15 +3,17 @@
 #
 #   tests/with-moto.sh cargo test --workspace -- --include-ignored s3::
 #
-# Needs `moto[server]` from PyPI, in python3 or the interpreter that PYTHON names. The server listens only on a free port of this machine.
+# Needs `moto[server]` from PyPI, in python3 or the interpreter that PYTHON names. The server listens on a free port of 127.0.0.1, or of
+# MOTO_ADDRESS.
 set -euo pipefail
 PYTHON=${PYTHON:-python3}
+ADDRESS=${MOTO_ADDRESS:-127.0.0.1}
 LOG=$(mktemp)
 trap 'kill "${MOTO:-}" 2>/dev/null || true; rm -f "$LOG"' EXIT
 
 PORT=$("$PYTHON" -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
 # Moto checks "create only if absent" and writes in two steps, so two requests could both succeed. Let them take turns.
-"$PYTHON" - "$PORT" >"$LOG" 2>&1 <<'PY' &
+"$PYTHON" - "$ADDRESS" "$PORT" >"$LOG" 2>&1 <<'PY' &
 import io, sys, threading
 from moto.server import DomainDispatcherApplication, MotoRequestHandler, create_backend_app
 from werkzeug.serving import run_simple
@@ -23,13 +25,13 @@ def app(request, respond):
     request["wsgi.input"] = io.BytesIO(request["wsgi.input"].read(int(request["CONTENT_LENGTH"])))
     with turn:
         return moto(request, respond)
-run_simple("127.0.0.1", int(sys.argv[1]), app, threaded=True, request_handler=MotoRequestHandler)
+run_simple(sys.argv[1], int(sys.argv[2]), app, threaded=True, request_handler=MotoRequestHandler)
 PY
 MOTO=$!
 export AWS_ACCESS_KEY_ID=ci AWS_SECRET_ACCESS_KEY=ci-secret AWS_REGION=us-east-1
-"$PYTHON" - "$PORT" <<'PY' || { tail -n 30 "$LOG" >&2; exit 1; }
+"$PYTHON" - "$ADDRESS:$PORT" <<'PY' || { tail -n 30 "$LOG" >&2; exit 1; }
 import sys, time, boto3
-url = f"http://127.0.0.1:{sys.argv[1]}"
+url = f"http://{sys.argv[1]}"
 for attempt in range(100):
     try:
         boto3.client("s3", endpoint_url=url, region_name="us-east-1").create_bucket(Bucket="mainstay-ci")
@@ -39,5 +41,5 @@ for attempt in range(100):
 else:
     sys.exit("moto_server did not start")
 PY
-export MAINSTAY_TEST_S3_URL="s3://mainstay-ci/repo-$$?endpoint=http://127.0.0.1:$PORT&region=us-east-1"
+export MAINSTAY_TEST_S3_URL="s3://mainstay-ci/repo-$$?endpoint=http://$ADDRESS:$PORT&region=us-east-1"
 "$@"

@@ -1,0 +1,174 @@
+#!/usr/bin/env bash
+# Sets up the cluster of docs/guides/production.md, and follows the manual's procedures on it: tests/procedures.sh BINARY
+# The commands and files are the code blocks of those pages. After each procedure, an application checks over HTTPS that it is served.
+# Needs root, systemd, sudo, curl, iproute2, and Moto as in with-moto.sh. It does not change this machine.
+set -euo pipefail
+SOURCE=$(realpath "$(dirname "$0")/..")
+# shellcheck source=tests/machines.sh
+source "$SOURCE/tests/machines.sh"
+if [ -z "${MAINSTAY_TEST_S3_URL:-}" ] || [ -z "${WORK:-}" ]; then
+  isolate "$0" "$(realpath "$1")"
+  MOTO_ADDRESS=$GATEWAY exec "$SOURCE/tests/with-moto.sh" "$0" "$1"
+fi
+mkdir "$WORK/operator" "$WORK/bin"
+cp "$1" "$WORK/bin/mainstay"
+cd "$WORK/operator"
+show_nodes() { for host in "${HOSTS[@]}"; do on "$host" sh -c 'systemctl status mainstay; tail -n 25 node.log' || true; done; }
+trap '[ $? = 0 ] || show_nodes' EXIT
+PRODUCTION=guides/production.md
+
+step() { printf '\n== %s (%s s)\n' "$1" $SECONDS; }
+
+# block PAGE TEXT: prints the only code block of a page that contains the text.
+block() {
+  awk -v text="$2" '
+    !/^ *```/ { body = body substr($0, indent) "\n"; next }
+    inside && index(body, text) { printf "%s", body; found++ }
+    { inside = !inside; indent = index($0, "`"); body = "" }
+    END { if (found != 1) { print FILENAME " has " found + 0 " blocks with: " text > "/dev/stderr"; exit 1 } }
+  ' "$SOURCE/docs/$1"
+}
+
+# paste_on HOST PAGE TEXT [SED-SCRIPT]: runs a block on a machine. The script adapts it to that machine, as its reader would.
+paste_on() {
+  block "$2" "$3" | sed -E "${4:-}" >"$WORK/$1/home/pasted"
+  on "$1" timeout 300 bash -eu pasted
+}
+
+# operator COMMANDS: runs them in a terminal on the operator's machine, and answers a question with yes.
+operator() {
+  printf '%s\n' "${SHELL_SETUP:-}" "$1" >"$WORK/pasted"
+  echo yes | env -i "PATH=$WORK/bin:/usr/bin:/bin" timeout 300 script -qec "bash -eu $WORK/pasted" /dev/null
+}
+
+# paste PAGE TEXT [SED-SCRIPT]
+paste() {
+  local commands
+  commands=$(block "$1" "$2" | sed -E "${3:-}")
+  operator "$commands"
+}
+
+# prepare HOST N: installs node N on a new machine, up to its start. Its configuration is in $WORK/HOST.toml.
+prepare() {
+  local home=$WORK/$1/home
+  boot "$1"
+  mkdir -p "$home/target/dist"
+  ln "$WORK/bin/mainstay" "$home/target/dist/"
+  cp -r "$SOURCE/deploy" environment certs/{ca.crt,"node$2.crt","node$2.key",backup.key} "$home"
+  cp "$WORK/$1.toml" "$home/mainstay.toml"
+  paste_on "$1" $PRODUCTION useradd '/^cargo /d'
+  # The page says that `doctor` exits with 3 while peers do not run.
+  paste_on "$1" $PRODUCTION 'mainstay doctor' "s/node1/node$2/g; /doctor/s/$/ || [ \$? = 3 ]/; /systemctl/d"
+}
+
+start() { paste_on "$1" $PRODUCTION 'mainstay doctor' '/systemctl/!d'; }
+
+# request HOST KEY CURL-ARGUMENT…: sends a request of the application.
+request() {
+  curl -sS --fail-with-body --max-time 10 --cacert certs/ca.crt -H "authorization: Bearer $(cat shop.token)" "${@:3}" \
+    "https://$1.example.com:7402/v1/kv/shop/$2"
+}
+
+# is_served HOST…: the application can write through each node, and finds all its earlier orders there.
+ORDERS=0
+is_served() {
+  for host; do
+    ORDERS=$((ORDERS + 1))
+    within 120 request "$host" "order/$ORDERS" -X PUT -d "paid $ORDERS"
+    for order in $(seq $ORDERS); do
+      within 120 request "$host" "order/$order" -o "$WORK/answer"
+      [ "$(cat "$WORK/answer")" = "paid $order" ]
+    done
+  done
+}
+
+is_archived() { operator 'mainstay put archived yes --ack archived --timeout 2m'; }
+
+has_three_voters() { [ "$(operator 'mainstay cluster members' | grep -cwE 'voter|primary')" = 3 ]; }
+
+step "set up production"
+ENDPOINT=$(grep -o 'http://[^&]*' <<<"$MAINSTAY_TEST_S3_URL")
+curl -sSf -X PUT -o /dev/null "$ENDPOINT/my-bucket"
+block $PRODUCTION AWS_ACCESS_KEY_ID= | sed 's/…/test/' >environment
+echo "AWS_ENDPOINT_URL=$ENDPOINT" >>environment
+paste $PRODUCTION create-ca
+for n in 1 2 3; do
+  block $PRODUCTION '[node]' | sed -E "/^(id|advertise|cert) /s/1/$n/" >"$WORK/db$n.toml"
+  prepare db$n $n
+  start db$n
+done
+paste $PRODUCTION MAINSTAY_ENDPOINTS=
+SHELL_SETUP=$(block $PRODUCTION MAINSTAY_ENDPOINTS= | grep -E '^(export|set) ')
+paste $PRODUCTION 'user create'
+paste $PRODUCTION --token-file
+is_served db1 db2 db3
+
+step "one node is replaced"
+destroy db1
+is_served db2
+prepare db1 1
+paste_on db1 runbooks/node-lost.md systemctl
+paste runbooks/node-lost.md until
+is_served db1
+has_three_voters
+
+step "certificates are renewed"
+for n in 1 2 3; do
+  paste runbooks/certificate-expiring.md 'cert renew' "s/node1/node$n/; s/$/ --days 1000/"
+  cp certs/node$n.crt "$WORK/db$n/home"
+  paste_on db$n runbooks/certificate-expiring.md 'sudo install' "s/node1/node$n/"
+done
+is_renewed() { request "db$1" order/1 -w '%{certs}' | grep -F "$(sed -n 2p "certs/node$1.crt")"; }
+for n in 1 2 3; do within 60 is_renewed $n; done
+is_served db1 db2 db3
+
+step "a prefix is recovered"
+operator 'mainstay delete --prefix shop/ --yes'
+[ "$(request db1 order/1 -o /dev/null -w '%{http_code}' 2>/dev/null)" = 404 ]
+paste guides/recovery.md '--before user/' 's|user/|shop/|g'
+is_served db1 db2 db3
+
+step "all nodes are lost, except for the old data of one"
+LOST=runbooks/all-nodes-lost.md
+is_archived
+destroy db1 db3
+prepare db1 1
+prepare db3 3
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl stop'; done
+paste_on db3 $LOST 'mainstay restore'
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl start'; done
+paste $LOST 'user confirm'
+is_served db1 db2 db3
+paste $LOST until
+has_three_voters
+
+step "all nodes are lost, and at first only one machine is ready"
+is_archived
+destroy db1 db2 db3
+prepare db2 2
+paste_on db2 $LOST 'systemctl stop'
+paste_on db2 $LOST 'mainstay restore'
+paste_on db2 $LOST MAINSTAY__NODE__PEERS
+paste $LOST 'user confirm'
+is_served db2
+for n in 1 3; do prepare db$n $n; start db$n; done
+within 120 has_three_voters
+paste $LOST until
+is_served db1 db2 db3
+
+step "a standby is promoted"
+paste guides/standby.md create-node
+block guides/standby.md '[node]' >"$WORK/standby.toml"
+prepare standby 4
+start standby
+paste guides/standby.md until
+is_served db1
+is_archived
+destroy db1 db2 db3
+paste guides/standby.md --accept-loss
+SHELL_SETUP+=$'\n'$(block guides/standby.md --accept-loss | grep '^export ')
+paste guides/standby.md 'user confirm'
+is_served standby
+is_archived
+
+step "all procedures work"
