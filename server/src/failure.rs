@@ -135,6 +135,9 @@ fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
             "check the credentials in the environment, or the permissions of the directory: they must allow listing, reading \
              and creating objects"
         }
+        E::Store { kind: K::Unsupported, .. } => {
+            "the store rejects this request, so check the endpoint and the region, and that the store has all that a repository needs"
+        }
         E::Store { kind: K::Transient, .. } => {
             "try again later; if the store has never answered, check the URL and that the store is reachable"
         }

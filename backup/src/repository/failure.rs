@@ -23,7 +23,7 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
 
 /// Parts of messages that show a wrong setup, and the remedy. The first one that matches counts.
-const MISCONFIGURED: [(&[&str], &str); 6] = [
+const MISCONFIGURED: [(&[&str], &str); 9] = [
     (
         &["CaUsedAsEndEntity"],
         "the certificate of the store is marked as a CA; create it again with basicConstraints=CA:FALSE, and trust it with \
@@ -47,10 +47,15 @@ const MISCONFIGURED: [(&[&str], &str); 6] = [
             "redirect without LOCATION",
             "PermanentRedirect",
             "IllegalLocationConstraintException",
-            "region is wrong",
-            "' is wrong; expecting '",
+            "AuthorizationHeaderMalformed",
         ],
         "the bucket is in another region; set AWS_REGION, or add the option `region` to the URL",
+    ),
+    (&["ExpiredToken"], "the temporary credentials have expired; put new ones into the environment"),
+    (&["RequestTimeTooSkewed"], "the clock of this machine differs too much from that of the store; synchronize it"),
+    (
+        &["non-partial response"],
+        "a repository needs range reads, so use another store, or bypass a proxy in front of it",
     ),
     (&[NO_HARD_LINKS], "a repository needs hard links to create files safely, so use another file system or a bucket"),
 ];

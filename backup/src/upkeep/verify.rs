@@ -31,6 +31,9 @@ use crate::timers::scaled;
 use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
 
+/// The problem of an object that is not damaged, but has an unknown name.
+pub const UNKNOWN_NAME: &str = "has a name that this program does not understand; a newer one may have written it";
+
 /// Maximum number of further listings while the findings change.
 const LOOKS_MAX: usize = 3;
 
@@ -180,7 +183,7 @@ impl Verifier {
 
     fn report_unknown(&mut self, unknown: &UnknownNames) {
         for name in unknown.iter() {
-            self.report(name, "has a name that this program does not understand; a newer one may have written it");
+            self.report(name, UNKNOWN_NAME);
         }
     }
 

@@ -614,6 +614,14 @@ impl Core {
         let replies = || self.pre_vote.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.held());
         if let Some(configuration) = known {
+            // Joining would discard the data, and with it the rollback that the operator wants.
+            let is_restored = self.facts.has_data && self.promise.epoch == Epoch(0);
+            if is_restored && !self.start.join && configuration.everybody().all(|m| m.disk != self.me.disk) {
+                return self.refuse(
+                    "this node has restored data, but another node in --peers still belongs to the old cluster. To replace that \
+                     cluster, stop its nodes and move their data away. To join it instead, start this node with an empty directory",
+                );
+            }
             let members = configuration.everybody().map(|m| (m.addr.clone(), m.disk)).collect();
             let has_primary = replies().any(|(_, r)| r.primary_alive);
             return self.ask_to_join(members, has_primary);

@@ -119,7 +119,7 @@ Examples:
 
 The command replaces NAME.crt in the directory of the CA. Copy that file to the node or the client, which keeps its key.")]
 pub struct RenewArgs {
-    /// Name of the certificate's file, without .crt
+    /// Name of the certificate's file, such as node1
     name: String,
     #[command(flatten)]
     place: Place,
@@ -191,7 +191,7 @@ fn create_client(args: &CreateClientArgs) -> anyhow::Result<Created> {
 
 fn renew(args: &RenewArgs) -> anyhow::Result<Created> {
     let RenewArgs { name, place: Place { dir }, days } = args;
-    let (issuer, file) = (issuer(dir)?, format!("{name}.crt"));
+    let (issuer, file) = (issuer(dir)?, format!("{}.crt", name.trim_end_matches(".crt")));
     let path = dir.join(&file);
     let refuse = |what: String, next: &str| Hint { what, next: next.to_owned(), exit: Exit::Failed };
     let pem =

@@ -112,6 +112,9 @@ fn text(o: &VerifyReport<'_>) -> String {
     out.push_str(&match findings.len() {
         0 if objects_read == objects => "no damage".to_owned(),
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
+        n if findings.iter().all(|f| f.problem == mainstay_backup::upkeep::verify::UNKNOWN_NAME) => {
+            format!("problems found: {n}; use the newest release, or move these objects away if Mainstay has not written them")
+        }
         // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
         n => {
             let is_reused = |f: &Finding| !f.object.starts_with("wal/") && f.problem.starts_with("is damaged");

@@ -77,9 +77,17 @@ impl Keys<'_> {
         })
     }
 
-    /// Returns advice if a single key looks like a prefix.
+    /// Returns advice if a single key looks like a prefix, or a prefix like a pattern.
     pub(super) fn advice(self) -> Option<String> {
-        let Keys::One(key) = self else { return None };
+        let key = match self {
+            Keys::One(key) => key,
+            Keys::Prefix(prefix) => {
+                return Some(format!(
+                    "* is no wildcard; for all keys that start like this, use --prefix {:?}",
+                    prefix.strip_suffix('*')?
+                ));
+            }
+        };
         let prefix = key.trim_end_matches('*');
         let text = || format!("{key:?} is a single key; for all keys that start like this, use --prefix {prefix:?}");
         key.ends_with(['/', ':', '*']).then(text)

@@ -467,7 +467,7 @@ fn next_step(
                 "node {me} is the only voter with data; run `mainstay cluster add-voter {}`, so that it can hand over and fetch all data",
                 m.node_id
             ),
-            None => last_resort(&format!("node {me} has no replicas with data"), archive, damage),
+            None => last_resort(&format!("node {me} has no replicas"), archive, damage),
         };
     }
     format!(

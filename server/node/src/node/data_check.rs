@@ -39,6 +39,17 @@ pub(super) fn check_owner(config: &Config, driver: &Driver) -> anyhow::Result<()
     }
 }
 
+/// Fails if a witness was given restored data. The other nodes would wait for that data forever.
+pub(super) fn check_witness(config: &Config, driver: &Driver, has_data: bool) -> anyhow::Result<()> {
+    let would_create = config.join.is_empty() && driver.cluster().configuration.is_none();
+    anyhow::ensure!(
+        !(has_data && would_create && config.part == Part::Witness),
+        "{} contains data, but a witness keeps no data; restore on the machine of a voter, and start this node with an empty directory",
+        config.data.display()
+    );
+    Ok(())
+}
+
 /// Warns if the configured part differs from the one that this node has. That is no error, because an operator may have
 /// promoted a learner, or leave out the flag at a restart.
 pub(super) fn check_part(config: &Config, driver: &Driver) {

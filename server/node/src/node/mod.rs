@@ -49,7 +49,7 @@ use crate::net::{AdminToken, Channels, Tls};
 use crate::peers::GrpcTransport;
 use crate::protocols::links::follow_links;
 use crate::service::Service;
-use data_check::{DataCheck, Others, check_mode, check_owner, check_part};
+use data_check::{DataCheck, Others, check_mode, check_owner, check_part, check_witness};
 use new_cluster::NewCluster;
 use ports::{HttpPort, Listeners, bind_and_lock};
 pub use ports::{PORTS, PortEntry};
@@ -194,6 +194,7 @@ async fn run_once(config: &Config, stop: CancellationToken, how: &Ending) -> any
         return set_data_aside(config, &driver).await;
     }
     check_owner(config, &driver)?;
+    check_witness(config, &driver, identity.is_some())?;
     check_part(config, &driver);
     let addresses = data_check.addresses(listeners.peer_addr);
     let new_cluster = NewCluster::prepare(config, &driver, &archive, identity.is_some());

@@ -109,7 +109,7 @@ fn variables_reach_the_client_and_are_checked() {
 }
 
 #[test]
-fn a_wrong_region_and_a_profile_name_their_remedy() {
+fn a_wrong_region_and_wrong_credentials_name_their_remedy() {
     let bucket = Bucket::start();
     let malformed = "The authorization header is malformed; the region 'us-east-1' is wrong; expecting 'eu-west-1'";
     for (status, code, text) in
@@ -117,6 +117,11 @@ fn a_wrong_region_and_a_profile_name_their_remedy() {
     {
         bucket.answer(move |_| Some(Answer::refusal(status, code, text)));
         says(&bucket.url(), &[], 1, &["set AWS_REGION"]);
+    }
+    for (status, code, remedy) in [(400, "ExpiredToken", "put new ones"), (403, "RequestTimeTooSkewed", "synchronize")]
+    {
+        bucket.answer(move |_| Some(Answer::refusal(status, code, "No.")));
+        says(&bucket.url(), &[], 1, &[remedy]);
     }
     // Without the last three, the client asks only the metadata address, which belongs to this test.
     let credentials = [
@@ -133,9 +138,12 @@ fn a_wrong_region_and_a_profile_name_their_remedy() {
 
 /// Returns what `doctor` says about a bucket that does not implement some requests.
 fn doctor_without(is_missing: fn(&Request) -> bool) -> (Bucket, serde_json::Value) {
+    doctor(move |request| is_missing(request).then(|| Answer::refusal(501, "NotImplemented", "Not implemented.")))
+}
+
+fn doctor(answer: impl Fn(&Request) -> Option<Answer> + Send + Sync + 'static) -> (Bucket, serde_json::Value) {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    bucket
-        .answer(move |request| is_missing(request).then(|| Answer::refusal(501, "NotImplemented", "Not implemented.")));
+    bucket.answer(answer);
     let data = scratch.join("data").display().to_string();
     let report = json(&["doctor", "--data", &data, "--repository", &bucket.url(), "--timeout", "60s"], &[0, 3, 4]);
     assert_eq!(bucket.names(""), [""; 0]);
@@ -155,6 +163,8 @@ fn doctor_tries_each_kind_of_request() {
         let (_, found) = doctor_without(is_missing);
         assert!(found["result"] == "problem" && found.to_string().contains(says), "{says}: {found}");
     }
+    let (_, found) = doctor(|request| request.headers.contains_key("range").then(|| Answer::new(200, "everything")));
+    assert!(found["fix"].as_str().unwrap().contains("range reads"), "{found}");
 }
 
 #[tokio::test]
@@ -166,12 +176,9 @@ async fn a_store_that_rejects_only_the_checksums_of_parts_takes_large_backups() 
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
     node.start();
     let client = mainstay_client::Client::connect([node.client.clone()]).unwrap();
-    let mut random = blake3::Hasher::new().finalize_xof();
-    for n in 0..20 {
-        let mut value = vec![0; 512 << 10];
-        random.fill(&mut value);
-        client.put(format!("key/{n}"), value).await.unwrap();
-    }
+    let mut value = vec![0; 10 << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut value);
+    client.put("key", value).await.unwrap();
     succeed(&["backup", "create", "--endpoints", &node.client]);
     succeed(&["backup", "verify", "--repository", &bucket.url()]);
     let requests = bucket.requests();

@@ -120,6 +120,7 @@ fn a_wildcard_and_an_empty_token_file_get_a_hint() {
     };
     ok(&node, &["put", "user/1", "Ada"]);
     assert!(hint(&["scan", "user/*"]).contains("`mainstay scan user/`"));
+    assert!(hint(&["delete", "--prefix", "user/*", "--yes"]).contains("no wildcard"));
     ok(&node, &["put", "user/*", "everybody"]);
     assert_eq!([hint(&["scan", "user/*"]), hint(&["scan", "order/"])], ["", ""]);
     let file = scratch.join("token");

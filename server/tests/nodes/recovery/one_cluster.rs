@@ -375,3 +375,43 @@ async fn a_hook_announces_a_promoted_standby_but_no_exercise() {
         }
     }
 }
+
+#[tokio::test]
+async fn restored_data_does_not_join_the_old_cluster_and_creates_a_new_one_with_its_peers() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
+    cluster.start();
+    let endpoints = cluster.endpoint_list();
+    let put =
+        |value| json(&["put", "key", value, "--ack", "archived", "--timeout", "60s", "--endpoints", &endpoints], &[0]);
+    let good = put("good")["lsn"].to_string();
+    put("bad");
+    let restore = |node: &mut TestNode| {
+        node.kill();
+        std::fs::remove_dir_all(&node.data).unwrap();
+        succeed(&[
+            "restore",
+            "--repository",
+            &scratch.bucket(),
+            "--to-lsn",
+            &good,
+            "--data",
+            node.data.to_str().unwrap(),
+        ]);
+    };
+    let restored = cluster.node(2);
+    restore(restored);
+    restored.args.extend(["--part", "witness"].map(str::to_owned));
+    refused(restored, "a witness with restored data", &["a witness keeps no data"]);
+    restored.args.truncate(restored.args.len() - 2);
+    restored.start();
+    restored.attention(&["has restored data", "still belongs to the old cluster"]).await;
+
+    for id in [1, 3] {
+        cluster.node(id).kill();
+        std::fs::remove_dir_all(&cluster.node(id).data).unwrap();
+    }
+    [1, 3].into_iter().for_each(|id| cluster.node(id).start());
+    assert_eq!(cluster.settled().await.members.len(), 3);
+    assert_eq!(succeed(&["get", "key", "--endpoints", &endpoints]).trim(), "good");
+}

@@ -52,7 +52,7 @@ fn a_wrong_configuration_is_not_quoted() {
         ("hidden0123456789abcdef\n", "line 1, column 23"),
         ("[default]\naws_secret_access_key = hidden/hidden\n", "line 2"),
         ("[database]\nlogins = [{ password = 'hidden' }]\n", "database.logins"),
-        ("[archive]\nrepository = 's3://AKIA:hidden/hidden@bucket/path'\n", "without credentials"),
+        ("[archive]\nrepository = 's3://AKIA:hidden/hidden@bucket/path'\n", "must not contain credentials"),
     ] {
         std::fs::write(&path, content).unwrap();
         let out = mainstay(&["config", "check", path.to_str().unwrap()]);
