@@ -4,10 +4,12 @@
 
 GATEWAY=10.74.0.254
 HOSTS=(db1 db2 db3 standby)
+# The scratch directory. It is set only inside the namespaces.
+WORK=${MAINSTAY_TEST_MACHINES:-}
 
-# isolate SCRIPT ARGUMENT…: runs the script again in new namespaces, with a scratch directory in WORK. Returns only there.
+# isolate SCRIPT ARGUMENT…: runs the script again in new namespaces. Returns only there.
 isolate() {
-  if [ -n "${WORK:-}" ]; then
+  if [ -n "$WORK" ]; then
     ip link set lo up
     ip link add name lan up type bridge
     ip address add "$GATEWAY/24" dev lan
@@ -18,7 +20,8 @@ isolate() {
   fi
   # shellcheck disable=SC2016 # The inner shell expands them.
   exec unshare --mount --cgroup env -i "PATH=$PATH:/usr/sbin" "PYTHON=${PYTHON:-python3}" bash -c '
-    export WORK=$(mktemp -d)
+    WORK=$(mktemp -d) || exit
+    export WORK MAINSTAY_TEST_MACHINES=$WORK
     mkdir "$WORK/cgroup" && mount -t cgroup2 none "$WORK/cgroup" && export GROUP=$WORK/cgroup/mainstay-test-$$ && mkdir "$GROUP" || exit
     trap : INT TERM
     unshare --net --pid --fork --kill-child --mount-proc "$@"

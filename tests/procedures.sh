@@ -6,7 +6,7 @@ set -euo pipefail
 SOURCE=$(realpath "$(dirname "$0")/..")
 # shellcheck source=tests/machines.sh
 source "$SOURCE/tests/machines.sh"
-if [ -z "${MAINSTAY_TEST_S3_URL:-}" ] || [ -z "${WORK:-}" ]; then
+if [ -z "${MAINSTAY_TEST_S3_URL:-}" ] || [ -z "$WORK" ]; then
   isolate "$0" "$(realpath "$1")"
   MOTO_ADDRESS=$GATEWAY exec "$SOURCE/tests/with-moto.sh" "$0" "$1"
 fi
