@@ -97,9 +97,9 @@ pub(crate) fn kind_of(e: &object_store::Error) -> StoreKind {
         | E::NotSupported { .. }
         | E::NotImplemented { .. }
         | E::UnknownConfigurationKey { .. } => StoreKind::Unsupported,
-        _ if misconfigured(e).is_some() => StoreKind::Unsupported,
         // The status of a metadata service proves nothing: it can be 403 or 404 until a new role is ready.
         _ if chain(e).any(|c| c.is::<NoCredentials>()) => StoreKind::Transient,
+        _ if misconfigured(e).is_some() => StoreKind::Unsupported,
         _ if chain(e).any(|c| c.is::<HttpError>()) => StoreKind::Transient,
         _ => match chain(e).find_map(|c| c.downcast_ref::<io::Error>()) {
             Some(local) => kind_of_local(local),

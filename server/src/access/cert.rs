@@ -200,8 +200,8 @@ fn renew(args: &RenewArgs) -> anyhow::Result<Created> {
     let (_, pem) = parse_x509_pem(&pem).with_context(malformed)?;
     let old = pem.parse_x509().with_context(malformed)?;
     let (_, ca) = parse_x509_pem(&read(&dir.join("ca.crt"))?).context("ca.crt is malformed")?;
-    // A CA is replaced if a key has leaked, so the new one must not sign the old keys.
-    if old.is_ca() || old.issuer().as_raw() != ca.parse_x509()?.subject().as_raw() {
+    // The file may come from its owner, who must not choose its subject. And a CA that replaces another must not sign the old keys.
+    if old.is_ca() || old.verify_signature(Some(ca.parse_x509()?.public_key())).is_err() {
         let what = format!("{} is not a certificate that this CA has issued to a node or a client", path.display());
         return Err(refuse(what, "create a new one; `mainstay cert --help` lists the commands").into());
     }
@@ -291,7 +291,9 @@ fn write(dir: &Path, name: &str, certificate: &str, key: &KeyPair, days: u32) ->
     let [cert_path, key_path] = &paths;
     for path in &paths {
         if path.exists() {
-            let next = "choose another name, or renew the certificate with `mainstay cert renew NAME`".to_owned();
+            let next =
+                "choose another name, or move the old files away; `mainstay cert renew NAME` renews a certificate"
+                    .to_owned();
             return Err(Hint { what: format!("{} exists already", path.display()), next, exit: Exit::Failed }.into());
         }
     }

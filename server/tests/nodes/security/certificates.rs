@@ -66,6 +66,12 @@ fn a_renewal_keeps_the_names_and_the_key_and_needs_the_same_ca() {
         assert!(new.0 == old.0 && new.1 > old.1, "{old:?}\n{new:?}");
     }
     check_refusal(&cert(&dir, "renew ca"), "the CA itself", 1, &["not a certificate that this CA has issued"]);
+    let ca = std::fs::read_to_string(format!("{dir}/ca.crt")).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let impostor = Issuer::from_ca_cert_pem(&ca, KeyPair::generate().unwrap()).unwrap();
+    std::fs::write(format!("{dir}/shop.crt"), CertificateParams::default().signed_by(&key, &impostor).unwrap().pem())
+        .unwrap();
+    check_refusal(&cert(&dir, "renew shop"), "a forgery", 1, &["not a certificate that this CA has issued"]);
     check_refusal(&cert(&other, "renew node1"), "a missing file", 1, &["copy the old certificate"]);
     std::fs::copy(format!("{dir}/node1.crt"), format!("{other}/node1.crt")).unwrap();
     check_refusal(&cert(&other, "renew node1"), "another CA", 1, &["not a certificate that this CA has issued"]);
