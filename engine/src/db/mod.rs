@@ -105,6 +105,7 @@ impl Db {
     /// As [`Db::get`].
     #[inline]
     pub fn get_with<R>(&self, key: impl AsRef<[u8]>, read: impl FnOnce(&[u8]) -> R) -> Result<Option<R>> {
+        self.open.catch_up()?;
         let store = self.store();
         let found = store.get_with(Keyspace::USER, key.as_ref(), |_, envelope| {
             // The store has decoded it, but knows only the time of its last record.
@@ -145,6 +146,8 @@ impl Db {
     }
 
     fn view(&self) -> crate::tree::View {
+        // After an error, the transaction fails.
+        let _ = self.open.catch_up();
         let view = self.store().view();
         // The flag was set before any write that the view has.
         if self.open.has_ttl.load(Ordering::Relaxed) { view.not_before(self.store().time()) } else { view }
@@ -159,7 +162,8 @@ impl Db {
         self.write(Batch::new().put(key.as_ref(), value.as_ref())?)
     }
 
-    /// Sets a key that disappears after `ttl`, unless it is written again. That time also passes while the database is closed.
+    /// Sets a key that disappears after `ttl`, unless it is written again. That time also passes while the database is closed,
+    /// and when the clock of the machine is set forward.
     ///
     /// # Errors
     /// See [`Db`].

@@ -65,6 +65,7 @@ impl Open {
             false => Store::create(env.clone(), dir, options, Identity::random(&env))?,
         });
         crate::directory::clear(store.env(), &dir.join(SCRATCH_DIR))?;
+        store.follow_wall_clock();
         begin(&store)?;
         // An unreadable key counts, too.
         let has_keys = |kind| store.view().scan_prefix(Keyspace::SYSTEM, &[kind], false).next().is_some();
@@ -84,8 +85,20 @@ impl Open {
     }
 
     pub(super) fn check_writable(&self) -> Result<()> {
-        self.transaction.check_outside()?;
+        if self.transaction.is_inside() {
+            return Err(Error::InTransaction);
+        }
         self.check_running()
+    }
+
+    /// Lets a read in a transaction see the writes before it, which may still be waiting for their sync.
+    #[inline]
+    pub(super) fn catch_up(&self) -> Result<()> {
+        if self.transaction.is_inside() && self.store.applied().get() < self.store.appended().get() {
+            // The transaction must not commit what it makes of an older state.
+            self.store.sync().inspect_err(|e| drop(self.failure.set(e.to_string())))?;
+        }
+        Ok(())
     }
 
     pub(super) fn start_archiver<T: Send + 'static>(&self, start: impl FnOnce(&Arc<Store>) -> Result<T>) -> Result<()> {

@@ -21,7 +21,8 @@ pub struct Transaction<'tx> {
 impl Db {
     /// Runs `run` once. Writes its changes together if it returns `Ok`, and none if it fails or panics.
     ///
-    /// Transactions are serializable, because other writes wait meanwhile. Reads do not wait.
+    /// Transactions are serializable, because other writes wait meanwhile. Reads of other threads do not wait. In `run`, a
+    /// read of the `Db` itself sees all earlier writes, but not those of this transaction.
     ///
     /// ```
     /// # use mainstay_engine::{Db, Error};
@@ -149,8 +150,10 @@ fn this_thread() -> usize {
 }
 
 impl Running {
-    pub(super) fn check_outside(&self) -> Result<()> {
-        if self.0.load(Ordering::Relaxed) == this_thread() { Err(Error::InTransaction) } else { Ok(()) }
+    #[inline]
+    pub(super) fn is_inside(&self) -> bool {
+        let running = self.0.load(Ordering::Relaxed);
+        running != 0 && running == this_thread()
     }
 
     fn enter(&self) -> Entered<'_> {

@@ -150,9 +150,16 @@ impl File for OsFile {
 }
 
 #[derive(Debug)]
-struct OsLock(#[expect(dead_code, reason = "keeps the lock until it is dropped")] fs::File);
+struct OsLock(fs::File);
 
 impl LockGuard for OsLock {}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that another thread is starting has a copy of the handle for a moment.
+        let _ = self.0.unlock();
+    }
+}
 
 impl Fs for OsFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {

@@ -3,6 +3,9 @@
 //! It continues with the monotonic clock of whichever node is the primary, so that a failover neither ends locks and
 //! sessions early nor lets them last longer. Wall clocks only steer it: it moves toward a target by at most 0.1 %. Only an
 //! operator can let it run 10 % slow, until it is no longer ahead.
+//!
+//! The clock of a [`Db`](crate::Db) also follows its wall clock forward at once. It has no other node to ask, and a machine without
+//! a battery starts in the past.
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -43,6 +46,8 @@ pub(super) struct ClusterClock {
     target: Option<Reading>,
     /// Whether the target came from outside, and not from the own wall clock.
     is_steered: bool,
+    /// Whether the clock is never behind the own wall clock.
+    follows_wall: bool,
     /// Whether the clock runs slow until it has reached its target.
     is_slowed: bool,
     /// The clock has not run slow after this time.
@@ -74,6 +79,18 @@ impl ClusterClock {
         }
     }
 
+    /// Returns the time of a clock that follows `wall`. While it is ahead, it runs slower by 0.1 %.
+    fn follow(&mut self, wall: CommitTs, at: Duration) -> CommitTs {
+        let mut next = Reading::new(wall, at);
+        // Usually, the wall clock has not gone back, and no division is needed.
+        if let Some(now) = self.now.filter(|now| now.later(at) > next.time) {
+            next.time = next.time.max(now.later(at).saturating_sub(at.saturating_sub(now.at) / SLEW));
+            next.at = at.max(now.at);
+        }
+        self.now = Some(next);
+        micros(next.time)
+    }
+
     /// Returns the time if it is known.
     fn read(&mut self, at: Duration) -> Option<CommitTs> {
         let now = self.now?;
@@ -102,9 +119,21 @@ impl Store {
         let last = self.log.last().ts;
         let at = self.env.clock.monotonic();
         let mut clock = self.cluster_clock();
-        let target = clock.target.map(|t| micros(t.later(at)));
-        let now = clock.read(at).or(target).unwrap_or_else(|| self.env.clock.wall());
+        let now = if clock.follows_wall {
+            clock.follow(self.env.clock.wall(), at)
+        } else {
+            let target = clock.target.map(|t| micros(t.later(at)));
+            clock.read(at).or(target).unwrap_or_else(|| self.env.clock.wall())
+        };
         now.max(CommitTs(last.0.saturating_add(1)))
+    }
+
+    /// Starts the clock of a database at its last record. From now on, it is never behind the wall clock.
+    pub(crate) fn follow_wall_clock(&self) {
+        let (last, at) = (self.log.last().ts, self.env.clock.monotonic());
+        let mut clock = self.cluster_clock();
+        clock.set(last, at);
+        clock.follows_wall = true;
     }
 
     /// Sets the time toward which the clock of the cluster moves, by at most 0.1 %: the median of the wall clocks of all
@@ -158,6 +187,10 @@ impl Store {
     pub(super) fn next_ts(&self, last: &Position) -> CommitTs {
         let at = self.env.clock.monotonic();
         let mut clock = self.cluster_clock();
+        let earliest = CommitTs(last.ts.0.saturating_add(1));
+        if clock.follows_wall {
+            return clock.follow(self.env.clock.wall(), at).max(earliest);
+        }
         if clock.needs_wall(at) {
             clock.set_target(self.env.clock.wall(), at);
         }
@@ -165,8 +198,7 @@ impl Store {
             clock.now = clock.target;
             clock.reached(last.ts, at);
         }
-        let now = clock.read(at).unwrap_or_default();
-        now.max(CommitTs(last.ts.0.saturating_add(1)))
+        clock.read(at).unwrap_or_default().max(earliest)
     }
 
     fn cluster_clock(&self) -> MutexGuard<'_, ClusterClock> {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::batch::Keyspace;
+use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::db::{Entry, Snapshot};
 use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
@@ -350,6 +350,43 @@ fn concurrent_transactions_lose_no_update() {
 }
 
 #[test]
+fn a_read_of_the_database_in_a_transaction_sees_the_writes_before_it() {
+    let db = Disk::new(1).open();
+    for way in 0..3 {
+        // A writer has appended this record, and has not synced it yet.
+        db.store().append(db.store().log().last().epoch, Batch::new().put(b"n", &[way]).unwrap(), &[]).unwrap();
+        let read = db.transaction(|_| match way {
+            0 => db.get("n"),
+            1 => db.snapshot().get("n"),
+            _ => Ok(pairs(db.prefix("n"))?.pop().map(|(_, value)| value)),
+        });
+        assert_eq!(read.unwrap(), Some(vec![way]));
+    }
+}
+
+#[test]
+fn its_time_follows_the_wall_clock_forward_and_runs_while_that_is_behind() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let day = |n: u64| CommitTs(n * 86_400_000_000);
+    let disk = Disk::new(1);
+    disk.clock.set_wall(day(8));
+    let db = disk.open();
+    db.put_with_ttl("before", "", DAY).unwrap();
+    disk.clock.set_wall(day(10));
+    assert!(!db.contains_key("before").unwrap());
+    db.put_with_ttl("after", "", DAY).unwrap();
+    assert!(db.store().log().last().ts >= day(10));
+    drop(db);
+
+    // The last run was a day ahead. This one only reads.
+    disk.clock.set_wall(day(9));
+    let db = disk.open();
+    assert!(db.contains_key("after").unwrap());
+    disk.clock.advance(DAY + DAY / 100);
+    assert!(!db.contains_key("after").unwrap());
+}
+
+#[test]
 fn a_transaction_or_batch_that_goes_wrong_writes_nothing_and_blocks_nothing() {
     let db = Disk::new(1).open();
     let inside = db.transaction(|tx| tx.put("a", "1").and_then(|()| db.put("b", "1")));
@@ -390,6 +427,17 @@ fn a_directory_is_in_use_until_the_last_clone_is_dropped() {
     drop(clone);
     assert!(Db::open(&data).unwrap().contains_key("a").unwrap());
     assert_eq!(outlives.next().unwrap().unwrap().key(), b"a");
+}
+
+#[test]
+fn it_opens_again_at_once_while_another_thread_starts_programs() {
+    let dir = tempfile::tempdir().unwrap();
+    std::thread::scope(|scope| {
+        let opening = scope.spawn(|| (0..100).for_each(|_| drop(Db::open_with(&dir, &Options::tiny()).unwrap())));
+        while !opening.is_finished() {
+            std::process::Command::new("true").status().unwrap();
+        }
+    });
 }
 
 #[test]
