@@ -6,7 +6,7 @@
 //! table again \[I2\].
 //!
 //! Lock order: flushing, sweeping, compacting, manifest, published version. The applier comes before the published version.
-//! The damage list comes last, and its lock is never held during I/O.
+//! The horizon and the damage list come last, and their locks are never held during I/O.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -34,6 +34,7 @@ mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
 mod excerpt;
+mod floor;
 mod flush;
 pub(crate) mod inspect;
 mod manifest;
@@ -104,6 +105,7 @@ pub struct Tree {
     flushing: Mutex<()>,
     compacting: Mutex<Compacting>,
     sweeper: Sweeper,
+    horizon: floor::Horizon,
     damaged: Damage,
     suspects: Suspects,
     counters: Counters,
@@ -248,6 +250,7 @@ impl Tree {
             flushing: Mutex::new(()),
             compacting: Mutex::default(),
             sweeper,
+            horizon: floor::Horizon::default(),
             damaged: Damage::default(),
             suspects,
             counters: Counters::default(),

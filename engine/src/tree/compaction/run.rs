@@ -28,8 +28,6 @@ const STEP_BYTES: usize = 1 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and
 /// the log.
 const ROOM_PART: u64 = 8;
-/// The history floor is computed again after this fraction of the history window.
-const FLOOR_PART: u64 = 64;
 
 /// The state of compaction between two steps.
 #[derive(Debug, Default)]
@@ -39,8 +37,6 @@ pub(in crate::tree) struct Compacting {
     started: u64,
     /// Whether the compaction thread found no part to work on. The next part is then reserved for it.
     reserved: bool,
-    /// The history floor, and the commit timestamp for which it was computed.
-    floor: (CommitTs, (Lsn, CommitTs)),
 }
 
 /// A job, and its parts that no thread is working on.
@@ -202,11 +198,11 @@ impl Tree {
         self.stop.check()?;
         let mut state = lock(&self.compacting);
         state.running = None;
-        state.floor = Default::default();
+        self.horizon()?;
         let mut worked = Progress::Idle;
         for choice in [choose_useless, choose_main, choose_history] {
             let version = self.version();
-            let rules = self.rules(&mut state, &version, false)?;
+            let rules = self.rules(&version, false)?;
             let Some(plan) = choice(&Shape::of(&version), &rules) else { continue };
             self.start(&mut state, &version, plan, rules.floor)?;
             self.check_room(&mut state)?;
@@ -250,7 +246,7 @@ impl Tree {
             return self.step(state, bytes);
         }
         let version = self.version();
-        let rules = self.rules(&mut state, &version, idle)?;
+        let rules = self.rules(&version, idle)?;
         let Some(plan) = choose(&Shape::of(&version), &rules) else {
             self.space.get().inspect(|s| s.no_merge());
             self.merge_file.clear();
@@ -274,7 +270,7 @@ impl Tree {
         let version = self.version();
         // Leave some space to flushes and the log, or they would soon cause the merge to be canceled.
         let room = space.merge_room();
-        let rules = Rules { bytes_max: room - room / ROOM_PART, ..self.rules(state, &version, idle)? };
+        let rules = Rules { bytes_max: room - room / ROOM_PART, ..self.rules(&version, idle)? };
         let Some(plan) = choose(&Shape::of(&version), &rules) else { return Ok(false) };
         self.start(state, &version, plan, rules.floor)?;
         Ok(self.check_room(state).is_ok())
@@ -290,47 +286,26 @@ impl Tree {
         (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
-    fn rules(&self, state: &mut Compacting, version: &Version, idle: bool) -> Result<Rules> {
+    fn rules(&self, version: &Version, idle: bool) -> Result<Rules> {
         let mut avoid = self.damaged.ids();
         avoid.extend(version.all_tables().filter(|t| !t.is_local()).map(|t| t.id()));
         Ok(Rules {
             level0_tables: self.options.level0_tables,
             base_bytes: self.options.level_base_bytes,
-            floor: self.next_floor(state, version)?,
+            floor: self.next_floor()?,
             idle,
             avoid,
             bytes_max: u64::MAX,
         })
     }
 
-    /// Returns the newest flushed record that is older than the history window, or the current floor if that is higher.
-    fn next_floor(&self, state: &mut Compacting, version: &Version) -> Result<(Lsn, CommitTs)> {
-        let window = self.options.history_window_us;
-        let old_enough = CommitTs(self.applied().ts.0.saturating_sub(window));
-        let (then, mut floor) = state.floor;
-        floor = floor.max(version.floor);
-        if then == CommitTs::default() || old_enough.0 >= then.0.saturating_add(window / FLOOR_PART) {
-            // Without the timestamps of other tables the floor stays lower, which is safe.
-            for table in version.all_tables().filter(|t| t.is_local()) {
-                match table.lsn_at(old_enough) {
-                    Ok(found) => floor = found.map_or(floor, |t| floor.max(t)),
-                    // The same applies to a damaged table.
-                    Err(e) => self.note_error(e)?,
-                }
-            }
-            state.floor = (old_enough, floor);
-        }
-        Ok(floor)
-    }
-
-    /// Lets compaction drop what no read at or above `floor` can see, and deletes the tables that have nothing else.
-    /// `floor` must be flushed. With `at_once`, reads below it are rejected even if nothing was dropped.
-    pub(super) fn raise_floor(&self, floor: (Lsn, CommitTs), at_once: bool) -> Result<()> {
+    /// Deletes the tables in which no read at or above the next floor can see anything. With `at_once`, reads below that floor are
+    /// rejected even if nothing was deleted.
+    pub(super) fn raise_floor(&self, at_once: bool) -> Result<()> {
         let mut state = lock(&self.compacting);
-        state.floor.1 = state.floor.1.max(floor);
         let version = self.version();
-        let rules = self.rules(&mut state, &version, false)?;
-        let nothing = (at_once && version.floor < floor).then(|| Plan::Delete(Vec::new()));
+        let rules = self.rules(&version, false)?;
+        let nothing = (at_once && version.floor < rules.floor).then(|| Plan::Delete(Vec::new()));
         let plan = choose_useless(&Shape::of(&version), &rules).or(nothing).filter(|_| state.running.is_none());
         plan.map_or(Ok(()), |plan| self.start(&mut state, &version, plan, rules.floor))
     }
@@ -340,7 +315,7 @@ impl Tree {
     pub(super) fn start_rewrite(&self, id: u128, bytes: u64) -> Result<()> {
         let mut state = lock(&self.compacting);
         let version = self.version();
-        let rules = self.rules(&mut state, &version, false)?;
+        let rules = self.rules(&version, false)?;
         let level = version.level_of(id).filter(|_| state.running.is_none() && !rules.avoid.contains(&id));
         if let Some(level) = level {
             let above = Arc::new(version.above(id));

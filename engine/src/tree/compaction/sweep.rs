@@ -63,23 +63,20 @@ pub(crate) enum Swept {
 #[derive(Debug)]
 pub(in crate::tree) struct Sweeper {
     sweeping: Mutex<Sweeping>,
-    /// The LSN before which the history is given up, and the last one for which a sweep has finished.
-    to_drop: AtomicU64,
+    /// The last LSN before which the history was given up, and for which a sweep has finished.
     dropped: AtomicU64,
 }
 
 impl Sweeper {
     /// `floor` is the history floor of the tree that is opened.
     pub(in crate::tree) fn new(floor: Lsn) -> Self {
-        Self { sweeping: Mutex::default(), to_drop: AtomicU64::new(0), dropped: AtomicU64::new(floor.0) }
+        Self { sweeping: Mutex::default(), dropped: AtomicU64::new(floor.0) }
     }
 }
 
 #[derive(Debug, Default)]
 struct Sweeping {
     sweep: Option<Sweep>,
-    /// The last applied record, and the monotonic time when it was first seen.
-    newest: Option<(Lsn, Duration)>,
     /// What the last sweep has looked at, and how much disk space it has left.
     last: Option<(Subject, u64)>,
     /// When the need for a sweep was last checked, and how long the last one took to sample the tables.
@@ -121,11 +118,6 @@ enum Stage {
 }
 
 impl Tree {
-    /// See [`Store::drop_history`](crate::store::Store::drop_history).
-    pub(crate) fn drop_history(&self, lsn: Lsn) {
-        self.sweeper.to_drop.fetch_max(lsn.min(self.applied().lsn).0, Ordering::Relaxed);
-    }
-
     /// See [`Store::dropped_history`](crate::store::Store::dropped_history).
     pub(crate) fn dropped_history(&self) -> Lsn {
         Lsn(self.sweeper.dropped.load(Ordering::Relaxed))
@@ -139,12 +131,12 @@ impl Tree {
     pub(crate) fn sweep_step(&self, is_idle: bool, is_short: bool) -> Result<Swept> {
         self.stop.check()?;
         let mut state = lock(&self.sweeper.sweeping);
-        let (applied, now) = (self.applied().lsn, self.env.clock.monotonic());
-        state.newest = state.newest.filter(|(lsn, _)| *lsn == applied).or(Some((applied, now)));
+        // This notes the last record, so that the time without a new one counts from here.
+        self.window_start();
         if self.merging().0 {
             return Ok(Swept::Nothing);
         }
-        let drops = Lsn(self.sweeper.to_drop.load(Ordering::Relaxed));
+        let drops = self.given_up_history();
         let must_drop = drops > self.dropped_history();
         match state.sweep.take().filter(|sweep| !must_drop || sweep.drops == drops) {
             // After an error, a later sweep starts from the beginning.
@@ -166,9 +158,8 @@ impl Tree {
 
     fn begin_sweep(&self, state: &mut Sweeping, drops: Lsn, is_urgent: bool) -> Result<Swept> {
         state.checked = Some(self.env.clock.monotonic());
-        let horizon = self.horizon(state, drops);
-        let flushed = self.flushed();
-        self.raise_floor(horizon.min((flushed.lsn, flushed.ts)), false)?;
+        let horizon = self.horizon()?;
+        self.raise_floor(false)?;
         let version = self.version();
         let tables = version.all_tables().filter(|t| t.is_local()).fold(0, |sum, t| sum ^ t.id());
         let subject = Subject { horizon, tables, is_urgent };
@@ -184,21 +175,6 @@ impl Tree {
         let (flushed, worthwhile) = (version.flushed.lsn, Vec::new());
         state.sweep = Some(Sweep { subject, drops, flushed, unsampled, worthwhile, gain: 0, stage: Stage::Sampling });
         Ok(Swept::Worked)
-    }
-
-    /// Returns the newest record that is older than the history window, or the record `drops` if that is newer.
-    fn horizon(&self, state: &Sweeping, drops: Lsn) -> (Lsn, CommitTs) {
-        let (applied, version) = (self.applied(), self.version());
-        // No wall clock is involved, so a wrong one cannot shorten the window.
-        let seen = state.newest.filter(|(lsn, _)| *lsn == applied.lsn);
-        let quiet = seen.map(|(_, at)| self.env.clock.monotonic().saturating_sub(at)).unwrap_or_default();
-        let now = applied.ts.0.saturating_add(u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX));
-        let old_enough = CommitTs(now.saturating_sub(self.options.history_window_us).min(applied.ts.0));
-        // Without the timestamps of some tables the horizon stays lower, which is safe.
-        let tables = || version.all_tables().filter(|t| t.is_local());
-        let in_tables = tables().flat_map(|t| [t.lsn_at(old_enough), t.time_at(drops)]).filter_map(|r| r.ok()?);
-        let in_memtables = version.memtables().flat_map(|m| [m.lsn_at(old_enough), m.time_at(drops)]).flatten();
-        in_tables.chain(in_memtables).fold(version.floor, Ord::max)
     }
 
     fn continue_sweep(&self, state: &mut Sweeping, mut sweep: Sweep) -> Result<Swept> {
@@ -217,7 +193,7 @@ impl Tree {
             },
             Stage::Flushing if !is_flushed => swept = Swept::NeedsFlush,
             Stage::Flushing => {
-                self.raise_floor(horizon, sweep.drops > Lsn::ZERO)?;
+                self.raise_floor(sweep.drops > Lsn::ZERO)?;
                 // The flush has added tables.
                 let version = self.version();
                 let new = version.tables().filter(|t| t.properties().max_lsn > sweep.flushed && t.is_local());
