@@ -11,6 +11,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Store;
+use crate::clock::Clock;
 use crate::lsn::{CommitTs, Position};
 
 /// The clock runs faster or slower than the monotonic clock by at most 1/1000, until it agrees with its target.
@@ -79,16 +80,14 @@ impl ClusterClock {
         }
     }
 
-    /// Returns the time of a clock that follows `wall`. While it is ahead, it runs slower by 0.1 %.
-    fn follow(&mut self, wall: CommitTs, at: Duration) -> CommitTs {
-        let mut next = Reading::new(wall, at);
-        // Usually, the wall clock has not gone back, and no division is needed.
-        if let Some(now) = self.now.filter(|now| now.later(at) > next.time) {
-            next.time = next.time.max(now.later(at).saturating_sub(at.saturating_sub(now.at) / SLEW));
-            next.at = at.max(now.at);
-        }
-        self.now = Some(next);
-        micros(next.time)
+    /// Returns the time of a clock that follows the wall clock. While it is ahead, it runs slower by 0.1 %.
+    fn follow(&mut self, clocks: &dyn Clock) -> CommitTs {
+        // In this order, a delay between the two readings cannot put the clock ahead.
+        let Reading { time: wall, at } = Reading::new(clocks.wall(), clocks.monotonic());
+        let slowed = |now: Reading| now.later(at).saturating_sub(at.saturating_sub(now.at) / SLEW);
+        let time = self.now.map_or(wall, slowed).max(wall);
+        self.now = Some(Reading { time, at });
+        micros(time)
     }
 
     /// Returns the time if it is known.
@@ -117,11 +116,11 @@ impl Store {
     #[must_use]
     pub fn time(&self) -> CommitTs {
         let last = self.log.last().ts;
-        let at = self.env.clock.monotonic();
         let mut clock = self.cluster_clock();
         let now = if clock.follows_wall {
-            clock.follow(self.env.clock.wall(), at)
+            clock.follow(&*self.env.clock)
         } else {
+            let at = self.env.clock.monotonic();
             let target = clock.target.map(|t| micros(t.later(at)));
             clock.read(at).or(target).unwrap_or_else(|| self.env.clock.wall())
         };
@@ -185,12 +184,12 @@ impl Store {
     /// The commit timestamp of a record that is appended now, after `last`. If this node does not know the time of the
     /// cluster, the clock starts at its target, but never before `last`.
     pub(super) fn next_ts(&self, last: &Position) -> CommitTs {
-        let at = self.env.clock.monotonic();
         let mut clock = self.cluster_clock();
         let earliest = CommitTs(last.ts.0.saturating_add(1));
         if clock.follows_wall {
-            return clock.follow(self.env.clock.wall(), at).max(earliest);
+            return clock.follow(&*self.env.clock).max(earliest);
         }
+        let at = self.env.clock.monotonic();
         if clock.needs_wall(at) {
             clock.set_target(self.env.clock.wall(), at);
         }
