@@ -145,6 +145,9 @@ pub enum Error {
     /// The closure of a transaction has used the database instead of the transaction. Nothing was written.
     #[error("a write inside a transaction must use that transaction, and not the database")]
     InTransaction,
+    /// Another writer has taken over the repository of this database, so no backup would get the write. Nothing was written.
+    #[error("this database accepts no writes: {0}")]
+    Fenced(String),
     /// A file has an unknown format.
     #[error("{} has format {found}, but this version supports only formats up to {known}; it was written by a newer version, so use that one", path.display())]
     Format {
@@ -222,6 +225,7 @@ impl Error {
             Error::DiskFull { .. }
             | Error::ReplicaFull { .. }
             | Error::TooManyFiles { .. }
+            | Error::Fenced(_)
             | Error::Overloaded { .. } => ErrorClass::NotExecuted,
             Error::ConditionFailed(_)
             | Error::Limit(_)

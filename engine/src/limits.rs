@@ -46,7 +46,7 @@ pub const fn records_between(older: u64, newer: u64) -> u64 {
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Size of a log segment in bytes. At least `BATCH_BYTES_MAX` + 64 KiB, except in tests with small batches.
-    /// Capped at `SEGMENT_BYTES_MAX`.
+    /// Capped at `SEGMENT_BYTES_MAX`. For a [`Db`](crate::Db), it is the size to which segments grow.
     pub segment_bytes: u64,
     /// Memory for recent log records, for readers near the end of the log, in bytes. At most 256 KiB is used until
     /// there is a first reader.
@@ -88,6 +88,7 @@ pub struct Options {
     /// How long old versions remain readable, in microseconds of commit time.
     pub history_window_us: u64,
     /// Disk space in bytes that only flushes may use when the disk is almost full. At least the size of a memtable.
+    /// A [`Db`](crate::Db) keeps less while its data is smaller.
     pub disk_reserve_bytes: u64,
 }
 
@@ -98,6 +99,7 @@ const TAIL_PART: u64 = 24;
 /// Fraction of the memory limit for the temporary memory of flushes, merges and reads, and for allocator overhead.
 pub(crate) const WORK_PART: u64 = 8;
 const MANIFEST_BYTES: u64 = 64 << 10;
+const FIRST_SEGMENT_BYTES: u64 = 512 << 10;
 const MEMORY_LIMIT: u64 = 256 << 20;
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(86_400);
 /// With more threads, merges would take processors from readers and writers.
@@ -144,6 +146,13 @@ impl Options {
     pub const fn level_base_of(memtable_bytes: u64) -> u64 {
         let flushed = if memtable_bytes > 1 << 20 { memtable_bytes } else { 1 << 20 };
         BASE_FLUSHES * LEVEL0_TABLES as u64 * flushed
+    }
+
+    /// Size of the first and smallest log segment of a [`Db`](crate::Db), in bytes.
+    #[must_use]
+    pub fn first_segment_bytes(&self) -> u64 {
+        // A segment of 8 KiB has room for its header and a few small records.
+        (self.segment_bytes / 2).clamp(8 << 10, FIRST_SEGMENT_BYTES).min(self.segment_bytes)
     }
 
     /// Maximum size of the batches of incomplete writes. The log holds them twice, in its write buffer and its tail,

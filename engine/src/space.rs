@@ -9,8 +9,10 @@
 //! is as full as the primary's accepts all that the primary has accepted. Refused work has not started and is tried again
 //! later, so everything resumes by itself when there is space.
 //!
-//! Deletes may also use 1.5 MiB more, however full the disk is. Known limit: a replica that no commit needs can use up its
-//! reserve, and deletes then cannot reach it.
+//! Deletes may also use a sixteenth of a segment more, however full the disk is. Known limit: a replica that no commit needs can use
+//! up its reserve, and deletes then cannot reach it.
+//!
+//! In a database, the segment and the reserve are smaller while it has few writes and little data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,8 +70,11 @@ pub(crate) struct Space {
     /// The tables and the log may be on separate file systems.
     tables_dir: PathBuf,
     log_dir: PathBuf,
-    reserve: u64,
-    segment: u64,
+    reserve_max: u64,
+    /// The size of the data, if the reserve need not be larger.
+    data: AtomicU64,
+    /// The size of the next segment.
+    segment: AtomicU64,
     /// For each kind of [`Work`], the space that was missing when it was last refused; 0 if it is not waiting.
     waits: [AtomicU64; 4],
     /// Space reserved for the current flush and for the segment being prepared.
@@ -125,8 +130,9 @@ impl Space {
             tables_dir: dir.join("tables"),
             log_dir: dir.join("log"),
             // Prevents an overflow when the values are added.
-            reserve: options.disk_reserve_bytes.min(1 << 60),
-            segment: options.segment_bytes.min(SEGMENT_BYTES_MAX),
+            reserve_max: options.disk_reserve_bytes.min(1 << 60),
+            data: AtomicU64::new(u64::MAX),
+            segment: AtomicU64::new(options.segment_bytes.min(SEGMENT_BYTES_MAX)),
             waits: Default::default(),
             flushing: AtomicU64::new(0),
             making: AtomicU64::new(0),
@@ -185,13 +191,13 @@ impl Space {
     /// Refuses to continue a merge if there is too little space for the bytes it still has to write.
     pub(crate) fn for_merge(&self, left: u64) -> Result<()> {
         let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
-        self.ask(Work::Merge, left + others + self.segment + self.reserve)
+        self.ask(Work::Merge, left + others + self.segment_bytes() + self.reserve_bytes())
     }
 
     /// Maximum size of a merge for which there is enough space now, in bytes.
     pub(crate) fn merge_room(&self) -> u64 {
         let others = self.flushing.load(Ordering::Relaxed) + self.making.load(Ordering::Relaxed);
-        self.free(Work::Merge).saturating_sub(others + self.segment + self.reserve)
+        self.free(Work::Merge).saturating_sub(others + self.segment_bytes() + self.reserve_bytes())
     }
 
     /// Refuses to continue a rewrite that frees space if the bytes it still has to write do not fit. It may use the
@@ -205,19 +211,38 @@ impl Space {
 
     /// Space that stays free for small files, in bytes.
     fn small_files_bytes(&self) -> u64 {
-        (self.reserve / SMALL_FILES_PART).max(FLUSH_SLACK_BYTES)
+        (self.reserve_bytes() / SMALL_FILES_PART).max(FLUSH_SLACK_BYTES)
     }
 
     /// Size of a log segment in bytes.
-    pub(crate) const fn segment_bytes(&self) -> u64 {
-        self.segment
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_segment_bytes(&self, bytes: u64) {
+        self.segment.store(bytes, Ordering::Relaxed);
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        self.reserve_max.min(self.data.load(Ordering::Relaxed).max(self.segment_bytes()))
+    }
+
+    /// Limits the reserve to the size of the data, because no rewrite needs more.
+    pub(crate) fn set_data_bytes(&self, bytes: u64) {
+        self.data.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The space on the disk of the log, without the reserve.
+    pub(crate) fn segment_room(&self) -> u64 {
+        self.free(Work::Segment).saturating_sub(self.reserve_bytes())
     }
 
     /// Returns the space that is free for the tables, and how much writes must leave of it if `unflushed` bytes are not
     /// in tables yet.
     pub(crate) fn for_writes(&self, unflushed: u64) -> Shortage {
         let free = self.free(Work::Write).saturating_add(self.merged.load(Ordering::Relaxed));
-        let kept = FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed) + self.segment + self.reserve;
+        let kept =
+            FLUSH_SLACK_BYTES + self.making.load(Ordering::Relaxed) + self.segment_bytes() + self.reserve_bytes();
         Shortage { free, needed: if planted(Bug::IgnoreReserve) { 0 } else { unflushed + kept } }
     }
 
@@ -237,7 +262,7 @@ impl Space {
 
     /// Returns the error for a write that would use the end of the last log segment for which there is space.
     pub(crate) fn segment_refusal(&self) -> Error {
-        self.refusal(Work::Segment, self.segment + self.reserve, self.free(Work::Segment))
+        self.refusal(Work::Segment, self.segment_bytes() + self.reserve_bytes(), self.free(Work::Segment))
     }
 
     /// Whether the waiting merge could continue if `bytes` more were free.
@@ -257,7 +282,7 @@ impl Space {
         let own = bytes + FLUSH_SLACK_BYTES;
         let making = self.making.load(Ordering::Relaxed);
         let is_urgent = awaited || self.segment_refused() || self.writes_refused();
-        let kept = if is_urgent { 0 } else { self.segment + self.reserve };
+        let kept = if is_urgent { 0 } else { self.segment_bytes() + self.reserve_bytes() };
         self.ask(Work::Flush, own + making + kept)?;
         self.flushing.store(own, Ordering::Relaxed);
         Ok(Granted(self))
@@ -280,7 +305,7 @@ impl Space {
 
     /// Refuses to create a log segment of this size if there is too little space.
     pub(crate) fn for_segment(&self, bytes: u64) -> Result<()> {
-        self.ask(Work::Segment, bytes + self.flushing.load(Ordering::Relaxed) + self.reserve)?;
+        self.ask(Work::Segment, bytes + self.flushing.load(Ordering::Relaxed) + self.reserve_bytes())?;
         self.making.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -296,7 +321,7 @@ impl Space {
     /// Records that preparing a segment failed because the disk is full.
     pub(crate) fn segment_failed(&self, bytes: u64) {
         self.making.store(0, Ordering::Relaxed);
-        self.refuse(Work::Segment, bytes + self.reserve, 0);
+        self.refuse(Work::Segment, bytes + self.reserve_bytes(), 0);
     }
 
     pub(crate) fn segment_refused(&self) -> bool {

@@ -3,8 +3,10 @@
 //! It is a thin layer over [`Store`], and writes the same directory as a node.
 
 mod batch;
+mod gate;
 mod iter;
 mod open;
+mod replace;
 mod snapshot;
 mod transaction;
 
@@ -15,6 +17,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use batch::WriteBatch;
+#[doc(hidden)]
+pub use gate::WriteGate;
 pub use iter::{Entry, EntryRef, Iter};
 pub use snapshot::Snapshot;
 pub use transaction::Transaction;
@@ -39,7 +43,8 @@ pub const REPOSITORY_KEY: u8 = b'a';
 /// # Errors of writes
 /// [`Error::class`](crate::Error::class) says whether a failed write may have happened. A key has up to 65,535 bytes, a
 /// value 16 MiB, and a whole write 20 MiB. While the disk is nearly full, only deletes succeed. After a failed sync, every
-/// write fails with [`Error::Stopped`](crate::Error::Stopped) until the database is opened again.
+/// write fails with [`Error::Stopped`](crate::Error::Stopped) until the database is opened again. A database that was opened
+/// together with its backups refuses writes with [`Error::Fenced`](crate::Error::Fenced) while another one owns its repository.
 #[derive(Clone, Debug)]
 pub struct Db {
     open: Arc<Open>,
@@ -137,7 +142,7 @@ impl Db {
     }
 
     /// Returns the state just after the write with this LSN. States are kept for [`Options::history_window_us`], which is
-    /// ten minutes by default.
+    /// ten minutes by default, unless a write needs their space on the disk.
     ///
     /// # Errors
     /// `HistoryGone` if it is no longer kept, `NotApplied` if there is no such write yet.
@@ -228,6 +233,8 @@ impl Db {
 
     /// Drops this clone, and returns the error that dropping it would hide. While there are other clones, it only syncs.
     ///
+    /// The last clone moves the log into tables and merges up to 64 MiB of them, so that the next start has little to read.
+    ///
     /// # Errors
     /// `Stopped`, `DiskFull`, `Io`.
     pub fn close(self) -> Result<()> {
@@ -249,6 +256,39 @@ impl Db {
     /// Those of `start` and of a write. `Directory` if there is an archiver already.
     pub fn start_archiver<T: Send + 'static>(&self, start: impl FnOnce(&Arc<Store>) -> Result<T>) -> Result<()> {
         self.open.start_archiver(start)
+    }
+
+    /// For `mainstay-backup`: whether `dir` has a database. Fails as [`Db::open`] if that would refuse the directory.
+    #[doc(hidden)]
+    pub fn exists(dir: &Path) -> Result<bool> {
+        open::has_store(&Env::real(), dir)
+    }
+
+    /// For `mainstay-backup`: the store. The directory is in use until the result is dropped, too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_store(&self) -> Arc<Store> {
+        Arc::clone(&self.open.store)
+    }
+
+    /// For `mainstay-backup`: returns what refuses the writes of this database.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn write_gate(&self) -> Arc<WriteGate> {
+        Arc::clone(&self.open.gate)
+    }
+
+    /// For `mainstay-backup`: closes the database, and replaces its data with the store in `new`, which is within its scratch
+    /// directory. No other process can open it in between.
+    ///
+    /// # Errors
+    /// `InUse` if there is another clone, and those of [`Db::close`].
+    #[doc(hidden)]
+    pub fn replace(self, new: &Path) -> Result<()> {
+        let dir = self.store().dir().to_owned();
+        let mut open = Arc::into_inner(self.open).ok_or_else(|| crate::Error::InUse(dir.clone()))?;
+        open.close()?;
+        replace::replace(open.store.env(), &dir, new)
     }
 }
 

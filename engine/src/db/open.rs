@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use super::REPOSITORY_KEY;
 use super::transaction::Running;
+use super::{REPOSITORY_KEY, WriteGate};
 use crate::batch::Keyspace;
 use crate::directory::{CREATING, NODE_LOCK, NOT_DATA, PROMISE, REMOTE, RESTORING, SCRATCH_DIR, STANDBY};
 use crate::exec::{Progress, Wake, Worker, WorkerThread};
@@ -16,7 +16,7 @@ use crate::expiry::{self, Expiry};
 use crate::fs::{LockGuard, create_dir_synced};
 use crate::log::Slot;
 use crate::record::TimelineStart;
-use crate::store::{Identity, Store, Workers};
+use crate::store::{Identity, Store, Workers, unless_short};
 use crate::{Env, Error, Lsn, Options, Result, TimelineId};
 
 /// Time between two looks for expired keys. Reads do not depend on it.
@@ -31,6 +31,7 @@ pub(super) struct Open {
     pub(super) transaction: Running,
     /// Whether a key may have a time to live. Without one, a scan need not read the clock.
     pub(super) has_ttl: AtomicBool,
+    pub(super) gate: Arc<WriteGate>,
     failure: Failure,
     archiver: Mutex<Archiver>,
     /// `None` after closing.
@@ -60,10 +61,12 @@ impl Open {
         create_dir_synced(&*env.fs, dir)?;
         // A node writes to the directory before it takes the lock of the store.
         let lock = crate::directory::lock(&env, dir, NODE_LOCK)?;
-        let store = Arc::new(match has_store(&env, dir)? {
-            true => Store::open_embedded(env, dir, options)?,
-            false => Store::create(env.clone(), dir, options, Identity::random(&env))?,
-        });
+        if !has_store(&env, dir)? {
+            let first = Options { segment_bytes: options.first_segment_bytes(), ..options.clone() };
+            drop(Store::create(env.clone(), dir, &first, Identity::random(&env))?);
+        }
+        let store = Arc::new(Store::open_embedded(env, dir, options)?);
+        store.keep_small(options);
         crate::directory::clear(store.env(), &dir.join(SCRATCH_DIR))?;
         store.follow_wall_clock();
         begin(&store)?;
@@ -76,7 +79,8 @@ impl Open {
         let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
         let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
         let archiver = Mutex::new(Archiver::Absent { _slot: slot });
-        Ok(Self { store, transaction: Running::default(), has_ttl, failure, archiver, threads, _lock: lock })
+        let (transaction, gate) = Default::default();
+        Ok(Self { store, transaction, has_ttl, gate, failure, archiver, threads, _lock: lock })
     }
 
     /// Fails after a failed sync of any file \[I3\]. The log and the tree each know only of their own.
@@ -88,6 +92,7 @@ impl Open {
         if self.transaction.is_inside() {
             return Err(Error::InTransaction);
         }
+        self.gate.check()?;
         self.check_running()
     }
 
@@ -115,10 +120,12 @@ impl Open {
 
     pub(super) fn close(&mut self) -> Result<()> {
         let Some(threads) = self.threads.take() else { return Ok(()) };
-        // Once the archiver has gone, they would release the log that it could not upload.
         drop(threads);
+        // The next start needs the log that the archiver cannot upload now.
+        self.store.log().keep_slots();
         *self.archiver.get_mut().unwrap_or_else(PoisonError::into_inner) = Archiver::Absent { _slot: None };
-        self.store.close().and_then(|()| self.check_running())
+        let tidied = self.check_running().and_then(|()| unless_short(self.store.tidy_up()));
+        self.store.close().and(tidied).and_then(|_| self.check_running())
     }
 }
 
@@ -134,7 +141,7 @@ fn refuse(dir: &Path, what: impl Into<String>) -> Error {
 }
 
 /// Whether a directory contains a store. Fails if a database must neither open it nor create one there.
-fn has_store(env: &Env, dir: &Path) -> Result<bool> {
+pub(super) fn has_store(env: &Env, dir: &Path) -> Result<bool> {
     let names = match env.fs.list(dir) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(false),
         listed => listed.map_err(|e| Error::io("open", dir, e))?,

@@ -36,6 +36,7 @@ mod scrub;
 mod segment;
 mod signal;
 mod sink;
+mod sizes;
 mod slots;
 mod stats;
 mod tail;
@@ -72,7 +73,7 @@ struct Shared {
     env: Env,
     dir: PathBuf,
     log_dir: PathBuf,
-    segment_bytes: u64,
+    segment_bytes_max: u64,
     retained_bytes: u64,
     /// Maximum number of released segments kept for reuse.
     spares_max: usize,
@@ -419,7 +420,44 @@ impl Log {
     /// # Errors
     /// `Stopped` after a failed directory sync; `Io` if a file cannot be renamed or removed.
     pub fn release(&self, flushed: Lsn) -> Result<usize> {
-        self.shared.release(flushed)
+        self.shared.release(flushed, self.shared.retained_bytes)
+    }
+
+    /// [`Log::release`] without regard to slots. Those that lag are lost.
+    pub(crate) fn release_with_slots(&self, flushed: Lsn) -> Result<usize> {
+        self.shared.release(flushed, 0)
+    }
+
+    /// From now on, a slot that is dropped still retains its log.
+    pub(crate) fn keep_slots(&self) {
+        self.shared.slots.keep();
+    }
+
+    /// Lets segments begin with `min` bytes, and grow with the writes.
+    pub(crate) fn restart_sizes(&self, min: u64) {
+        lock(&self.shared.prepare).sizes.restart(min, self.shared.env.clock.monotonic());
+        self.shared.space.get().inspect(|space| space.set_segment_bytes(min));
+    }
+
+    pub(crate) fn segment_bytes_min(&self) -> u64 {
+        lock(&self.shared.prepare).sizes.min()
+    }
+
+    /// Deletes the file of the next segment, if there is one.
+    pub(crate) fn discard_prepared(&self) -> Result<()> {
+        self.shared.discard_blank(&mut lock(&self.shared.prepare))
+    }
+
+    /// Syncs the log and continues it in a new segment, so that the current one can be released.
+    pub(crate) fn begin_segment(&self) -> Result<()> {
+        self.shared.begin_segment()
+    }
+
+    /// The size of the files that recovery reads if the tables end at `flushed`.
+    pub(crate) fn bytes_from(&self, flushed: Lsn) -> u64 {
+        let segments = lock(&self.shared.segments);
+        let first = segments.partition_point(|s| s.base.lsn <= flushed).saturating_sub(1);
+        segments.iter().skip(first).map(|s| s.bytes).sum()
     }
 
     /// Deletes the released segments kept for reuse, to free disk space. Returns their number.
@@ -432,7 +470,8 @@ impl Log {
 
     /// Bytes that [`Log::remove_spares`] would free.
     pub(crate) fn spare_bytes(&self) -> u64 {
-        lock(&self.shared.prepare).spares.len() as u64 * self.shared.segment_bytes
+        let prepare = lock(&self.shared.prepare);
+        prepare.spares.len() as u64 * prepare.sizes.next()
     }
 
     /// Unused space in the current segment, in bytes.

@@ -269,7 +269,8 @@ impl Frames {
     fn next_segment(&mut self) -> bool {
         let next = {
             let segments = lock(&self.shared.segments);
-            segments.iter().find(|s| s.seq == self.segment.seq + 1).cloned()
+            // A segment without records may have been released in between.
+            segments.iter().find(|s| s.seq > self.segment.seq).cloned()
         };
         let Some(next) = next.filter(|n| n.base.lsn == self.passed) else { return false };
         (self.buf_at, self.at) = (super::segment::FRAMES_AT, 0);

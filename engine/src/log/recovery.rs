@@ -18,6 +18,7 @@ use super::files::{Candidate, expected_salt, find, find_record, read_first, torn
 use super::gate::Gate;
 use super::segment::{self, Blank, FRAMES_AT, Found, Header, Segment};
 use super::sink::Sink;
+use super::sizes::Sizes;
 use super::slots::Slots;
 use super::tail::Tail;
 use super::truncate::{self, INTENT, Intent};
@@ -514,14 +515,14 @@ impl<'a> LogScan<'a> {
             env: self.env.clone(),
             dir: dir.to_owned(),
             log_dir: self.log_dir.to_owned(),
-            segment_bytes: segment_bytes(options),
+            segment_bytes_max: segment_bytes(options),
             retained_bytes: options.retained_log_bytes,
             spares_max: spares_max(options, segment_bytes(options)),
             flush_due_bytes: segment_bytes(options)
                 .max(options.memtable_bytes as u64)
                 .saturating_mul(FLUSH_DUE_MEMTABLES),
             head: Mutex::new(Head::new(self.end, self.evidence, newest, offset)),
-            prepare: Mutex::new(Prepare::new(next_seq, VecDeque::new())),
+            prepare: Mutex::new(Prepare::new(next_seq, VecDeque::new(), Sizes::fixed(options))),
             segments: Mutex::new(segments),
             tail: Mutex::new(Tail::new(end, options.tail_memory_bytes)),
             gate: Gate::default(),

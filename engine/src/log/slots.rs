@@ -24,6 +24,8 @@ pub struct SlotInfo {
 struct Table {
     next_id: u64,
     slots: BTreeMap<u64, SlotInfo>,
+    /// Whether slots stay when they are dropped.
+    is_kept: bool,
 }
 
 /// All slots.
@@ -54,7 +56,10 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        lock(&self.table).slots.remove(&self.id);
+        let mut table = lock(&self.table);
+        if !table.is_kept {
+            table.slots.remove(&self.id);
+        }
     }
 }
 
@@ -65,6 +70,10 @@ impl Slots {
         t.next_id += 1;
         t.slots.insert(id, SlotInfo { name: name.to_owned(), at, lost: false });
         Slot { id, table: Arc::clone(&self.0) }
+    }
+
+    pub(super) fn keep(&self) {
+        lock(&self.0).is_kept = true;
     }
 
     pub(super) fn list(&self) -> Vec<SlotInfo> {
@@ -86,18 +95,22 @@ impl Slots {
 }
 
 impl Shared {
-    pub(super) fn release(&self, flushed: Lsn) -> Result<usize> {
+    /// Slots that lag by more than `lag_bytes_max` are lost.
+    pub(super) fn release(&self, flushed: Lsn, lag_bytes_max: u64) -> Result<usize> {
         self.check_stopped()?;
         // Segments must be released in order, so only one thread may do this.
         let _releasing = lock(&self.releasing);
         let in_use = self.retained();
         // The segment that contains `at` is not counted.
         let lag = |at: Lsn| in_use.iter().filter(|(base, _)| *base >= at).map(|(_, bytes)| bytes).sum::<u64>();
-        let too_far = |at| lag(at) > self.retained_bytes;
+        let too_far = |at| lag(at) > lag_bytes_max;
         let mut removed = 0;
         while let Some(oldest) = self.pop_released(flushed, too_far) {
             let path = &oldest.path;
-            let fits = oldest.bytes == self.segment_bytes && lock(&self.prepare).spares.len() < self.spares_max;
+            let fits = {
+                let prepare = lock(&self.prepare);
+                oldest.bytes == prepare.sizes.next() && prepare.spares.len() < self.spares_max
+            };
             let spare = fits.then(|| segment::spare_path(&self.log_dir, oldest.seq));
             let gone = match &spare {
                 Some(spare) => self.env.fs.rename(path, spare).map_err(|e| Error::io("rename", path, e)),

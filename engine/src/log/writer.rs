@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::gate::{Gather, Lead};
 use super::segment::{self, Blank, FRAMES_AT, Segment};
 use super::sink::Piece;
+use super::sizes::{Filled, Sizes};
 use super::{Progress, Shared, frame, lock};
 use crate::batch::LimitError;
 use crate::codec::Malformed;
@@ -116,11 +117,12 @@ pub(super) struct Prepare {
     pub(super) ready: bool,
     /// Released segments kept for reuse, the next one first.
     pub(super) spares: VecDeque<PathBuf>,
+    pub(super) sizes: Sizes,
 }
 
 impl Prepare {
-    pub(super) const fn new(next_seq: u64, spares: VecDeque<PathBuf>) -> Self {
-        Self { next_seq, blank: None, ready: false, spares }
+    pub(super) const fn new(next_seq: u64, spares: VecDeque<PathBuf>, sizes: Sizes) -> Self {
+        Self { next_seq, blank: None, ready: false, spares, sizes }
     }
 }
 
@@ -242,7 +244,7 @@ impl Shared {
         if head.offset + frame_len + MARK_BYTES <= head.segment.bytes {
             return Ok(());
         }
-        let next = self.next_segment(head)?;
+        let next = self.next_segment(head, frame_len)?;
         let moved = head.write().bytes.split_off(start);
         head.drop_empty_write();
         self.open_segment(head, next, moved);
@@ -252,7 +254,7 @@ impl Shared {
     /// Rejects a record that does not fit into any segment.
     pub(super) fn check_len(&self, record_len: usize) -> Result<()> {
         let frame_len = frame::frame_len(record_len) as u64;
-        if record_len > record::RECORD_BYTES_MAX || FRAMES_AT + frame_len + MARK_BYTES > self.segment_bytes {
+        if record_len > record::RECORD_BYTES_MAX || FRAMES_AT + frame_len + MARK_BYTES > self.segment_bytes_max {
             return Err(LimitError::Bytes(record_len.saturating_sub(record::HEADER_BYTES)).into());
         }
         Ok(())
@@ -289,7 +291,7 @@ impl Shared {
             if head.evidence < self.durable.get() {
                 if head.offset + MARK_BYTES > head.segment.bytes {
                     // The header of a new segment proves the same as a mark.
-                    let next = self.next_segment(head)?;
+                    let next = self.next_segment(head, 0)?;
                     self.open_segment(head, next, Vec::new());
                 }
                 let write = head.write();
@@ -299,6 +301,16 @@ impl Shared {
             }
         }
         if sync { self.step().map(|_| ()) } else { Ok(()) }
+    }
+
+    /// See [`Log::begin_segment`](super::Log::begin_segment).
+    pub(super) fn begin_segment(&self) -> Result<()> {
+        self.check_stopped()?;
+        let mut head = lock(&self.head);
+        let next = self.next_segment(&head, 0)?;
+        self.open_segment(&mut head, next, Vec::new());
+        drop(head);
+        self.step().map(drop)
     }
 
     pub(super) fn step(&self) -> Result<Progress> {
@@ -423,11 +435,19 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the next segment, and completes its preparation if necessary.
-    fn next_segment(&self, head: &Head) -> Result<Arc<Segment>> {
+    /// Returns the next segment, which has room for a frame of this size. Completes its preparation if necessary.
+    fn next_segment(&self, head: &Head, frame_len: u64) -> Result<Arc<Segment>> {
+        let needed = FRAMES_AT + frame_len + MARK_BYTES;
         let mut prepare = lock(&self.prepare);
+        if prepare.blank.as_ref().is_some_and(|blank| blank.bytes < needed) {
+            self.discard_blank(&mut prepare)?;
+        }
         while !prepare.ready {
-            self.prepare_piece(&mut prepare)?;
+            self.prepare_piece(&mut prepare, needed)?;
+        }
+        if frame_len > 0 {
+            let (log_bytes, at) = (lock(&self.segments).iter().map(|s| s.bytes).sum(), self.env.clock.monotonic());
+            prepare.sizes.note(Filled { bytes: head.offset, next_frame_bytes: frame_len, log_bytes, at });
         }
         prepare.ready = false;
         let blank = prepare.blank.take().ok_or(Malformed("the prepared segment is missing"))?;
@@ -447,15 +467,24 @@ impl Shared {
         if prepare.ready {
             return Ok(Progress::Idle);
         }
-        self.prepare_piece(&mut prepare)?;
+        self.prepare_piece(&mut prepare, 0)?;
         Ok(Progress::Worked)
     }
 
-    fn prepare_piece(&self, prepare: &mut Prepare) -> Result<()> {
+    /// Deletes the segment that is being prepared. It has no header, so recovery ignores it if a crash brings it back.
+    pub(super) fn discard_blank(&self, prepare: &mut Prepare) -> Result<()> {
+        let Some(blank) = prepare.blank.take() else { return Ok(()) };
+        prepare.ready = false;
+        self.cancel_preparation();
+        self.env.fs.remove_file(blank.name()).map_err(|e| Error::io("remove", blank.name(), e))
+    }
+
+    /// A new segment gets at least `needed` bytes.
+    fn prepare_piece(&self, prepare: &mut Prepare, needed: u64) -> Result<()> {
         let mut blank = match prepare.blank.take() {
             Some(blank) => blank,
             None => {
-                let created = self.create_blank(prepare);
+                let created = self.create_blank(prepare, needed);
                 self.segment_file.note(&created);
                 created?
             }
@@ -464,7 +493,7 @@ impl Shared {
         if let Some(space) = self.space.get() {
             match &filled {
                 Ok(_) => space.segment_left(blank.left()),
-                Err(_) => space.segment_failed(self.segment_bytes),
+                Err(_) => space.segment_failed(blank.bytes),
             }
         }
         match filled {
@@ -483,9 +512,13 @@ impl Shared {
     }
 
     /// Creates the next segment, from a released one if possible.
-    fn create_blank(&self, prepare: &mut Prepare) -> Result<Blank> {
+    fn create_blank(&self, prepare: &mut Prepare, needed: u64) -> Result<Blank> {
+        if let Some(space) = self.space.get().filter(|_| prepare.sizes.min() < self.segment_bytes_max) {
+            prepare.sizes.limit(space.segment_room());
+            space.set_segment_bytes(prepare.sizes.next());
+        }
         let seq = prepare.next_seq;
-        let bytes = self.segment_bytes;
+        let bytes = prepare.sizes.next().max(needed.next_multiple_of(FRAMES_AT)).min(self.segment_bytes_max);
         let path = segment::path(&self.log_dir, seq);
         // Left over from an attempt that could not delete its file.
         if self.env.fs.exists(&path).map_err(|e| Error::io("look for", &path, e))? {

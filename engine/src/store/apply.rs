@@ -120,7 +120,10 @@ impl Store {
             return Ok(());
         }
         let begun = self.env.clock.monotonic();
-        while self.tree.needs_flush() && self.tree.flush_step()? == Progress::Worked {}
+        self.with_space(|| {
+            while self.tree.needs_flush() && self.tree.flush_step()? == Progress::Worked {}
+            Ok(())
+        })?;
         self.pace.stopped(self.env.clock.monotonic().saturating_sub(begun));
         Ok(())
     }

@@ -100,6 +100,13 @@ impl Store {
         if self.take_allowance(bytes) {
             return Ok(());
         }
+        // A large record of a database also needs a segment of its own.
+        let needs_segment = self.small.get().is_some() && bytes > self.space.segment_bytes();
+        self.with_space(|| self.measure_for(batch, if needs_segment { 2 * bytes } else { bytes }))
+    }
+
+    /// Rejects a batch that needs more space than is free.
+    fn measure_for(&self, batch: &Batch, bytes: u64) -> Result<()> {
         let room = self.measure_headroom(bytes)?;
         let segment = self.space.segment_bytes();
         let needed = room.needed + bytes;
@@ -127,6 +134,9 @@ impl Store {
     /// # Errors
     /// Those of deleting log that nobody needs.
     pub(super) fn measure_headroom(&self, bytes: u64) -> Result<Shortage> {
+        if self.small.get().is_some() {
+            self.space.set_data_bytes(self.tree.current_bytes());
+        }
         let segment = self.space.segment_bytes();
         let step = segment / MEASURE_PART;
         let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());

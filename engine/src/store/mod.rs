@@ -20,6 +20,7 @@ mod repair;
 mod room;
 mod scrub;
 mod session;
+mod small;
 mod stats;
 mod submit;
 mod transact;
@@ -39,6 +40,7 @@ pub use pace::{StallStats, Stalls};
 pub use repair::ClosedStore;
 pub use scrub::{ScrubPass, ScrubStats};
 pub use session::WriteId;
+pub(crate) use small::unless_short;
 pub use stats::{StoreStats, SubmitStats};
 pub use submit::Completion;
 pub use transact::{Newest, Transacted};
@@ -102,6 +104,7 @@ pub struct Store {
     pace: pace::Pace,
     space: Arc<Space>,
     headroom: headroom::Headroom,
+    small: small::Small,
     scrub: scrub::Scrub,
     saved_damage: damage::Saved,
     wake_flush: Wake,
@@ -270,6 +273,7 @@ impl Store {
             pace: pace::Pace::default(),
             space: Arc::new(Space::new(&env.fs, dir, options)),
             headroom: headroom::Headroom::default(),
+            small: small::Small::new(),
             scrub: scrub::Scrub::default(),
             saved_damage: damage::Saved::default(),
             wake_flush: Wake::new(),

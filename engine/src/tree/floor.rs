@@ -40,14 +40,19 @@ impl Tree {
         lock(&self.horizon.0).given_up
     }
 
-    /// Returns the commit timestamp before which versions are older than the window. Time also passes without new records, from the
-    /// first call after the last one.
-    pub(super) fn window_start(&self) -> CommitTs {
-        let (applied, now) = (self.applied(), self.env.clock.monotonic());
+    /// Notes the last record. Time then also passes for the history until there is another one.
+    pub(super) fn note_last_record(&self) {
+        let (applied, now) = (self.applied().lsn, self.env.clock.monotonic());
         let mut state = lock(&self.horizon.0);
-        let since = state.newest.filter(|(lsn, _)| *lsn == applied.lsn).map_or(now, |(_, since)| since);
-        state.newest = Some((applied.lsn, since));
-        let quiet_us = u64::try_from(now.saturating_sub(since).as_micros()).unwrap_or(u64::MAX);
+        state.newest = state.newest.filter(|(lsn, _)| *lsn == applied).or(Some((applied, now)));
+    }
+
+    /// Returns the commit timestamp before which versions are older than the window.
+    fn window_start(&self) -> CommitTs {
+        let applied = self.applied();
+        let seen = lock(&self.horizon.0).newest.filter(|(lsn, _)| *lsn == applied.lsn);
+        let quiet = seen.map(|(_, at)| self.env.clock.monotonic().saturating_sub(at)).unwrap_or_default();
+        let quiet_us = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);
         CommitTs(applied.ts.0.saturating_add(quiet_us).saturating_sub(self.options.history_window_us).min(applied.ts.0))
     }
 

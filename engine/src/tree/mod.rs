@@ -363,6 +363,11 @@ impl Tree {
         self.published.with(|v| v.memtables().map(|m| m.bytes() as u64).sum())
     }
 
+    /// Returns the size of the main tables in bytes.
+    pub(crate) fn current_bytes(&self) -> u64 {
+        self.published.with(|v| v.tables().map(|t| t.bytes()).sum())
+    }
+
     /// Freezes the active memtable if a scan had to skip many hidden entries in a row there. The flush drops them.
     pub fn freeze_crowded(&self) {
         if self.published.with(|v| v.active.is_crowded()) {

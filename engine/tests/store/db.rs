@@ -441,6 +441,33 @@ fn it_opens_again_at_once_while_another_thread_starts_programs() {
 }
 
 #[test]
+fn a_crash_while_its_data_is_replaced_leaves_old_data_new_data_or_an_unfinished_restore() {
+    let mut seen = std::collections::BTreeSet::new();
+    for calls in 1.. {
+        let disk = Disk::new(calls);
+        let open = |dir| Db::open_in(disk.env.clone(), dir, &Options::tiny());
+        let db = disk.open();
+        db.put("key", "old").unwrap();
+        open("/data/seeds/new").unwrap().put("key", "new").unwrap();
+        disk.fs.fail_at_io(disk.fs.io_count() + calls, FaultKind::CrashAfter);
+        let replaced = db.replace(Path::new("/data/seeds/new"));
+        disk.fs.clear_faults();
+        disk.fs.crash();
+        let found = match open("/data") {
+            Ok(db) => String::from_utf8(db.get("key").unwrap().unwrap()).unwrap(),
+            Err(e) if e.to_string().contains("unfinished restore") => "unfinished".to_owned(),
+            Err(e) => panic!("after {calls} calls: {e}"),
+        };
+        if replaced.is_ok() {
+            assert_eq!(found, "new");
+            break;
+        }
+        seen.insert(found);
+    }
+    assert!(seen.contains("old") && seen.contains("unfinished"), "{seen:?}");
+}
+
+#[test]
 fn the_directories_of_others_are_refused_and_stay_unchanged() {
     for (has_data, file, says) in [
         (true, "PROMISE", "node of a cluster"),

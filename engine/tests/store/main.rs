@@ -29,6 +29,7 @@ mod reclaim;
 mod repair;
 mod restore;
 mod scrub;
+mod small;
 mod stall;
 mod submit;
 mod sweep;

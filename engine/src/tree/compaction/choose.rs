@@ -97,6 +97,13 @@ pub(super) fn choose(shape: &Shape, rules: &Rules) -> Option<Plan> {
         .or_else(|| settle(shape, rules, &targets))
 }
 
+/// As [`choose`], if `bytes_max` limits the time and not the disk space. Level 0 is then merged within itself if it is too much work
+/// to merge it down.
+pub(super) fn choose_small(shape: &Shape, rules: &Rules) -> Option<Plan> {
+    let within = || within_level0(shape, &Rules { bytes_max: u64::MAX, ..rules.clone() });
+    choose(shape, rules).or_else(|| within().filter(|plan| rules.has_room(shape, plan)))
+}
+
 /// Selects tables in which no read at or above the floor can see anything: history tables that are too old, and tables
 /// that a range delete covers completely.
 pub(super) fn choose_useless(shape: &Shape, rules: &Rules) -> Option<Plan> {

@@ -17,7 +17,7 @@ use crate::tree::manifest::{HISTORY, LAST_LEVEL};
 use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
 
-use super::choose::{Plan, Rules, choose, choose_history, choose_main, choose_useless};
+use super::choose::{Plan, Rules, choose, choose_history, choose_main, choose_small, choose_useless};
 use super::job::Job;
 use super::rule::{Dropped, Reason};
 use super::shape::Shape;
@@ -212,6 +212,26 @@ impl Tree {
             worked = Progress::Worked;
         }
         Ok(worked)
+    }
+
+    /// Cancels the running job, and does what an idle tree would do until merges have read `bytes_max`. No other thread may compact.
+    pub(crate) fn compact_small(&self, mut bytes_max: u64) -> Result<()> {
+        self.stop.check()?;
+        let mut state = lock(&self.compacting);
+        state.running = None;
+        self.horizon()?;
+        loop {
+            let version = self.version();
+            let rules = Rules { bytes_max, ..self.rules(&version, true)? };
+            let Some(plan) = choose_small(&Shape::of(&version), &rules) else { return Ok(()) };
+            self.start(&mut state, &version, plan, rules.floor)?;
+            self.check_room(&mut state)?;
+            if let Some(Running { job, waiting, .. }) = state.running.take() {
+                self.run_to_end(&job, waiting.into())?;
+                // A job that gains nothing must not be repeated for long.
+                bytes_max = bytes_max.saturating_sub(job.input_bytes().max(STEP_BYTES as u64));
+            }
+        }
     }
 
     /// Rewrites a table of level 0 without the versions that no read can see. No other job may be running.

@@ -131,8 +131,7 @@ impl Tree {
     pub(crate) fn sweep_step(&self, is_idle: bool, is_short: bool) -> Result<Swept> {
         self.stop.check()?;
         let mut state = lock(&self.sweeper.sweeping);
-        // This notes the last record, so that the time without a new one counts from here.
-        self.window_start();
+        self.note_last_record();
         if self.merging().0 {
             return Ok(Swept::Nothing);
         }
@@ -251,6 +250,21 @@ impl Tree {
             Ok(_) => Ok(()),
             Err(e) => self.note_error(e),
         }
+    }
+
+    /// Estimates how many bytes a sweep frees if all history is given up. It stops when it has found `enough`.
+    pub(crate) fn history_bytes(&self, enough: u64) -> Result<u64> {
+        let (applied, version) = (self.applied(), self.version());
+        let mut bytes = version.history.iter().map(|t| t.bytes()).sum();
+        for table in version.tables() {
+            if bytes >= enough {
+                break;
+            }
+            let useless = self.useless_bytes(&version, table, (applied.lsn, applied.ts));
+            let useless = useless.or_else(|e| self.note_error(e).map(|()| 0))?;
+            bytes += if useless >= table.bytes() / URGENT.useless_part { useless } else { 0 };
+        }
+        Ok(bytes)
     }
 
     /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.

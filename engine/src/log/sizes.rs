@@ -1,0 +1,103 @@
+//! Chooses the size of the next segment.
+//!
+//! A node's segments all have the maximum size. Those of a database start small, and follow the rate and the size of its writes.
+//! Sizes are powers of two or the maximum, so that a steady load can reuse released segments.
+
+use std::time::Duration;
+
+use crate::limits::{Options, SEGMENT_BYTES_MAX};
+
+/// A segment should take this long to fill.
+const FILL_TIME: Duration = Duration::from_secs(10);
+/// A short burst makes the next segment at most this many times as large.
+const GROWTH_MAX: u64 = 4;
+/// A segment has at least this fraction of the size of the log, because each one is an open file.
+const LOG_PART: u64 = 8;
+/// A segment takes at most this fraction of the free disk space.
+const DISK_PART: u64 = 8;
+
+/// The segment that has just been filled.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Filled {
+    pub(super) bytes: u64,
+    /// The frame that did not fit.
+    pub(super) next_frame_bytes: u64,
+    /// The whole log, with what slots retain.
+    pub(super) log_bytes: u64,
+    /// Monotonic time.
+    pub(super) at: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sizes {
+    min: u64,
+    max: u64,
+    next: u64,
+    /// When the current segment was begun, in monotonic time.
+    began: Duration,
+}
+
+impl Sizes {
+    pub(super) fn fixed(options: &Options) -> Self {
+        let max = options.segment_bytes.min(SEGMENT_BYTES_MAX);
+        Self { min: max, max, next: max, began: Duration::ZERO }
+    }
+
+    /// Starts again with segments of `min` bytes.
+    pub(super) fn restart(&mut self, min: u64, now: Duration) {
+        (self.min, self.next, self.began) = (min, min, now);
+    }
+
+    pub(super) const fn min(&self) -> u64 {
+        self.min
+    }
+
+    pub(super) const fn next(&self) -> u64 {
+        self.next
+    }
+
+    pub(super) fn note(&mut self, Filled { bytes, next_frame_bytes, log_bytes, at }: Filled) {
+        let took = at.saturating_sub(std::mem::replace(&mut self.began, at));
+        let of_rate = (bytes as f64 * FILL_TIME.div_duration_f64(took).min(GROWTH_MAX as f64)) as u64;
+        let wanted = of_rate.max(2 * next_frame_bytes).max(log_bytes / LOG_PART);
+        self.next = wanted.next_power_of_two().clamp(self.min, self.max);
+    }
+
+    /// Makes the next segment smaller if only `free` bytes of the disk may be used.
+    pub(super) fn limit(&mut self, free: u64) {
+        let most = free / DISK_PART;
+        if self.next > most {
+            self.next = most.checked_ilog2().map_or(0, |bits| 1 << bits).max(self.min);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn sizes_follow_the_writes_within_their_limits() {
+        for (bytes, seconds, next_frame_bytes, log_bytes, free, expected) in [
+            (MIB, 0, 100, MIB, u64::MAX, 4 * MIB),
+            (16 * MIB, 0, 100, MIB, u64::MAX, 24 * MIB),
+            (4 * MIB, 10, 100, MIB, u64::MAX, 4 * MIB),
+            (24 * MIB, 3600, 100, MIB, u64::MAX, MIB / 2),
+            (MIB, 3600, 3 * MIB, MIB, u64::MAX, 8 * MIB),
+            (MIB, 3600, 100, 64 * MIB, u64::MAX, 8 * MIB),
+            (16 * MIB, 0, 100, MIB, 50 * MIB, 4 * MIB),
+            (16 * MIB, 0, 100, MIB, 0, MIB / 2),
+        ] {
+            let filled = Filled { bytes, next_frame_bytes, log_bytes, at: Duration::from_secs(seconds) };
+            let [mut of_node, mut of_database] = [Sizes::fixed(&Options::default()); 2];
+            of_database.restart(MIB / 2, Duration::ZERO);
+            for sizes in [&mut of_node, &mut of_database] {
+                sizes.note(filled);
+                sizes.limit(free);
+            }
+            assert_eq!((of_node.next(), of_database.next()), (24 * MIB, expected), "{filled:?}, {free} free");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps the store of a [`Db`](crate::Db) as small as its data.
+//!
+//! A program may run too briefly for background work, so closing does what is due. And what is kept for convenience is given up
+//! before a write fails for lack of space: first the history, then the log that slots retain. A node does neither. It needs its
+//! history most during a runaway overwrite.
+
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use super::Store;
+use crate::error::{Error, Result};
+use crate::exec::{Progress, pause};
+use crate::limits::Options;
+use crate::lsn::Lsn;
+
+/// The log is flushed and started again if the next start would read more than this many of the smallest segments.
+const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
+/// Maximum size of the tables that closing merges, in bytes.
+const CLOSING_MERGE_BYTES: u64 = 64 << 20;
+/// How often one write tries to free space. Other work may disturb an attempt.
+const ATTEMPTS: usize = 3;
+/// A write that frees space waits at most this often for other threads, and this long each time.
+const PAUSES_MAX: u32 = 10_000;
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Set for a database. The lock is held while space is freed.
+pub(super) type Small = OnceLock<Mutex<Estimate>>;
+
+/// The last applied record when the size of the history was estimated, and the result in bytes.
+type Estimate = Option<(Lsn, u64)>;
+
+impl Store {
+    /// Makes this the store of a database. Call it before the background threads start.
+    pub(crate) fn keep_small(&self, options: &Options) {
+        let _ = self.small.set(Mutex::default());
+        self.log.restart_sizes(options.first_segment_bytes());
+    }
+
+    /// Leaves little for the next start to read, and few tables. Call it after the background threads have stopped.
+    ///
+    /// # Errors
+    /// Those of the log and the tree. The data is intact after a shortage.
+    pub(crate) fn tidy_up(&self) -> Result<()> {
+        self.sync()?;
+        self.shorten_log()?;
+        self.log.discard_prepared()?;
+        self.tree.compact_small(CLOSING_MERGE_BYTES)
+    }
+
+    /// Releases all log that no slot needs, unless there is little of it. Continues with a small segment.
+    fn shorten_log(&self) -> Result<()> {
+        let smallest = self.log.segment_bytes_min();
+        if self.log.bytes_from(self.tree.flushed().lsn) > UNFLUSHED_SEGMENTS_MAX * smallest {
+            // Each step frees space that the next one may need.
+            self.log.restart_sizes(smallest);
+            self.log.discard_prepared()?;
+            self.delete_unneeded_log()?;
+            self.tree.flush_all()?;
+            self.delete_unneeded_log()?;
+            self.log.begin_segment()?;
+        }
+        self.delete_unneeded_log().map(drop)
+    }
+
+    /// Runs a check that has no effect if it fails. If it lacks disk space, a database frees some and runs it again.
+    #[inline]
+    pub(super) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
+        let checked = check();
+        match self.small.get() {
+            Some(estimate) if matches!(checked, Err(Error::DiskFull { .. })) => {
+                self.free_space(&mut estimate.lock().unwrap_or_else(PoisonError::into_inner), &check)
+            }
+            _ => checked,
+        }
+    }
+
+    #[cold]
+    fn free_space(&self, estimate: &mut Estimate, check: &dyn Fn() -> Result<()>) -> Result<()> {
+        // Returns how many bytes are missing, or `None` if the check succeeds.
+        let missing = || match check() {
+            Err(Error::DiskFull { kept_back, .. }) => {
+                Ok(Some(kept_back.map_or(1, |s| s.needed.saturating_sub(s.free))))
+            }
+            other => other.map(|()| None),
+        };
+        for _ in 0..ATTEMPTS {
+            unless_short(self.shorten_log())?;
+            let Some(bytes) = missing()? else { return Ok(()) };
+            let history = self.history_bytes(estimate, bytes)?;
+            if history + self.retained_bytes() < bytes {
+                break;
+            }
+            if history > 0 {
+                *estimate = None;
+                self.give_up_history(|| Ok(missing()?.is_none()))?;
+            }
+            let Some(bytes) = missing()? else { return Ok(()) };
+            // The history may only be on its way out.
+            if history < bytes && bytes <= self.retained_bytes() {
+                self.log.release_with_slots(self.tree.flushed().lsn)?;
+                self.log.remove_spares()?;
+            }
+        }
+        check()
+    }
+
+    /// The size of the log that only slots need.
+    fn retained_bytes(&self) -> u64 {
+        self.log.disk_usage().0.saturating_sub(self.log.bytes_from(self.tree.flushed().lsn))
+    }
+
+    /// Estimates what giving up the history frees. It reads samples of the tables, unless `enough` is found without them.
+    fn history_bytes(&self, estimate: &mut Estimate, enough: u64) -> Result<u64> {
+        let applied = self.tree.applied().lsn;
+        if let Some((_, bytes)) = estimate.filter(|(lsn, _)| *lsn == applied) {
+            return Ok(bytes);
+        }
+        let bytes = self.tree.history_bytes(enough)?;
+        *estimate = Some((applied, bytes)).filter(|_| bytes < enough);
+        Ok(bytes)
+    }
+
+    /// Gives up all history, and helps to free its space until `is_enough`. The background threads do the rest.
+    fn give_up_history(&self, is_enough: impl Fn() -> Result<bool>) -> Result<()> {
+        let (applied, mut pauses) = (self.tree.applied().lsn, 0);
+        self.drop_history(applied);
+        while self.dropped_history() < applied && pauses < PAUSES_MAX && !is_enough()? {
+            let step = || match self.reclaim(false)? {
+                Progress::Idle if self.tree.merging().0 => self.tree.compact_step(),
+                Progress::Idle => self.tree.flush_step(),
+                worked => Ok(worked),
+            };
+            match unless_short(step())? {
+                Some(Progress::Worked) => {}
+                Some(_) => {
+                    pauses += 1;
+                    pause(PAUSE);
+                }
+                None => break,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if the work has lacked disk space or a file handle.
+pub(crate) fn unless_short<T>(result: Result<T>) -> Result<Option<T>> {
+    result.map(Some).or_else(|e| if e.is_shortage() { Ok(None) } else { Err(e) })
+}
