@@ -13,6 +13,7 @@ use clap::Parser;
 mod engines;
 mod keys;
 mod report;
+mod smallest;
 mod workloads;
 
 use report::Line;

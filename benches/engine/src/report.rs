@@ -38,6 +38,9 @@ pub struct Line {
     pub concurrent_writes_per_second: f64,
     /// In workload `sustained`: operations in the slowest second, divided by those in the median second.
     pub worst_second: f64,
+    /// In workload `one-key`: the disk space of the store with its log, and what opening it reads.
+    pub allocated_bytes: u64,
+    pub open_read_bytes: u64,
 }
 
 impl Line {
@@ -68,6 +71,10 @@ impl Line {
         }
         if self.worst_second > 0.0 {
             let _ = write!(out, "  worst second {:.0} %", self.worst_second * 100.0);
+        }
+        if self.allocated_bytes > 0 {
+            let _ =
+                write!(out, "  {} KiB on disk, {} KiB read", self.allocated_bytes >> 10, self.open_read_bytes >> 10);
         }
         if !self.notes.is_empty() {
             let _ = write!(out, "\n    {}", self.notes);
@@ -132,7 +139,22 @@ pub fn table(lines: &[Line]) -> String {
         }
         out.push('\n');
     }
-    out
+    out + &sizes(lines, &engines)
+}
+
+/// Returns the rows with the sizes that workload `one-key` has measured, if it has run.
+fn sizes(lines: &[Line], engines: &[&str]) -> String {
+    let lines: Vec<&Line> = lines.iter().filter(|line| line.allocated_bytes > 0).collect();
+    let row = |title: &str, bytes: fn(&Line) -> u64| {
+        let kib =
+            |engine| median(lines.iter().filter(|l| l.engine == engine).map(|l| (bytes(l) >> 10) as f64).collect());
+        engines.iter().fold(format!("{title:<17}"), |row, engine| format!("{row} {:>17}", kib(*engine)))
+    };
+    if lines.is_empty() {
+        return String::new();
+    }
+    let (disk, read) = (row("on disk", |l| l.allocated_bytes), row("read to open", |l| l.open_read_bytes));
+    format!("\nKiB for one key\n{disk}\n{read}\n")
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::keys::{Random, Zipf, is_value, key, value};
 use crate::report::Line;
 
 pub const DEFAULT: &str = "fillseq,fillrandom,readrandom,readrandom-2,readmissing,seekrandom,scan,readwhilewriting,\
-overwrite,deleterandom,durable-1,durable-4,durable-16,durable-64";
+overwrite,deleterandom,durable-1,durable-4,durable-16,durable-64,one-key";
 /// Workloads that only read. After them, the engine has no background work.
 const ONLY_READ: [&str; 6] = ["readrandom", "readrandom-2", "readmissing", "seekrandom", "scan", "ycsb-c"];
 /// The latency of one in this many operations is measured. Measuring all would slow down fast operations.
@@ -73,7 +73,8 @@ pub fn write_until_killed(options: &Options, name: &str) -> Result<()> {
 
 /// Whether a workload uses the store that `fillrandom` has filled.
 fn on_random_keys(workload: &str) -> bool {
-    !(workload.starts_with("durable-") || workload.starts_with("ycsb-") || ["fillseq", "larger"].contains(&workload))
+    let has_own_store = ["fillseq", "larger", "one-key"].contains(&workload);
+    !(has_own_store || workload.starts_with("durable-") || workload.starts_with("ycsb-"))
 }
 
 /// Runs the selected workloads and prints the result of each as a line of JSON.
@@ -96,6 +97,9 @@ pub fn run(options: &Options, name: &str) -> Result<()> {
     }
     for workload in options.workloads.iter().filter(|w| w.starts_with("durable-")) {
         run.durable(workload)?;
+    }
+    if wants("one-key") {
+        Run::print(&crate::smallest::run(options, name, &run.dir.join("one-key"))?)?;
     }
     Ok(())
 }
