@@ -6,13 +6,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use mainstay_backup::Backups;
-use mainstay_engine::Db;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().collect();
     let [_, dir, url] = &args[..] else { return Err("usage: embed DIRECTORY REPOSITORY".into()) };
-    let db = Db::open(dir)?;
-    let backups = Backups::builder(url).schedule("every 6h").keep("7d, 30 daily").start(&db)?;
+    let (db, backups) = Backups::builder(url).schedule("every 6h").keep("7d, 30 daily").open(dir)?;
     for line in std::io::stdin().lines() {
         let line = line?;
         if line == "oops" {
@@ -30,5 +28,5 @@ fn main() -> Result<(), Box<dyn Error>> {
         backups.flush(Duration::from_secs(90))?;
         println!("{lsn}: {} orders, backed up", db.prefix("order/").count());
     }
-    Ok(db.close()?)
+    Ok(backups.close(db)?)
 }

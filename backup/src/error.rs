@@ -60,6 +60,20 @@ pub enum Error {
     /// A restore might not return all writes of a database yet, for this reason.
     #[error("not all writes are backed up yet: {0}")]
     Unprotected(String),
+    /// The repository is not taken over, because its owner is alive.
+    #[error(
+        "another writer still uses the repository {0}, so this one does not take it over. Close that one, or use another URL; \
+         `take_over(true)` fences it"
+    )]
+    Owned(String),
+    /// A directory cannot continue its repository. The data of both is unchanged.
+    #[error("cannot open {path}: {why}")]
+    NotOpened {
+        /// The directory.
+        path: String,
+        /// What differs, and what to do.
+        why: String,
+    },
     /// The object store returned an error.
     #[error("cannot {action} {object} in {url}: {text}{}", remedy.map_or(String::new(), |remedy| format!("; {remedy}")))]
     Store {

@@ -16,7 +16,7 @@ use crate::limits::{Options, first_lsn_of_timeline};
 use crate::log::Log;
 use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{Record, TimelineStart};
-use crate::store::{Identity, final_if_sync};
+use crate::store::{Identity, final_if_sync, unless_short};
 use crate::tree::Tree;
 
 pub use excerpt::Excerpt;
@@ -121,6 +121,16 @@ impl Builder {
     pub fn replay(&mut self, record: &Record<'_>) -> Result<()> {
         self.tree.apply(record)?;
         self.limit_memory(record.bytes.len())
+    }
+
+    /// Flushes, and merges up to 64 MiB of tables if the disk has room. Otherwise, data that is restored and backed up again and
+    /// again would gain tables each time.
+    ///
+    /// # Errors
+    /// Those of the tree.
+    pub fn compact(&mut self) -> Result<()> {
+        self.tree.flush_all()?;
+        unless_short(self.tree.compact_small()).map(drop)
     }
 
     /// Has the memtables flushed, and waits for that if too many are full.

@@ -184,25 +184,29 @@ pub(crate) async fn newest_bases(
     timeline: TimelineId,
     known: Option<BaseRef>,
 ) -> Result<Vec<BaseDoc>> {
-    let mut found = Vec::new();
+    let (mut found, is_own) = (Vec::new(), |base: &BaseDoc| base.timeline == timeline);
     if let Some(known) = known {
         let mut listed = access.list_bases_from(known.id).await?;
-        while let Some(base) = next_base(access, &mut listed, timeline).await? {
+        while let Some(base) = next_base(access, &mut listed, is_own).await? {
             found.push(base);
         }
     }
     if found.is_empty() {
-        found.extend(next_base(access, &mut access.list(Listing::Bases).await?.0, timeline).await?);
+        found.extend(next_base(access, &mut access.list(Listing::Bases).await?.0, is_own).await?);
     }
     Ok(found)
 }
 
-/// Removes base backups from the end of a listing until one belongs to the timeline, and returns that.
-async fn next_base(access: &Access, bases: &mut Vec<Listed>, timeline: TimelineId) -> Result<Option<BaseDoc>> {
+/// Removes base backups from the end of a listing until one is wanted, and returns that.
+async fn next_base(
+    access: &Access,
+    bases: &mut Vec<Listed>,
+    is_wanted: impl Fn(&BaseDoc) -> bool,
+) -> Result<Option<BaseDoc>> {
     // The names of base backups sort by time.
     while let Some(base) = bases.pop() {
         match read_document::<BaseDoc>(access, &base.name).await {
-            Ok(base) if base.timeline == timeline => return Ok(Some(base)),
+            Ok(base) if is_wanted(&base) => return Ok(Some(base)),
             Ok(_) | Err(Error::Damaged { .. } | Error::NewerFormat { .. }) => {}
             // A prune has deleted it, or a lifecycle rule has frozen it.
             Err(e) if e.is_not_found() || e.is_frozen() => {}
@@ -251,7 +255,9 @@ async fn end_of_usable(
     let is_done = |archive: &TimelineArchive, from| archive.last().is_some() || from <= first;
     let mut bases = if is_done(archive, from) { Vec::new() } else { access.list(Listing::Bases).await?.0 };
     while !is_done(archive, from) {
-        from = next_base(access, &mut bases, timeline).await?.map_or(first, |base| base.at.lsn);
+        // A timeline that is younger than the last base backup of another one is listed whole. The search must not read them all.
+        let base = next_base(access, &mut bases, |base| base.timeline == timeline || base.at.lsn < first).await?;
+        from = base.filter(|base| base.timeline == timeline).map_or(first, |base| base.at.lsn);
         archive.list(access, timeline, from, Lsn::MAX).await?;
     }
     let Some(last) = archive.last() else { return Ok(None) };

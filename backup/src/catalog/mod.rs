@@ -34,8 +34,8 @@ use crate::catalog::timeline::read_listed_timeline;
 use crate::error::{Error, Result};
 use crate::names::{Listing, ObjectName, UnknownNames, WalName};
 use crate::repository::access::Access;
-use crate::repository::documents::{BaseDoc, EpochDoc, RepoDoc, TimelineDoc};
-use crate::repository::listing::Listed;
+use crate::repository::documents::{BaseDoc, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
+use crate::repository::listing::{LIST_PAGE, Listed};
 use crate::repository::remembered::Remembered;
 use crate::repository::spelling::number;
 use crate::repository::wal_object::is_possible_size;
@@ -221,6 +221,28 @@ async fn read_epochs(
     stream::iter(listed).map(read).buffered(PARALLEL_READS).map(apart).try_collect().await
 }
 
+/// Whether nothing shows that a record or a base backup was ever uploaded. The first writer may have ended before that.
+pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
+    let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
+    let owners = Owners::read(&access, cluster, &Remembered::default()).await?;
+    let knows_data = |doc: &OwnerDoc| {
+        doc.is_closed
+            || doc.base.is_some()
+            || doc.end.is_some()
+            || doc.earlier.iter().any(|earlier| earlier.end.is_some())
+    };
+    if owners.damage.is_some() || owners.owner.as_ref().is_some_and(knows_data) {
+        return Ok(false);
+    }
+    let logs: Vec<_> = access.list_logs().await?.0.into_iter().map(Listing::Log).collect();
+    for what in logs.into_iter().chain([Listing::Bases]) {
+        if !access.find(what, LIST_PAGE, |_| Some(true)).await?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Returns the name and size of a log object, or `None` for other objects.
 pub(crate) fn wal_object(l: &Listed) -> Option<(WalName, u64)> {
     if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
@@ -387,14 +409,27 @@ impl Catalog {
             ObjectName::Epoch(_, epoch) => Some(epoch),
             _ => None,
         });
-        named.chain(self.bases.iter().map(|b| b.at.epoch)).max().unwrap_or_default()
+        named
+            .chain(self.bases.iter().map(|b| b.at.epoch))
+            .chain(self.earlier_ends().map(|end| end.epoch))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the highest LSN at which a timeline or an epoch began, or a base backup was taken.
     pub(crate) fn highest_lsn(&self) -> Lsn {
         let starts = self.archives.values().flat_map(|a| a.epochs.values()).map(|e| e.start_lsn);
         let starts = starts.chain(self.timelines.values().map(|doc| doc.start_lsn));
-        starts.chain(self.bases.iter().map(|b| b.at.lsn)).max().unwrap_or_default()
+        starts
+            .chain(self.bases.iter().map(|b| b.at.lsn))
+            .chain(self.earlier_ends().map(|end| end.lsn))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns where the timelines before that of the owner have ended. A part of a catalog may not have their documents.
+    fn earlier_ends(&self) -> impl Iterator<Item = PositionDoc> {
+        self.owner.iter().flat_map(|owner| &owner.earlier).filter_map(|earlier| earlier.end)
     }
 }
 

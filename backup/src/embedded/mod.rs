@@ -3,33 +3,29 @@
 //! They use the parts of a node, on a thread of their own. So `mainstay restore` and the other commands work on the
 //! repository, and a node that serves the directory continues it.
 
+mod local;
+mod open;
 mod status;
+mod succeed;
+mod thread;
 mod writer;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use mainstay_engine::Db;
-use mainstay_engine::store::Store;
-use tokio_util::sync::CancellationToken;
+use mainstay_engine::{CommitTs, Db, Env, Lsn, Options};
 
 use crate::catalog::settings::{KEEP, REPOSITORY, SCHEDULE, Settings};
 use crate::owner::succession::Decision;
 use crate::repository::NEWEST_DATA_FORMAT;
 use crate::upkeep::retention::Policy;
 use crate::upkeep::schedule::Schedule;
-use crate::{Error, Key, Repository, Result};
+use crate::{Error, Key, Repository, Result, Target, plan, restore};
 use status::Shared;
 pub use status::Status;
-use writer::Worker;
-
-/// Maximum time for which closing the database uploads the rest.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which it then waits for a file access that hangs.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+use thread::{CLOSE_TIMEOUT, Opened, OwnRuntime, Running, on_own_thread};
 
 /// Tells how well a [`Db`] is protected. Clones are cheap.
 ///
@@ -40,15 +36,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// use std::time::Duration;
 ///
 /// use mainstay_backup::Backups;
-/// use mainstay_engine::Db;
 ///
 /// # let dir = tempfile::tempdir()?;
 /// # let (data, url) = (dir.path().join("data"), format!("file://{}/bucket", dir.path().display()));
-/// let db = Db::open(data)?;
-/// let backups = Backups::start(&db, &url)?;
+/// let (db, backups) = Backups::builder(url).open(data)?;
 /// db.put("order/1", "paid")?;
 /// backups.flush(Duration::from_secs(60))?;
 /// assert_eq!(backups.status().rpo, Some(Duration::ZERO));
+/// backups.close(db)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
@@ -56,13 +51,16 @@ pub struct Backups(Arc<Shared>);
 
 /// The options of [`Backups`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing happens before `start`"]
+#[must_use = "nothing happens before `open` or `start`"]
 pub struct Builder {
     url: String,
     schedule: Option<String>,
     keep: Option<String>,
     key_file: Option<PathBuf>,
     decision: Decision,
+    options: Options,
+    #[cfg(test)]
+    repository: Option<Repository>,
 }
 
 /// The options after they were checked.
@@ -88,9 +86,18 @@ impl Backups {
         Self::builder(url).start(db)
     }
 
-    /// [`Backups::start`] with options.
+    /// Returns the options for this repository. [`Builder::open`] then opens or restores a database with its backups.
     pub fn builder(url: impl Into<String>) -> Builder {
-        Builder { url: url.into(), schedule: None, keep: None, key_file: None, decision: Decision::None }
+        Builder {
+            url: url.into(),
+            schedule: None,
+            keep: None,
+            key_file: None,
+            decision: Decision::None,
+            options: Options::default(),
+            #[cfg(test)]
+            repository: None,
+        }
     }
 
     /// Returns the present state. After the database has closed, it is the state that closing has reached.
@@ -99,7 +106,7 @@ impl Backups {
         self.0.status()
     }
 
-    /// Blocks until all writes so far are archived, and there is a base backup.
+    /// Uploads at once, and blocks until all writes so far are archived and there is a base backup.
     ///
     /// Any later owner of the repository sees these writes. It can take 30 minutes to notice that objects of the repository were
     /// deleted. Until then, this and [`Status::rpo`] do not know of it.
@@ -108,6 +115,15 @@ impl Backups {
     /// `Unprotected` with the reason, if that is not so after `timeout`.
     pub fn flush(&self, timeout: Duration) -> Result<()> {
         self.0.flush(timeout)
+    }
+
+    /// [`Db::close`], which also says whether the repository has all writes. While the database has other clones, it flushes.
+    ///
+    /// # Errors
+    /// `Unprotected` with the reason, if writes may exist only in the directory. Those of [`Db::close`].
+    pub fn close(&self, db: Db) -> Result<()> {
+        db.close()?;
+        self.flush(CLOSE_TIMEOUT)
     }
 }
 
@@ -127,111 +143,127 @@ impl Builder {
         Self { key_file: Some(path.as_ref().to_owned()), ..self }
     }
 
-    /// Says that the database from whose backup this one was restored is gone. Otherwise, backups begin when that one has
-    /// been silent for a minute, or had closed before the restore. If it has written since the restore, they wait for that minute
-    /// in any case.
+    /// Says that the previous database of the repository is to be fenced, without waiting until it has closed or has been silent for a
+    /// minute.
+    ///
+    /// With [`Builder::open`], that one may still be running. With [`Builder::start`], the backups wait for the minute all the same
+    /// if it has written since the restore.
     pub fn take_over(self, is_gone: bool) -> Self {
         Self { decision: if is_gone { Decision::TakeOver } else { Decision::None }, ..self }
     }
 
-    /// Starts the backups.
+    /// The options of the database that this opens or restores, such as [`Options::with_memory_limit`].
+    pub fn options(self, options: Options) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Opens the database in `dir` with its backups. If `dir` is empty or behind, this first restores the latest state. It creates a
+    /// new database only if the repository is empty, too.
+    ///
+    /// Before a restore, it waits until the previous database has closed or has been silent for a minute; see
+    /// [`Builder::take_over`]. The result has every write that [`Backups::flush`] has confirmed. Once the database knows that
+    /// another one has taken over, its writes fail with [`Fenced`](mainstay_engine::Error::Fenced).
+    ///
+    /// A directory with data also opens while the repository is out of reach.
+    ///
+    /// # Errors
+    /// `Owned` if another writer goes on using the repository. `NotOpened` if the directory has writes that a restore would lose.
+    /// `Store` if the directory is empty and the repository is out of reach. Those of a restore, [`Db::open`] and
+    /// [`Builder::start`].
+    pub fn open(self, dir: impl AsRef<Path>) -> Result<(Db, Backups)> {
+        let dir = absolute(dir.as_ref())?;
+        on_own_thread(&dir, || open::open(&self, &dir))
+    }
+
+    /// Restores the last write at or before `time` into the empty directory `dir`, and returns its LSN. The repository keeps its owner.
+    ///
+    /// [`Db::open`] reads the result. To continue from there, open it with [`Builder::take_over`] and [`Builder::open`].
+    ///
+    /// # Errors
+    /// The directory is not empty, or the repository does not have that moment. The error says which ones it has.
+    pub fn restore_to_time(&self, dir: impl AsRef<Path>, time: SystemTime) -> Result<Lsn> {
+        let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        self.restore(dir.as_ref(), Target::Time(CommitTs(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))))
+    }
+
+    /// As [`Builder::restore_to_time`], for the state just after the write that has returned `lsn`.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn restore_to_lsn(&self, dir: impl AsRef<Path>, lsn: Lsn) -> Result<Lsn> {
+        self.restore(dir.as_ref(), Target::Lsn(lsn))
+    }
+
+    fn restore(&self, dir: &Path, target: Target<'_>) -> Result<Lsn> {
+        let dir = absolute(dir)?;
+        let (repository, options) = (self.check(&dir)?.repository, succeed::restore_options(&self.options));
+        on_own_thread(&dir, || {
+            OwnRuntime::new(&dir)?.block_on(async {
+                let (plan, restored) =
+                    restore(&repository, &plan(&repository, target, None).await?, &dir, &options).await?;
+                plan.problems.iter().for_each(|problem| tracing::warn!("backups: {problem}"));
+                Ok(restored.lsn)
+            })
+        })
+    }
+
+    /// Starts the backups of a database that is open already. It is never restored, and accepts writes whatever the repository says.
     ///
     /// # Errors
     /// An option is invalid, and as [`Backups::start`].
     pub fn start(self, db: &Db) -> Result<Backups> {
-        self.check(db.store().dir())?.start(db)
+        self.check(db.store().dir())?.start(db, None)
     }
 
-    /// As [`Builder::start`], with this repository in the place of the URL.
+    /// Puts this repository in the place of the URL.
     #[cfg(test)]
-    pub(crate) fn start_in(self, db: &Db, repository: Repository) -> Result<Backups> {
-        repository.follow_data_format(Arc::new(AtomicU32::new(NEWEST_DATA_FORMAT)));
-        Checked { repository, ..self.check(db.store().dir())? }.start(db)
+    pub(crate) fn within(self, repository: Repository) -> Self {
+        Self { repository: Some(repository), ..self }
     }
 
-    fn check(self, data: &Path) -> Result<Checked> {
+    fn check(&self, data: &Path) -> Result<Checked> {
         let invalid = |name| move |what| Error::Option { name, what };
         let schedule = self.schedule.as_deref().unwrap_or("every 24h").parse().map_err(invalid("schedule"))?;
-        let keep = self.keep.filter(|text| text != "all");
+        let keep = self.keep.as_ref().filter(|text| *text != "all");
         let keep: Option<Policy> = keep.map(|text| text.parse()).transpose().map_err(invalid("keep"))?;
         // Nobody may read a warning, and the mistake would delete backups.
         if let Some(warning) = keep.as_ref().and_then(Policy::warning) {
             return Err(invalid("keep")(warning.to_owned()));
         }
         let invalid_url = |what: &str| Err(Error::Url { url: self.url.clone(), what: what.to_owned() });
-        match self.url.strip_prefix("file:") {
-            // It would be taken to start at the root.
-            Some(path) if !path.starts_with('/') => return invalid_url("the path must be absolute, as in file:///dir"),
-            Some(_) => {}
-            None => drop(rustls::crypto::ring::default_provider().install_default()),
+        // It would be taken to start at the root.
+        if self.url.strip_prefix("file:").is_some_and(|path| !path.starts_with('/')) {
+            return invalid_url("the path must be absolute, as in file:///dir");
         }
         let key = self.key_file.as_deref().map(Key::read).transpose()?;
         let mut stored = Settings { key_id: key.as_ref().map(Key::id).unwrap_or_default(), ..Settings::default() };
-        let repository = Repository::open_with(&self.url, key)?;
+        // A failed sync of a restore is an error, and must not end the program.
+        let repository =
+            Repository::open_with(&self.url, key)?.with_env(Env { fatal: Arc::new(|_| ()), ..Env::real() });
+        #[cfg(test)]
+        let repository = self.repository.clone().unwrap_or(repository);
         repository.warnings().iter().for_each(|warning| tracing::warn!("backups: {warning}"));
         if repository.is_within(data) {
             return invalid_url("it would be lost together with the database; choose a directory outside of that");
         }
         repository.follow_data_format(Arc::new(AtomicU32::new(NEWEST_DATA_FORMAT)));
         let address = Some(repository.address().to_owned());
-        let values = [(REPOSITORY, address), (SCHEDULE, self.schedule), (KEEP, keep.as_ref().map(Policy::to_string))];
+        let values =
+            [(REPOSITORY, address), (SCHEDULE, self.schedule.clone()), (KEEP, keep.as_ref().map(Policy::to_string))];
         stored.values = values.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?))).collect();
         Ok(Checked { repository, schedule, keep, decision: self.decision, stored })
     }
 }
 
 impl Checked {
-    fn start(self, db: &Db) -> Result<Backups> {
+    fn start(self, db: &Db, opened: Option<(OwnRuntime, Opened)>) -> Result<Backups> {
         let shared = Arc::new(Shared::default());
-        db.start_archiver(|store| Running::start(store, self, Arc::clone(&shared)))?;
+        db.start_archiver(|store| Running::start(store, self, Arc::clone(&shared), opened))?;
         Ok(Backups(shared))
     }
 }
 
-/// The thread of the backups. The database drops this when it closes.
-struct Running {
-    closing: CancellationToken,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Running {
-    #[expect(clippy::disallowed_methods, reason = "the program may have no runtime, or one that must not block")]
-    fn start(store: &Arc<Store>, options: Checked, shared: Arc<Shared>) -> mainstay_engine::Result<Self> {
-        let failed = |e| mainstay_engine::Error::io("start a thread for", store.dir(), e);
-        let closing = CancellationToken::new();
-        let (writer, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
-        // A runtime must not be dropped in async code, which the caller may be.
-        let (report, started) = std::sync::mpsc::sync_channel(1);
-        let run = move || {
-            let runtime =
-                match tokio::runtime::Builder::new_current_thread().thread_name("backups").enable_all().build() {
-                    Ok(runtime) => runtime,
-                    Err(e) => return drop(report.send(e)),
-                };
-            drop(report);
-            runtime.block_on(async {
-                let too_late = async {
-                    closed.cancelled().await;
-                    tokio::time::sleep(CLOSE_TIMEOUT).await;
-                };
-                tokio::select! {
-                    () = Box::pin(writer.run()) => {}
-                    () = too_late => {}
-                }
-            });
-            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-            shared.close();
-        };
-        let thread = std::thread::Builder::new().name("backups".to_owned()).spawn(run).map_err(failed)?;
-        let running = Self { closing, thread: Some(thread) };
-        started.recv().map_or(Ok(running), |e| Err(failed(e)))
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.closing.cancel();
-        // A panic has been printed already.
-        let _ = self.thread.take().map(JoinHandle::join);
-    }
+/// The program may change its working directory.
+fn absolute(dir: &Path) -> Result<PathBuf> {
+    Ok(std::path::absolute(dir).map_err(|e| mainstay_engine::Error::io("open", dir, e))?)
 }

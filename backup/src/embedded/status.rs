@@ -10,6 +10,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::catalog::base::BaseInfo;
 use crate::supervisor::Supervisor;
@@ -107,12 +108,15 @@ pub(super) struct Shared {
     pub(super) archived: Watermark,
     /// The last write that a restore was known to return.
     restorable: Watermark,
+    /// Makes the archiver upload at once.
+    pub(super) hurry: Arc<Notify>,
 }
 
 impl Default for Shared {
     fn default() -> Self {
         let source = Mutex::new(Source::Closed(Status::default()));
-        Self { source, state: Mutex::default(), archived: Watermark::default(), restorable: Watermark::default() }
+        let (state, archived, restorable, hurry) = Default::default();
+        Self { source, state, archived, restorable, hurry }
     }
 }
 
@@ -126,7 +130,7 @@ impl Shared {
         if status.rpo != Some(Duration::ZERO) {
             tracing::warn!(
                 status.problem,
-                "the database has closed, and its repository may lack writes until its next start"
+                "the database has closed, and its repository may lack writes until its next start with this directory"
             );
         }
         *self.source.lock() = Source::Closed(status);
@@ -165,9 +169,16 @@ impl Shared {
         let state = self.state.lock();
         let last_base = state.base().map(|base| SystemTime::UNIX_EPOCH + Duration::from_micros(base.created_us));
         let archiver = state.supervisor.as_deref().filter(|_| state.can_restore()).map(Supervisor::status);
-        let problem = state.problem();
+        let mut problem = state.problem();
         drop(state);
-        let archived = self.archived.get();
+        let (archived, kept) = (self.archived.get(), store.log().start().lsn);
+        if Lsn::ZERO < archived && archived < kept {
+            let gap = format!(
+                "the archive gets a gap, because the log of LSN {}-{kept} had no room; a new base backup will have its data",
+                archived.next()
+            );
+            problem = Some(problem.map_or(gap.clone(), |cause| format!("{cause}; {gap}")));
+        }
         let rpo = archiver.filter(|_| archived > Lsn::ZERO).and_then(|archiver| {
             // The last archived record is older, so it gives an upper bound.
             let bound = || Some(archiver.archived_ts).filter(|ts| *ts > CommitTs(0)).map(|ts| store.time_since(ts));
@@ -177,10 +188,13 @@ impl Shared {
     }
 
     pub(super) fn flush(&self, timeout: Duration) -> Result<()> {
-        let last = match &*self.source.lock() {
-            Source::Open(store) => Some(store.appended().get()),
+        let store = match &*self.source.lock() {
+            Source::Open(store) => Some(Arc::clone(store)),
             Source::Closed(_) => None,
         };
+        // Only durable records are archived.
+        let last = store.map(|store| store.sync()).transpose().map_err(|e| Error::Unprotected(e.to_string()))?;
+        self.hurry.notify_one();
         let is_reached = last.is_some_and(|last| self.restorable.wait(last, timeout) == Ok(true));
         match self.status() {
             Status { rpo: Some(rpo), .. } if is_reached || rpo.is_zero() => Ok(()),

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
-use mainstay_engine::record::{Kind, Record};
+use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Lsn};
@@ -12,14 +11,16 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Checked;
+use super::local::is_client_write;
 use super::status::{Part, Shared};
+use super::thread::Opened;
 use crate::blocking::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::settings::{KEY, Settings};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
 use crate::owner::log_source::RecordSource;
-use crate::owner::succession::Wait;
+use crate::owner::succession::{Decision, Wait};
 use crate::owner::{Claimant, Fence, Role, Verdict, Writer};
 use crate::repository::new_ulid;
 use crate::repository::wal_object::WriterId;
@@ -36,6 +37,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Size to which objects grow while the archive is behind.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
+const NOT_TAKEN_OVER: &str = "it was restored, and has not taken over the repository; open it again";
 
 /// What the thread of the backups does.
 #[derive(Debug)]
@@ -60,56 +62,63 @@ impl Host for Shared {
 impl Worker {
     /// The store must have begun an epoch for it.
     pub(super) fn new(store: &Arc<Store>, options: Checked, shared: Arc<Shared>, closing: CancellationToken) -> Self {
-        let (own, log, retained) = (store.identity(), StoreLog::new(store, || true), Retained::default());
-        let (epoch, _, began) = log.epoch_start(store.log().last().epoch).unwrap_or_default();
+        let (log, retained) = (StoreLog::new(store, || true), Retained::default());
         retained.reset(store, Lsn::ZERO);
         shared.open(store);
         let source = Source {
             store: Arc::clone(store),
-            log,
             committed: store.durable().clone(),
             retained,
             repository: options.repository.clone(),
-            // Node 0 stands for a copy in a repository.
-            writer: WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 },
-            options: ArchiverOptions { object_bytes_max: OBJECT_BYTES_MAX, ..ArchiverOptions::default() },
+            writer: id_of(store, &log),
+            log,
+            options: ArchiverOptions {
+                object_bytes_max: OBJECT_BYTES_MAX,
+                hurry: Arc::clone(&shared.hurry),
+                ..ArchiverOptions::default()
+            },
         };
         Self { source, options, shared, closing }
     }
 
     /// Works until the database closes, and then makes a last attempt to upload everything.
-    pub(super) async fn run(self) {
+    pub(super) async fn run(self, opened: Option<Opened>) {
         tokio::select! {
-            () = self.work() => {}
+            () = self.work(opened) => {}
             () = self.sync_regularly() => {}
         }
         self.shared.publish();
     }
 
-    async fn work(&self) {
-        let Source { store, repository, log, .. } = &self.source;
+    async fn work(&self, opened: Option<Opened>) {
+        let Source { store, repository, .. } = &self.source;
         recall(store, Known::First(repository)).await;
-        let writer = Writer {
-            id: self.source.writer,
-            role: Role::Primary,
-            log: Arc::clone(log) as _,
-            lineage: of_store::lineage(store).await,
-            decision: self.options.decision,
-            copy: None,
-            is_embedded: true,
-            is_client_write,
+        let writer = writer_of(store, Role::Primary, self.options.decision).await;
+        let (mut claimant, gate, base, first_verdict) = match opened {
+            Some(Opened { mut claimant, gate, base, first_verdict }) => {
+                // Without its fence, a new timeline does not take over, and the database is opened again.
+                let _ = claimant.continue_early(&writer).await;
+                (claimant, gate, base, Some(first_verdict))
+            }
+            // This gate belongs to no database.
+            None => (Claimant::new(repository.clone(), new_ulid(store.env()).0), Arc::default(), None, None),
         };
-        let (mut claimant, mut pause) = (Claimant::new(repository.clone(), new_ulid(store.env()).0), PAUSE_MIN);
+        let tell = |verdict: &Verdict| first_verdict.iter().for_each(|first| drop(first.try_send(verdict.clone())));
+        let mut pause = PAUSE_MIN;
         loop {
             let is_last = self.closing.is_cancelled();
             let verdict = claimant.claim(&writer).await;
             let why = match (verdict, claimant.fence()) {
                 (Ok(verdict @ (Verdict::Current | Verdict::Disputed(_))), Some(fence)) => {
+                    let supervisor = self.supervise(Arc::clone(&fence), base.clone());
+                    gate.set(None);
+                    tell(&verdict);
                     let fenced = tokio::select! {
-                        ended = self.own(Arc::clone(&fence)) => ended.err(),
+                        ended = self.own(&supervisor) => ended.err(),
                         () = self.watch(&mut claimant, &writer, verdict, &fence) => Some(fence.lose()),
                     };
                     let Some(fenced) = fenced else { return };
+                    gate.set(Some(fenced.to_string()));
                     self.shared.state.lock().supervisor = None;
                     self.shared.report(Part::Ownership, Some(fenced.to_string()));
                     // The other writer may withdraw, so this was not the last attempt.
@@ -120,21 +129,30 @@ impl Worker {
                 (Ok(verdict), _) => verdict,
                 (Err(error), _) => Verdict::Unreadable(error.to_string()),
             };
-            self.shared.report(Part::Ownership, self.explain(&why).map(|why| format!("nothing is backed up: {why}")));
+            let text = match why {
+                Verdict::Waiting(_) if first_verdict.is_some() => Some(NOT_TAKEN_OVER.to_owned()),
+                _ => self.explain(&why),
+            };
+            // A repository that is out of reach says nothing about other writers.
+            if !matches!(why, Verdict::Gone | Verdict::Unreadable(_)) {
+                gate.set(text.clone());
+            }
+            self.shared.report(Part::Ownership, text.map(|why| format!("nothing is backed up: {why}")));
             if why == Verdict::Contested {
                 sleep(PAUSE_MIN).await;
-            } else if is_last {
-                return;
-            } else {
-                self.closing.run_until_cancelled(sleep(pause)).await;
-                pause = PAUSE_MAX.min(pause * 2);
+                continue;
             }
+            tell(&why);
+            if is_last {
+                return;
+            }
+            self.closing.run_until_cancelled(sleep(pause)).await;
+            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 
-    /// Does the work of the owner until the database has closed, or is fenced.
-    async fn own(&self, fence: Arc<Fence>) -> Result<()> {
-        let Source { store, repository, writer, .. } = &self.source;
+    /// Begins an ownership.
+    fn supervise(&self, fence: Arc<Fence>, inherited: Option<BaseInfo>) -> Arc<Supervisor> {
         let archived = &self.shared.archived;
         // The repository may have come back as an older copy.
         archived.reset_after_truncation(Lsn::ZERO);
@@ -146,9 +164,16 @@ impl Worker {
             tell: |(News::Damaged(text) | News::Repaired(text))| tracing::warn!("backups: {text}"),
         };
         let supervisor = Arc::new(Supervisor::new(self.source.clone(), fence, archived.clone(), upkeep));
+        inherited.into_iter().for_each(|base| supervisor.inherit(base));
         supervisor.left_behind().iter().for_each(|(_, text)| tracing::warn!("backups: {text}"));
         self.shared.state.lock().supervisor = Some(Arc::clone(&supervisor));
         self.shared.report(Part::Ownership, None);
+        supervisor
+    }
+
+    /// Does the work of the owner until the database has closed, or is fenced.
+    async fn own(&self, supervisor: &Supervisor) -> Result<()> {
+        let (Source { store, repository, writer, .. }, archived) = (&self.source, &self.shared.archived);
         let stop = CancellationToken::new();
         let last_records = async {
             remember(store, writer.epoch, Known::First(repository)).await;
@@ -245,6 +270,18 @@ impl Worker {
     }
 }
 
+fn id_of(store: &Store, log: &StoreLog) -> WriterId {
+    let (own, (epoch, _, began)) = (store.identity(), log.epoch_start(store.log().last().epoch).unwrap_or_default());
+    // Node 0 stands for a copy in a repository.
+    WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 }
+}
+
+/// Describes a database in its last epoch.
+pub(super) async fn writer_of(store: &Arc<Store>, role: Role, decision: Decision) -> Writer {
+    let (log, lineage) = (StoreLog::new(store, || true), of_store::lineage(store).await);
+    Writer { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
+}
+
 fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::Result<()> {
     // The recovery has ended here. A node that serves this directory some day must not count the time until then.
     Recovery::remove_from(&*store.env().fs, store.dir());
@@ -253,15 +290,4 @@ fn write_settings(store: &Store, epoch: Epoch, data: &[u8]) -> mainstay_engine::
         store.append(epoch, Batch::new().put_with(Keyspace::SYSTEM, KEY, &Value::plain(data))?, &[])?;
     }
     Ok(())
-}
-
-/// Whether the program has written a record. The database itself deletes expired keys, together with their entries in the index.
-fn is_client_write(record: &Record<'_>) -> bool {
-    let all = || ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten();
-    let is_expiry =
-        |op| matches!(op, Op::Delete { keyspace: Keyspace::SYSTEM, key: [mainstay_engine::expiry::INDEX, ..] });
-    let changes_key = |(Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. })| {
-        keyspace == Keyspace::USER
-    };
-    all().any(changes_key) && !all().any(is_expiry)
 }

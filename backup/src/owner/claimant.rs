@@ -1,11 +1,13 @@
 //! Reads what the state machine must know about a repository, and sends the requests that it asks for.
 
+mod successor;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use mainstay_engine::record::Record;
-use mainstay_engine::{Epoch, Lsn, TimelineId};
+use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
 use ulid::Ulid;
 
 use super::compare::{Archived, compare};
@@ -28,6 +30,7 @@ use crate::repository::remembered::Remembered;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document};
 use crate::timers::scaled;
+pub(crate) use successor::Turn;
 
 /// Maximum number of earlier timelines that a record names, and the same for those with writes that were left behind.
 const EARLIER_MAX: usize = 16;
@@ -187,7 +190,10 @@ impl Claimant {
             for _ in 0..ACTIONS_MAX {
                 let event = match action {
                     Action::Look => Event::Looked(self.look(writer, &mut look).await?),
-                    Action::Fence(number) => Event::Fenced(number, self.create_fence(writer, number).await?),
+                    Action::Fence(number) => {
+                        let doc = self.describe_fence(writer, number).await?;
+                        Event::Fenced(number, self.create_fence(doc).await?)
+                    }
                     Action::Record(number) => {
                         recorded = Some(Arc::new(self.record(writer, &look).await?));
                         Event::Recorded(number)
@@ -196,13 +202,7 @@ impl Claimant {
                         Event::Checked(number, is_newest(&self.repository.access().await?, number).await?)
                     }
                     Action::Withdraw(number, verdict) => {
-                        // If this fails, the fenced owner waits for the timeout.
-                        let _ = self
-                            .repository
-                            .access()
-                            .await?
-                            .create(&ObjectName::Withdrawal(number), "withdrawn".into())
-                            .await;
+                        self.withdraw(number).await;
                         return Ok(verdict);
                     }
                     Action::Report(verdict) => return Ok(verdict),
@@ -252,14 +252,7 @@ impl Claimant {
             }
             access => access?,
         };
-        // In this order, each timeline of an owner comes with its record.
-        look.timelines = timeline_ids(access.list(Listing::Timelines).await?.0.iter().map(|listed| listed.name));
-        look.owners = Owners::read(&access, cluster, &self.documents).await?;
-        look.order = match &look.owners.owner {
-            Some(owner) if owner.covers(&look.timelines) => owner.order().collect(),
-            _ if look.timelines.len() < 2 => look.timelines.clone(),
-            _ => self.repository.timelines_by_age().await?,
-        };
+        self.read_owners(&access, cluster, look).await?;
         let unrecorded = self.unrecorded(&access, look).await?;
         let is_own = look.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
         let mut facts = Facts { newest: look.owners.newest, is_own, ..Facts::default() };
@@ -283,6 +276,19 @@ impl Claimant {
         }
         self.is_latest = matches!(facts, Facts { place: Place::Latest, lacks: None, dispute: None, .. });
         Ok(facts)
+    }
+
+    /// Reads the owner and the order of the timelines.
+    async fn read_owners(&self, access: &Access, cluster: ClusterId, look: &mut Look) -> Result<()> {
+        // In this order, each timeline of an owner comes with its record.
+        look.timelines = timeline_ids(access.list(Listing::Timelines).await?.0.iter().map(|listed| listed.name));
+        look.owners = Owners::read(access, cluster, &self.documents).await?;
+        look.order = match &look.owners.owner {
+            Some(owner) if owner.covers(&look.timelines) => owner.order().collect(),
+            _ if look.timelines.len() < 2 => look.timelines.clone(),
+            _ => self.repository.timelines_by_age().await?,
+        };
+        Ok(())
     }
 
     /// Returns the newest fence and its time, if another process has created it and has not recorded it.
@@ -354,7 +360,7 @@ impl Claimant {
         look: &Look,
         fenced: Option<(u64, TimelineId)>,
     ) -> Result<Option<LastWrite>> {
-        let Some(lineage) = &writer.lineage else { return Ok(None) };
+        let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent =
             Some(&lineage.parent).filter(|parent| look.timelines.contains(parent) && look.order.last() != Some(parent));
         let mut last = fenced;
@@ -372,8 +378,7 @@ impl Claimant {
         self.silence.last_write(&self.repository, last, lineage, look.began).await
     }
 
-    /// Returns false if another writer has this number.
-    async fn create_fence(&mut self, writer: &Writer, number: u64) -> Result<bool> {
+    async fn describe_fence(&self, writer: &Writer, number: u64) -> Result<FenceDoc> {
         let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
         let log = Arc::clone(&writer.log);
         let (start_lsn, start_ts, start_chain) = blocking(move || {
@@ -382,7 +387,7 @@ impl Claimant {
             Ok((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
         })
         .await?;
-        let doc = FenceDoc {
+        Ok(FenceDoc {
             format: FORMAT,
             cluster,
             number,
@@ -393,14 +398,25 @@ impl Claimant {
             start_lsn,
             start_ts,
             start_chain,
-        };
-        self.repository.prepare_for(cluster).await?;
-        let is_own =
-            create_document(&self.repository.access().await?, &ObjectName::Fence(number), &doc).await?.is_none();
+        })
+    }
+
+    /// Returns false if another writer has this number.
+    async fn create_fence(&mut self, doc: FenceDoc) -> Result<bool> {
+        self.repository.prepare_for(doc.cluster).await?;
+        let name = ObjectName::Fence(doc.number);
+        let is_own = create_document(&self.repository.access().await?, &name, &doc).await?.is_none();
         if is_own {
             self.created = doc;
         }
         Ok(is_own)
+    }
+
+    /// If this fails, the fenced owner waits for the timeout.
+    async fn withdraw(&self, number: u64) {
+        if let Ok(access) = self.repository.access().await {
+            let _ = access.create(&ObjectName::Withdrawal(number), "withdrawn".into()).await;
+        }
     }
 
     /// Writes the first version of the record.

@@ -12,7 +12,7 @@ use crate::sim::{Rule, omits};
 use crate::timers::scaled;
 
 /// How long other writers wait for the record of a fence. The fenced owner must be back well before its silence lets a trial in.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a writer is to a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +118,8 @@ pub(super) struct Machine {
     /// The last timeline of this process that was in use.
     was_current: Option<TimelineId>,
     dispute: Option<String>,
+    /// Set if a new timeline may take over only with the fence after which it has read the archive, or with none.
+    early: Option<Phase>,
 }
 
 impl Machine {
@@ -127,6 +129,17 @@ impl Machine {
             (self.timeline, self.leads, self.phase) = (timeline, leads, Phase::Outside);
         }
         Action::Look
+    }
+
+    /// Continues with a fence that the writer has created before it read the end of the archive, if there is one.
+    pub(super) fn continue_early(&mut self, timeline: TimelineId, epoch: Epoch, fence: Option<u64>) {
+        (self.timeline, self.leads, self.phase) = (timeline, Some(epoch), fence.map_or(Phase::Outside, Phase::Fencing));
+        self.early = Some(self.phase);
+    }
+
+    /// Whether the silence of the owner can let a new timeline take over.
+    pub(super) const fn heeds_silence(&self) -> bool {
+        self.early.is_none()
     }
 
     /// Notes that a check has found the next fence.
@@ -175,7 +188,7 @@ impl Machine {
         self.dispute.clone_from(&facts.dispute);
         let is_new = matches!(facts.place, Place::New(_)) && !self.has_forked();
         let must_wait = self.leads.is_none() || facts.pending.is_some_and(|pending| self.yields_to(pending));
-        let action = match (self.refusal(&facts), phase) {
+        let action = match (self.refusal(&facts, phase), phase) {
             (Some(refusal), Phase::Fencing(number)) => return (Phase::Outside, Action::Withdraw(number, refusal)),
             (Some(refusal), _) => return (Phase::Outside, Action::Report(refusal)),
             (None, Phase::Fencing(number)) => Action::Record(number),
@@ -199,7 +212,7 @@ impl Machine {
     }
 
     /// Returns why the writer must not become the owner.
-    fn refusal(&mut self, facts: &Facts) -> Option<Verdict> {
+    fn refusal(&mut self, facts: &Facts, phase: Phase) -> Option<Verdict> {
         if facts.dispute.is_some() {
             self.was_current = Some(self.timeline);
         }
@@ -207,6 +220,9 @@ impl Machine {
             (Place::Before(newer), _) if !self.was_current() => Some(Verdict::Replaced(newer)),
             (_, Some((epoch, lsn))) => Some(Verdict::Behind(epoch, lsn)),
             (Place::Before(newer), None) => Some(Verdict::Fenced(newer, facts.dispute.clone())),
+            (Place::New(_), None) if !self.heeds_silence() => {
+                (phase == Phase::Outside || self.early != Some(phase)).then_some(Verdict::Waiting(Wait::Answer))
+            }
             (Place::New(seen), None) if !self.has_forked() => match succession::judge(seen) {
                 Succession::Successor => None,
                 Succession::Undecided(wait) => Some(Verdict::Waiting(wait)),
@@ -256,6 +272,22 @@ mod tests {
                 action,
                 if waits { Action::Report(Verdict::Contested) } else { Action::Fence(8) },
                 "{pending:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn restored_data_takes_over_with_its_early_fence_or_not_at_all() {
+        let silent = succession::Facts { repository: succession::Seen::Answered(None), ..Default::default() };
+        let refused = Action::Report(Verdict::Waiting(Wait::Answer));
+        for (fence, newest, expected) in
+            [(Some(7), 7, Action::Record(7)), (Some(7), 8, refused.clone()), (None, 7, refused)]
+        {
+            let mut machine = Machine::default();
+            machine.continue_early(OWN, Epoch(5), fence);
+            assert_eq!(
+                look(&mut machine, Some(5), Facts { newest, place: Place::New(silent), ..Facts::default() }),
+                expected
             );
         }
     }

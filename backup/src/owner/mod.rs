@@ -20,6 +20,7 @@ mod silence;
 pub mod succession;
 mod takeover;
 
+pub(crate) use claimant::Turn;
 pub use claimant::{Claimant, Lineage, Role, Writer};
 pub use fence::Fence;
 pub use machine::Verdict;

@@ -43,6 +43,8 @@ pub(crate) fn environment() -> Vec<(String, String)> {
 
 /// Returns the client for a URL. If `own` has variables for its store, they replace all of the environment.
 pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
+    // The clients panic without a provider. One that the program has installed stays.
+    let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = environment();
     let (store, warnings) = match url.scheme() {
         "s3" => {

@@ -144,7 +144,8 @@ pub struct Repository {
 impl Repository {
     /// Opens `file:///dir`, `s3://bucket/prefix[?endpoint=…&region=…]`, `gs://…` or `az://…`.
     ///
-    /// Credentials come from the environment. All stores except `file` need a process-wide rustls provider.
+    /// Credentials come from the environment. For a bucket, this makes `ring` the crypto provider of rustls, unless the program
+    /// has installed one.
     ///
     /// # Errors
     /// `Url` if the URL is not one of these.
@@ -202,9 +203,10 @@ impl Repository {
     }
 
     /// Replaces the environment. Call this before the repository is cloned.
-    #[cfg(test)]
     pub(crate) fn with_env(mut self, env: Env) -> Self {
-        Arc::get_mut(&mut self.inner).unwrap().env = env;
+        if let Some(inner) = Arc::get_mut(&mut self.inner) {
+            inner.env = env;
+        }
         self
     }
 

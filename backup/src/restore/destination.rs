@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, RESTORING};
+use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, RESTORING, SCRATCH_DIR};
 use mainstay_engine::fs::{Fs, LockGuard, OpenMode, read_file, write_atomic};
 
 use crate::catalog::base::table_path;
@@ -23,8 +23,8 @@ const MARKER: &str = RESTORING;
 const MANIFEST: &str = "manifest";
 /// All that an attempt leaves behind if it is killed at once.
 const MARKER_TMP: &str = "restoring.tmp";
-/// What a restore writes between the marker and the identity.
-const UNFINISHED: [&str; 7] = [MARKER, "tables", MANIFEST, "log", STANDBY, "STANDBY.tmp", "IDENTITY.tmp"];
+/// What a restore writes between the marker and the identity. A database replaces its data through the scratch directory.
+const UNFINISHED: [&str; 8] = [MARKER, "tables", MANIFEST, "log", SCRATCH_DIR, STANDBY, "STANDBY.tmp", "IDENTITY.tmp"];
 
 /// The locked directory of a restore.
 pub(crate) struct Destination {
@@ -96,6 +96,23 @@ impl Destination {
         let _ = fs.remove_file(&with_suffix(&self.work, ".lock"));
         Ok(())
     }
+}
+
+/// Creates the working directory `to` with links to the tables of the store in `from`, so that a restore need not download those.
+pub(crate) fn offer_tables(fs: &dyn Fs, from: &Path, to: &Path) -> Result<()> {
+    let (old, new) = (from.join("tables"), to.join("tables"));
+    fs.create_dir_all(&new).map_err(Error::io("create", &new))?;
+    write_atomic(fs, to, MARKER, b"")?;
+    for name in fs.list(&old).map_err(Error::io("list", &old))? {
+        // Compaction may have removed it.
+        let _ = fs.hard_link(&old.join(&name), &new.join(&name));
+    }
+    Ok(())
+}
+
+/// Removes what an interrupted restore has left in `dir`, if anything.
+pub(crate) fn remove_unfinished(fs: &dyn Fs, dir: &Path) -> Result<()> {
+    if is_unfinished(fs, dir) { lock_existing(fs, dir).and_then(|_lock| clear(fs, dir)) } else { Ok(()) }
 }
 
 /// Removes the manifest of an interrupted replay, so that the engine can install another one.

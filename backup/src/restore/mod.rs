@@ -15,10 +15,11 @@ mod selection;
 pub mod series;
 mod space;
 pub mod speed;
+pub(crate) mod unfinished;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -248,15 +249,8 @@ async fn build(
 ) -> Result<Restored> {
     let env = repository.env();
     let started = env.clock.monotonic();
-    let tables = if options.instant { Vec::new() } else { plan.base.tables.clone() };
-    let origin = format!("{} {}\n", plan.base.id, if options.instant { "instant" } else { "full" });
-    let fs = Arc::clone(&env.fs);
-    let target = dir.to_owned();
-    // Hold the lock until the end: two restores must not write into the same working directory.
-    let destination = blocking(move || Destination::prepare(&*fs, &target, &tables, &origin)).await?;
-    let work = destination.work.clone();
-    let reused = destination.reused.clone();
-    let restore = Restore { repository, access: &access, env, plan, dir, work: &work, reused: &reused, options };
+    let destination = destination_for(repository, plan, dir, options).await?;
+    let restore = Restore::new(repository, &access, plan, dir, &destination, options);
     let point =
         (options.instant && !plan.base.is_empty()).then(|| format!("{INSTANT_POINT}{:016x}", env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
@@ -281,7 +275,7 @@ async fn build(
     let (last, first) = ends?;
     (options.progress)(Phase::Finish, 1, 1);
     let finished = env.clock.monotonic();
-    let missing_bytes = plan.bytes_of(|t| !reused.contains(&t.id));
+    let missing_bytes = plan.bytes_of(|t| !restore.reused.contains(&t.id));
     let remote_bytes = if options.instant { missing_bytes } else { 0 };
     Ok(Restored {
         cluster,
@@ -315,13 +309,38 @@ struct Restore<'a> {
     plan: &'a RestorePlan,
     /// The directory that the user has named.
     dir: &'a Path,
-    work: &'a Path,
+    work: PathBuf,
     /// Tables that are in the working directory already.
-    reused: &'a BTreeSet<TableId>,
+    reused: BTreeSet<TableId>,
     options: &'a RestoreOptions,
 }
 
-impl Restore<'_> {
+/// Locks and prepares the working directory. Hold it until the end: two restores must not write there.
+async fn destination_for(
+    repository: &Repository,
+    plan: &RestorePlan,
+    dir: &Path,
+    options: &RestoreOptions,
+) -> Result<Destination> {
+    let tables = if options.instant { Vec::new() } else { plan.base.tables.clone() };
+    let origin = format!("{} {}\n", plan.base.id, if options.instant { "instant" } else { "full" });
+    let (fs, dir) = (Arc::clone(&repository.env().fs), dir.to_owned());
+    blocking(move || Destination::prepare(&*fs, &dir, &tables, &origin)).await
+}
+
+impl<'a> Restore<'a> {
+    fn new(
+        repository: &'a Repository,
+        access: &'a Access,
+        plan: &'a RestorePlan,
+        dir: &'a Path,
+        destination: &Destination,
+        options: &'a RestoreOptions,
+    ) -> Self {
+        let (env, work, reused) = (repository.env(), destination.work.clone(), destination.reused.clone());
+        Self { repository, access, env, plan, dir, work, reused, options }
+    }
+
     /// Does everything before the replay. Returns the environment in which the engine can read the tables, and where the
     /// replay starts. An instant restore has a restore point.
     async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, Start)> {
@@ -345,7 +364,7 @@ impl Restore<'_> {
     /// Leaves the tables in the repository. Returns the environment in which the engine can read them.
     async fn list_tables(&self, restore_point: &str) -> Result<Env> {
         let tables = &self.plan.base.tables;
-        let remote = remote::create(self.repository, self.env, self.work, tables, restore_point).await?;
+        let remote = remote::create(self.repository, self.env, &self.work, tables, restore_point).await?;
         Ok(Env { fs: Arc::new(remote), ..self.env.clone() })
     }
 
@@ -376,7 +395,7 @@ impl Restore<'_> {
     }
 
     async fn replay_all(&self, env: Env, start: Start) -> Result<(Builder, u64)> {
-        let (work, engine, continues) = (self.work.to_owned(), self.options.engine.clone(), start.records > 0);
+        let (work, engine, continues) = (self.work.clone(), self.options.engine.clone(), start.records > 0);
         let create = move |manifest: Option<&[u8]>| {
             // If the replay continues, the engine installs the same manifest again.
             if continues {
@@ -400,7 +419,7 @@ impl Restore<'_> {
         let epoch = self.plan.next_epoch;
         let used = self.plan.used_lsn;
         let fs = Arc::clone(&self.env.fs);
-        let work = self.work.to_owned();
+        let work = self.work.clone();
         let inspect = Arc::clone(&self.options.inspect);
         blocking(move || {
             inspect(&store);
@@ -421,7 +440,7 @@ impl Restore<'_> {
     /// Downloads a table. It gets its final name when it is verified and synced.
     async fn fetch_table(&self, t: &TableRef, advance: &(impl Fn(u64) + Sync)) -> Result<()> {
         let _admitted = self.access.transfers().downloads.admit_table(t.bytes).await;
-        let path = table_path(self.work, t.id.0);
+        let path = table_path(&self.work, t.id.0);
         let fs = Arc::clone(&self.env.fs);
         let part = with_suffix(&path, PART);
         download_table(self.access, Arc::clone(&fs), &part, t.blake3, t.bytes, advance).await?;

@@ -9,6 +9,7 @@
 //! | `locate` | which record of one history an LSN or a time stands for |
 //! | `before`, `change`, `removals` | which write has last changed a key, or removed several under a prefix |
 //! | `planner` | which objects lead to that record |
+//! | `latest` | the latest state, from a part of the catalog |
 //! | `clock` | whether the time of the cluster was right there |
 
 mod before;
@@ -16,6 +17,7 @@ mod change;
 mod clock;
 mod coverage;
 mod estimate;
+mod latest;
 mod locate;
 mod planner;
 mod removals;
@@ -39,6 +41,7 @@ use planner::{Landing, Planner};
 
 pub use coverage::{Coverage, Gap, coverage, coverage_of, oldest_moment};
 pub use estimate::Estimate;
+pub(crate) use latest::{is_in_latest, plan_latest};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -90,13 +90,12 @@ async fn build(
     let origin = format!("keys {:016x}\n", env.rng.next_u64());
     let (fs, target, whole) = (Arc::clone(&env.fs), dir.to_owned(), selection.whole.clone());
     let destination = blocking(move || Destination::prepare(&*fs, &target, &whole, &origin)).await?;
-    let Destination { work, reused, .. } = &destination;
-    let restore = Restore { repository, access: &access, env, plan, dir, work, reused, options };
+    let restore = Restore::new(repository, &access, plan, dir, &destination, options);
     let bytes = unless_stopped(options, dir, restore.fetch_selection(&selection)).await?;
 
     let tables: Vec<_> = selection.sizes().map(|table| table.id.0).collect();
     let Selection { manifest, parts, read_bytes, .. } = selection;
-    let (store_env, work, engine) = (env.clone(), work.clone(), options.engine.clone());
+    let (store_env, work, engine) = (env.clone(), destination.work.clone(), options.engine.clone());
     let create = move |manifest: Option<&[u8]>| {
         let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, prefix.as_bytes())?;
         parts.iter().try_for_each(|(table, _)| excerpt.verify(table.id.0))?;
@@ -120,7 +119,7 @@ impl Restore<'_> {
     }
 
     async fn fetch_parts(&self, table: TableRef, needed: &[Range<u64>], advance: &(impl Fn(u64) + Sync)) -> Result<()> {
-        let (fs, path) = (Arc::clone(&self.env.fs), table_path(self.work, table.id.0));
+        let (fs, path) = (Arc::clone(&self.env.fs), table_path(&self.work, table.id.0));
         let new = path.clone();
         let file = blocking(move || fs.open(&new, OpenMode::CreateNew).map_err(Error::io("create", &new))).await?;
         let mut reads = Vec::new();

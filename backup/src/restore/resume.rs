@@ -47,7 +47,7 @@ impl Start {
 impl Restore<'_> {
     /// Returns where the interrupted replay has ended. If it cannot be continued, removes what it has written.
     pub(super) async fn resume(&self, env: &Env) -> Result<Option<Start>> {
-        let (env, work, engine) = (env.clone(), self.work.to_owned(), self.options.engine.clone());
+        let (env, work, engine) = (env.clone(), self.work.clone(), self.options.engine.clone());
         let fs = Arc::clone(&self.env.fs);
         let base: BTreeSet<_> = self.plan.base.tables.iter().map(|t| t.id.0).collect();
         let flushed = blocking(move || match Tree::open(env, &work, &engine) {
@@ -68,7 +68,7 @@ impl Restore<'_> {
             _ => None,
         };
         if start.is_none() {
-            let (fs, work, wanted) = (Arc::clone(&self.env.fs), self.work.to_owned(), self.plan.base.tables.clone());
+            let (fs, work, wanted) = (Arc::clone(&self.env.fs), self.work.clone(), self.plan.base.tables.clone());
             blocking(move || remove_manifest(&*fs, &work).and_then(|()| remove_replayed(&*fs, &work, &wanted))).await?;
         }
         Ok(start)

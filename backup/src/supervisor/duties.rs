@@ -31,17 +31,18 @@ impl<'a> Duties<'a> {
     pub(super) fn new(owner: &'a Supervisor, host: &'a dyn Host) -> Self {
         let (record, newest) = (owner.fence.record().clone(), owner.bases.borrow().newest().cloned());
         // Both are due after a base backup. A time in the future comes from a wrong clock.
-        let time_left = |last_us: u64, interval| match owner.now().0.checked_sub(last_us) {
-            Some(age_us) if newest.as_ref().is_some_and(|base| base.created_us <= last_us) => {
+        let time_left = |last_us: u64, interval, is_inherited| match owner.now().0.checked_sub(last_us) {
+            Some(age_us) if newest.as_ref().map_or(is_inherited, |base| base.created_us <= last_us) => {
                 scaled(interval).saturating_sub(Duration::from_micros(age_us))
             }
             _ => Duration::ZERO,
         };
         if owner.upkeep.is_embedded {
-            owner.audits.defer(time_left(record.audited_us, AUDIT_INTERVAL));
+            owner.audits.defer(time_left(record.audited_us, AUDIT_INTERVAL, false));
         }
         let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.pruned_with);
-        let next_prune = Instant::now() + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL);
+        let next_prune = Instant::now()
+            + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL, owner.upkeep.is_embedded);
         Self { owner, host, next_prune: next_prune.into(), audited: newest.into() }
     }
 
@@ -52,6 +53,11 @@ impl<'a> Duties<'a> {
     /// Works until `stop` is canceled, and completes what has begun by then. No audit waits for a base backup, which can take hours.
     pub(super) async fn keep_up(&self, stop: &CancellationToken) {
         let backing_up = async {
+            // A database may be killed at any moment of a new timeline. Its base backup must not come before its document, or the
+            // history of all later ones would be unknown.
+            if self.owner.upkeep.is_embedded {
+                stop.run_until_cancelled(self.owner.archived.reached(Lsn(1))).await;
+            }
             while !stop.is_cancelled() {
                 let failed = self.back_up().await;
                 self.prune().await;
@@ -83,6 +89,10 @@ impl<'a> Duties<'a> {
     async fn find_inherited(&self) {
         let Source { repository, writer, store, .. } = &self.owner.source;
         let _ = self.owner.archived.reached(Lsn(1)).await;
+        // The plan reads all timelines, and the base backup of a small database is done sooner.
+        if self.owner.is_new_database() {
+            sleep(CHECK_INTERVAL).await;
+        }
         let has_parent = store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0));
         while has_parent && matches!(*self.owner.bases.borrow(), Bases::None) {
             // The plan finds any gap.
@@ -122,10 +132,13 @@ impl<'a> Duties<'a> {
                 return None;
             }
         }
+        let needs_prune = !self.owner.is_new_database();
         if !self.owner.take_base(self.host).await {
             return self.due();
         }
-        *self.next_prune.lock() = Instant::now();
+        if needs_prune {
+            *self.next_prune.lock() = Instant::now();
+        }
         self.due().filter(|due| *due == Due::Damage)
     }
 
@@ -158,7 +171,7 @@ impl<'a> Duties<'a> {
         let is_new = std::mem::replace(&mut *self.audited.lock(), newest.clone()) != newest;
         // Perhaps only `repo.json` has disappeared.
         let is_gone = self.owner.status().state == ArchiverState::NoRepository;
-        if is_new || is_gone || self.owner.audits.is_due() {
+        if is_new || is_gone || self.owner.audits.is_due() && !self.owner.is_new_database() {
             self.owner.audit().await;
             self.owner.save().await;
         }

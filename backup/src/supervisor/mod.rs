@@ -214,12 +214,25 @@ impl Supervisor {
     pub fn add_base(&self, repository: &Repository, base: BaseInfo) {
         if (base.timeline, repository.address()) == (self.source.writer.timeline, self.source.repository.address()) {
             *self.audits.base.lock() = Some(BaseRef::from(&base));
+            let needs_prune = !self.is_new_database();
             let mut record = self.fence.record();
-            (record.base, record.audited_us, record.pruned_us) = (Some(BaseRef::from(&base)), 0, 0);
+            (record.base, record.audited_us) = (Some(BaseRef::from(&base)), 0);
+            record.pruned_us = if needs_prune { 0 } else { record.pruned_us };
             drop(record);
             self.note(Duty::Base, None);
             self.bases.send_replace(Bases::of(Some(base), self.now()));
         }
+    }
+
+    /// Whether this is a database whose timeline has no base backup yet. That may be so at each of its starts, so it must not
+    /// cause work that reads all timelines: an audit before the base backup, a search for a newer one, or a prune after it.
+    fn is_new_database(&self) -> bool {
+        self.upkeep.is_embedded && self.bases.borrow().newest().is_none()
+    }
+
+    /// Notes the base backup that the store was just restored from. Its log continues the archive after that one.
+    pub(crate) fn inherit(&self, base: BaseInfo) {
+        self.bases.send_if_modified(|bases| bases.start().is_none().then(|| *bases = Bases::Inherited(base)).is_some());
     }
 
     /// Audits the repository now, unless this writer is fenced.
@@ -333,8 +346,12 @@ impl Supervisor {
             self.audit().await;
         }
         let (Source { store, repository, writer, .. }, fence) = (self.source.clone(), Arc::clone(&self.fence));
+        let is_compared = self.is_new_database();
         let made = detach(async move {
             fence.check().await?;
+            if is_compared {
+                return of_store::upload_checkpoint(&repository, &writer, &store, |_, _| ()).await;
+            }
             of_store::create_base(&repository, &writer, &store, |_, _| ()).await
         })
         .await;

@@ -100,6 +100,16 @@ pub async fn create_base(
     {
         return Err(e);
     }
+    upload_checkpoint(repository, writer, store, progress).await
+}
+
+/// [`create_base`] for a store that is known to have all of the archive.
+pub(super) async fn upload_checkpoint(
+    repository: &Repository,
+    writer: &WriterId,
+    store: &Arc<Store>,
+    progress: impl Fn(u64, u64) + Send + Sync,
+) -> Result<BaseInfo> {
     let scratch = store.dir().join(SCRATCH_DIR);
     let dir = scratch.join(format!("base-{:016x}", store.env().rng.next_u64()));
     let (from, at) = (Arc::clone(store), dir.clone());

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the tests move real directories")]
 
+mod opening;
 mod owners;
 
 use std::path::PathBuf;

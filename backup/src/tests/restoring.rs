@@ -147,7 +147,6 @@ async fn a_restore_that_differs_from_its_plan_fails() {
 #[tokio::test]
 #[ignore = "needs an S3 server"]
 async fn an_s3_bucket_can_be_used_as_a_repository() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let url = std::env::var("MAINSTAY_TEST_S3_URL").expect("set MAINSTAY_TEST_S3_URL; see tests/README.md");
     // Without credentials, a machine in a cloud would use those of its role.
     assert!(std::env::var_os("AWS_ACCESS_KEY_ID").is_some(), "MAINSTAY_TEST_S3_URL needs AWS_ACCESS_KEY_ID");

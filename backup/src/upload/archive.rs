@@ -20,6 +20,7 @@ use mainstay_engine::record::{Kind, Record, TimelineStart};
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
@@ -82,6 +83,8 @@ pub struct ArchiverOptions {
     pub fence: Option<Arc<Fence>>,
     /// Learns of each upload before it counts as archived. Only an archiver with a fence tells it.
     pub observer: Option<Observer>,
+    /// Notified when a caller waits for an upload. That ends the `interval`, but not the pause after an error.
+    pub hurry: Arc<Notify>,
 }
 
 /// An upload that counts, with commit timestamps.
@@ -124,6 +127,7 @@ impl Default for ArchiverOptions {
             accept_gap: None,
             fence: None,
             observer: None,
+            hurry: Arc::default(),
         }
     }
 }
@@ -311,7 +315,11 @@ impl Archiver {
                     pause = (pause.max(PAUSE_MIN) * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
                 }
             }
-            shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
+            tokio::select! {
+                biased;
+                _ = shutdown.run_until_cancelled(tokio::time::sleep(pause)) => {}
+                () = self.options.hurry.notified(), if reported.is_empty() => {}
+            }
         }
     }
 

@@ -15,8 +15,6 @@ use crate::lsn::Lsn;
 
 /// The log is flushed and started again if the next start would read more than this many of the smallest segments.
 const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
-/// Maximum size of the tables that closing merges, in bytes.
-const CLOSING_MERGE_BYTES: u64 = 64 << 20;
 /// How often one write tries to free space. Other work may disturb an attempt.
 const ATTEMPTS: usize = 3;
 /// A write that frees space waits at most this often for other threads, and this long each time.
@@ -44,7 +42,7 @@ impl Store {
         self.sync()?;
         self.shorten_log()?;
         self.log.discard_prepared()?;
-        self.tree.compact_small(CLOSING_MERGE_BYTES)
+        self.tree.compact_small()
     }
 
     /// Releases all log that no slot needs, unless there is little of it. Continues with a small segment.

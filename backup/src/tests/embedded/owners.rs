@@ -25,7 +25,7 @@ impl Place {
         (db, backups)
     }
 
-    fn restore_to(&self, name: &str, target: Target<'_>, timeline: Option<TimelineId>) -> RestorePlan {
+    pub(super) fn restore_to(&self, name: &str, target: Target<'_>, timeline: Option<TimelineId>) -> RestorePlan {
         let repository = Repository::open(&self.url()).unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let plan = plan(&repository, target, timeline).await.unwrap();
@@ -140,7 +140,7 @@ fn a_start_costs_the_same_after_hundreds() {
     // More than one directory of fences.
     for start in 0..270 {
         let (db, bases, port) = (place.open("data"), bucket.names("p/base/").len(), bucket.another_port());
-        let backups = place.backups().keep("7d").start_in(&db, in_bucket(&port, "p")).unwrap();
+        let backups = place.backups().keep("7d").within(in_bucket(&port, "p")).start(&db).unwrap();
         db.put("start", start.to_string()).unwrap();
         drop(db);
         let (requests, has_upkeep) = (port.requests().len(), bucket.names("p/base/").len() > bases);
@@ -188,7 +188,7 @@ fn a_short_run_audits_and_prunes_when_that_is_due() {
     let run = |keep: &str| {
         let (db, port) = (place.open("data"), bucket.another_port());
         let env = Env { clock: Arc::clone(&clock) as _, ..Env::real() };
-        let backups = place.backups().keep(keep).start_in(&db, in_bucket(&port, "p").with_env(env)).unwrap();
+        let backups = place.backups().keep(keep).within(in_bucket(&port, "p").with_env(env)).start(&db).unwrap();
         drop(db);
         assert!(is_protected(&backups), "{:?}", backups.status());
         // Only an audit lists the keys of a repository that has none, and only a prune lists its tables.

@@ -20,6 +20,8 @@ const HISTORY_TABLES: usize = 16;
 /// Number of small history tables that are merged before anything else. Under steady writes a level is always due, so
 /// they would otherwise never be merged, and each of them is an open file.
 const HISTORY_TABLES_MAX: usize = 64;
+/// The same as [`HISTORY_TABLES`] for a short run. Each table costs every backup and restore some requests.
+const HISTORY_TABLES_FEW: usize = 3;
 /// Approximate size of a merge of history tables in bytes. It must be short, because the levels wait for it.
 const HISTORY_STEP_BYTES: u64 = 128 << 20;
 /// History tables below this size are small, in bytes.
@@ -101,7 +103,9 @@ pub(super) fn choose(shape: &Shape, rules: &Rules) -> Option<Plan> {
 /// to merge it down.
 pub(super) fn choose_small(shape: &Shape, rules: &Rules) -> Option<Plan> {
     let within = || within_level0(shape, &Rules { bytes_max: u64::MAX, ..rules.clone() });
-    choose(shape, rules).or_else(|| within().filter(|plan| rules.has_room(shape, plan)))
+    choose(shape, rules).or_else(|| {
+        within().into_iter().chain(history(shape, rules, HISTORY_TABLES_FEW)).find(|plan| rules.has_room(shape, plan))
+    })
 }
 
 /// Selects tables in which no read at or above the floor can see anything: history tables that are too old, and tables

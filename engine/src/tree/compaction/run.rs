@@ -25,6 +25,8 @@ use super::subcompaction::Subcompaction;
 
 /// Bytes to merge in one step.
 const STEP_BYTES: usize = 1 << 20;
+/// Maximum size of the merges that a program waits for when it closes or restores its database.
+const SMALL_MERGES_BYTES: u64 = 64 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and
 /// the log.
 const ROOM_PART: u64 = 8;
@@ -214,8 +216,9 @@ impl Tree {
         Ok(worked)
     }
 
-    /// Cancels the running job, and does what an idle tree would do until merges have read `bytes_max`. No other thread may compact.
-    pub(crate) fn compact_small(&self, mut bytes_max: u64) -> Result<()> {
+    /// Cancels the running job, and does what an idle tree would do until merges have read 64 MiB. No other thread may compact.
+    pub(crate) fn compact_small(&self) -> Result<()> {
+        let mut bytes_max = SMALL_MERGES_BYTES;
         self.stop.check()?;
         let mut state = lock(&self.compacting);
         state.running = None;

@@ -96,7 +96,9 @@ fn get_started_survives_the_death_of_the_primary() {
 fn the_readme_embeds_a_database_that_a_node_can_serve() {
     let run = example("db");
     assert!(read("README.md").contains(read("examples/db.rs").split_once("\n\n").unwrap().1));
-    let printed = paste(&format!("```sh\n{run}mainstay server --data data &\nmainstay scan user/\n```"));
+    let run = format!("MAINSTAY_REPOSITORY=file://$PWD/bucket {run}");
+    let printed =
+        paste(&format!("```sh\n{run}rm -r data\n{run}mainstay server --data data &\nmainstay scan user/\n```"));
     assert!(printed.contains("user/1 is Ada\n") && printed.contains("user/1\tAda\n"), "{printed}");
 }
 

@@ -1,0 +1,242 @@
+//! Opens a database together with its repository, and restores it first if its directory is empty or behind.
+//!
+//! [`first_step`] decides, and an [`Attempt`] carries that out. An attempt that another writer disturbs ends, and the next one looks
+//! again. No attempt removes a write of the program that the repository does not provably have.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::directory::SCRATCH_DIR;
+use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::{Db, Env, Lsn, Options};
+
+use super::local::last_write;
+use super::succeed::{Succession, is_latest};
+use super::thread::{Opened, OwnRuntime};
+use super::writer::writer_of;
+use super::{Backups, Builder, Checked};
+use crate::catalog::base::BaseInfo;
+use crate::error::{Error, Result};
+use crate::evidence::recovery::Recovery;
+use crate::owner::succession::Decision;
+use crate::owner::{Claimant, Keeps, Role, Verdict};
+use crate::repository::new_ulid;
+use crate::restore::destination::{is_unfinished, offer_tables};
+use crate::restore::plan::{RestorePlan, is_in_latest};
+use crate::supervisor::known_repository::{Known, recall, remembers_any};
+
+/// Number of attempts, if other writers disturb them.
+const ATTEMPTS: usize = 5;
+/// A repository that has not answered after this time is out of reach, for a directory with data.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to wait until the database is the owner. That is longer than the timeout of another writer's fence.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What is known about a directory with a database.
+#[derive(Clone, Copy, Debug)]
+struct Local {
+    /// The program has never written to it, and it has never had a repository.
+    is_blank: bool,
+    /// Its timeline began with a restore to an earlier moment.
+    is_rollback: bool,
+}
+
+/// What to do with a directory that has a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// It is up to date, and becomes the owner like after any restart.
+    Continue,
+    /// The repository is out of reach. The backups go on trying.
+    OpenAlone,
+    /// Its timeline is new. It takes over if it has all of the archive, and is otherwise behind.
+    TakeOverIfLatest,
+    /// Its timeline is new, and is meant to replace newer data.
+    RollBack,
+    /// It gets the latest state, unless it has writes of its own.
+    Replace,
+    Refuse,
+}
+
+/// `verdict` is `None` if the repository has not answered.
+fn first_step(local: Local, decision: Decision, verdict: Option<&Verdict>) -> Step {
+    match verdict {
+        Some(Verdict::Current | Verdict::Disputed(_) | Verdict::Contested) => Step::Continue,
+        None | Some(Verdict::Gone) if !local.is_blank => Step::OpenAlone,
+        None | Some(Verdict::Gone | Verdict::Unreadable(_)) => Step::Refuse,
+        Some(Verdict::Waiting(_)) if !local.is_rollback => Step::TakeOverIfLatest,
+        Some(Verdict::Waiting(_)) if decision == Decision::TakeOver => Step::RollBack,
+        Some(Verdict::Waiting(_)) => Step::Refuse,
+        Some(Verdict::Foreign(_)) if !local.is_blank => Step::Refuse,
+        Some(Verdict::Foreign(_) | Verdict::Behind(..) | Verdict::Fenced(..) | Verdict::Replaced(_)) => Step::Replace,
+    }
+}
+
+/// See [`Builder::open`]. It blocks, and must not run in async code.
+pub(super) fn open(builder: &Builder, dir: &Path) -> Result<(Db, Backups)> {
+    let mut disturbed = None;
+    for _ in 0..ATTEMPTS {
+        let checked = builder.check(dir)?;
+        let claimant = Claimant::new(checked.repository.clone(), new_ulid(checked.repository.env()).0);
+        let attempt = Attempt { runtime: OwnRuntime::new(dir)?, checked, claimant, dir, options: &builder.options };
+        match attempt.run() {
+            Err(e @ (Error::Fenced(_) | Error::Diverged { .. } | Error::ForeignCluster { .. })) => disturbed = Some(e),
+            done => return done,
+        }
+    }
+    Err(disturbed.unwrap_or_else(|| Error::Task("no attempt was made".to_owned())))
+}
+
+struct Attempt<'a> {
+    runtime: OwnRuntime,
+    checked: Checked,
+    claimant: Claimant,
+    dir: &'a Path,
+    options: &'a Options,
+}
+
+/// A database that may start its backups.
+struct Ready {
+    db: Db,
+    /// The base backup that it was restored from.
+    base: Option<BaseInfo>,
+    step: Step,
+    is_blank: bool,
+}
+
+impl Attempt<'_> {
+    fn run(mut self) -> Result<(Db, Backups)> {
+        let Ready { db, base, step, is_blank } = match self.prepare() {
+            Ok(ready) => ready,
+            Err(e) => {
+                self.runtime.block_on(self.claimant.withdraw_early());
+                return Err(e);
+            }
+        };
+        let (tell, first_verdict) = std::sync::mpsc::sync_channel(1);
+        let url = self.checked.repository.url().to_owned();
+        let opened = Opened { claimant: self.claimant, gate: db.write_gate(), base, first_verdict: tell };
+        let backups = self.checked.start(&db, Some((self.runtime, opened)))?;
+        let timeout = if step == Step::OpenAlone { Duration::ZERO } else { OWNER_TIMEOUT };
+        match first_verdict.recv_timeout(timeout) {
+            Ok(Verdict::Current | Verdict::Disputed(_)) => Ok((db, backups)),
+            Ok(verdict) if !matches!(verdict, Verdict::Gone | Verdict::Unreadable(_)) => Err(Error::Fenced(url)),
+            // The repository may have data by now.
+            _ if is_blank => {
+                let why = backups.status().problem.unwrap_or_else(|| format!("{url} does not answer"));
+                Err(Error::NotOpened { path: self.dir.display().to_string(), why })
+            }
+            _ => Ok((db, backups)),
+        }
+    }
+
+    /// Brings the directory up to date. If its timeline is new then, the claimant has fenced the owner.
+    fn prepare(&mut self) -> Result<Ready> {
+        let env = Env::real();
+        if is_unfinished(&*env.fs, self.dir) || !Db::exists(self.dir)? {
+            return self.restore(self.dir, None);
+        }
+        let db = Db::open_with(self.dir, self.options)?;
+        let store = db.shared_store();
+        let (repository, decision) = (self.checked.repository.clone(), self.checked.decision);
+        let (writer, has_repository) = self.runtime.block_on(async {
+            recall(&store, Known::First(&repository)).await;
+            (writer_of(&store, Role::Starting, decision).await, remembers_any(&store).await != Some(false))
+        });
+        let fork = writer.lineage.as_ref().and_then(|lineage| lineage.forks.first().copied());
+        let is_blank = !has_repository && store.log().start().lsn == Lsn::ZERO && last_write(&store)?.lsn == Lsn::ZERO;
+        let local = Local { is_blank, is_rollback: fork.is_some_and(|fork| fork.keeps == Keeps::Target) };
+        let answer =
+            self.runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, self.claimant.claim(&writer)).await });
+        drop(writer);
+        let verdict = match answer {
+            Ok(Ok(verdict)) => Some(verdict),
+            Ok(Err(e)) if is_blank || !matches!(e, Error::Store { .. }) => return Err(e),
+            _ => None,
+        };
+        let mut step = first_step(local, decision, verdict.as_ref());
+        let newest = fork.filter(|_| step == Step::TakeOverIfLatest);
+        if step == Step::TakeOverIfLatest && !self.runtime.block_on(is_latest(&repository, newest))? {
+            step = Step::Replace;
+        }
+        match step {
+            Step::Continue | Step::OpenAlone => {}
+            Step::TakeOverIfLatest | Step::RollBack => {
+                let succession = Succession { repository: &repository, claimant: &mut self.claimant, decision };
+                self.runtime.block_on(succession.fence(store.identity()))?;
+                if step == Step::TakeOverIfLatest && !self.runtime.block_on(is_latest(&repository, newest))? {
+                    return Err(Error::Fenced(repository.url().to_owned()));
+                }
+            }
+            Step::Replace => {
+                self.check_replaceable(&store, verdict.as_ref())?;
+                drop(store);
+                return self.replace(db);
+            }
+            Step::Refuse => return Err(self.refusal(store.identity(), verdict.as_ref())),
+        }
+        Ok(Ready { db, base: None, step, is_blank })
+    }
+
+    fn check_replaceable(&self, store: &Arc<Store>, verdict: Option<&Verdict>) -> Result<()> {
+        let (last, own) = (last_write(store)?, |lsn| store.log().position_at(lsn).ok().flatten());
+        if last.lsn == Lsn::ZERO || self.runtime.block_on(is_in_latest(&self.checked.repository, last, own))? {
+            return Ok(());
+        }
+        let (url, timeline) = (self.checked.repository.url(), store.identity().timeline);
+        let newer = match verdict {
+            Some(Verdict::Fenced(newer, _) | Verdict::Replaced(newer)) => {
+                format!("has continued with timeline {newer}")
+            }
+            _ => "has records that it lacks".to_owned(),
+        };
+        Err(self.not_opened(format!(
+            "it has writes up to LSN {} of timeline {timeline} that {url} is not known to have, and the repository {newer}. To \
+             continue with the repository, move the directory away; `Db::open` still reads it. To keep the directory, give it \
+             another URL",
+            last.lsn
+        )))
+    }
+
+    fn refusal(&self, Identity { timeline, .. }: Identity, verdict: Option<&Verdict>) -> Error {
+        let url = self.checked.repository.url();
+        self.not_opened(match verdict {
+            Some(Verdict::Unreadable(why)) => why.clone(),
+            Some(Verdict::Foreign(why)) => format!("it is another database: {why}, or move the directory away"),
+            Some(Verdict::Waiting(_)) => format!(
+                "its timeline {timeline} was restored to an earlier moment, and {url} has newer data. To continue from that \
+                 moment, open it with `take_over(true)`. To look at it, use `Db::open`"
+            ),
+            _ => format!("it has no data, and {url} does not answer"),
+        })
+    }
+
+    fn not_opened(&self, why: String) -> Error {
+        Error::NotOpened { path: self.dir.display().to_string(), why }
+    }
+
+    /// The old data stays until the new data is complete.
+    fn replace(&mut self, old: Db) -> Result<Ready> {
+        let (env, new) = (Env::real(), self.dir.join(SCRATCH_DIR).join("latest"));
+        let restored = offer_tables(&*env.fs, self.dir, &new).and_then(|()| self.restore(&new, Some(old)));
+        // The next start would remove it, too.
+        let _ = mainstay_engine::directory::clear(&env, &new);
+        restored
+    }
+
+    /// Restores the latest state into `to`, or creates an empty database there if the repository has none.
+    fn restore(&mut self, to: &Path, old: Option<Db>) -> Result<Ready> {
+        let Checked { repository, decision, .. } = &self.checked;
+        let succession = Succession { repository, claimant: &mut self.claimant, decision: *decision };
+        let plan = self.runtime.block_on(succession.restore(to, self.options))?;
+        if let Some(old) = old {
+            Recovery::remove_from(&*repository.env().fs, self.dir);
+            old.replace(to)?;
+        }
+        plan.iter().flat_map(|plan| &plan.problems).for_each(|problem| tracing::warn!("backups: {problem}"));
+        // Otherwise, `flush` waits for a new base backup. A program that is always killed early would make each restore longer.
+        let is_recent = |plan: &&RestorePlan| !plan.base.is_empty() && plan.base.timeline == plan.landing_timeline;
+        let base = plan.as_ref().filter(is_recent).map(|plan| BaseInfo::from(&plan.base));
+        Ok(Ready { db: Db::open_with(self.dir, self.options)?, base, step: Step::Replace, is_blank: plan.is_none() })
+    }
+}

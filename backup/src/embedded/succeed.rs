@@ -1,0 +1,148 @@
+//! Takes a repository over from another database: waits for that one, downloads, fences, and then reads the rest \[I17\].
+
+use std::path::Path;
+use std::time::Duration;
+
+use mainstay_engine::store::{Identity, Store};
+use mainstay_engine::{ClusterId, Lsn, Options, TimelineId};
+use tokio::time::{Instant, sleep};
+
+use crate::catalog::is_without_data;
+use crate::error::{Error, Result};
+use crate::owner::succession::{Decision, QUIET_TIME};
+use crate::owner::{Claimant, Fork, Turn};
+use crate::repository::Repository;
+use crate::restore::RestoreOptions;
+use crate::restore::plan::{RestorePlan, plan_latest};
+use crate::restore::unfinished::Unfinished;
+use crate::timers::scaled;
+
+/// Pauses between two looks whether the owner has closed. They double.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Nobody can write between the fence and the end of the restore. So it reads on before the fence until that takes less than this,
+/// but at most this often.
+const SHORT_ROUND: Duration = Duration::from_secs(2);
+const ROUNDS_MAX: usize = 5;
+
+/// Returns the options with which a restore builds the directory of a database.
+pub(super) fn restore_options(options: &Options) -> RestoreOptions {
+    let engine = Options { segment_bytes: options.first_segment_bytes(), ..options.clone() };
+    RestoreOptions { engine, ..RestoreOptions::default() }
+}
+
+/// Whether a timeline that began at `fork` has all of the archive.
+pub(super) async fn is_latest(repository: &Repository, fork: Option<Fork>) -> Result<bool> {
+    Ok(latest(repository).await?.is_none_or(|plan| {
+        fork.is_some_and(|fork| {
+            fork.lsn > Lsn::ZERO && (fork.parent, fork.lsn) == (plan.landing_timeline, plan.landing_lsn)
+        })
+    }))
+}
+
+/// Plans a restore to the latest state. Returns `None` if nothing was ever archived.
+async fn latest(repository: &Repository) -> Result<Option<RestorePlan>> {
+    match plan_latest(repository, None).await {
+        Err(Error::NoBase { .. }) if is_without_data(repository).await? => Ok(None),
+        planned => planned.map(Some),
+    }
+}
+
+pub(super) struct Succession<'a> {
+    pub(super) repository: &'a Repository,
+    pub(super) claimant: &'a mut Claimant,
+    pub(super) decision: Decision,
+}
+
+impl Succession<'_> {
+    /// Waits until the owner has closed or is silent. Returns the number of the next fence.
+    async fn wait(&mut self, cluster: ClusterId) -> Result<u64> {
+        let (began, mut pause) = (Instant::now(), PAUSE_MIN);
+        loop {
+            let waited = began.elapsed();
+            match self.claimant.turn(cluster, self.decision).await? {
+                Turn::Now(number) => return Ok(number),
+                Turn::Later { quiet, .. } if waited.saturating_sub(quiet) >= scaled(QUIET_TIME) => {
+                    return Err(Error::Owned(self.repository.url().to_owned()));
+                }
+                Turn::Later { left, .. } => sleep(scaled(pause).min(left.max(PAUSE_MIN))).await,
+            }
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    /// Waits for the owner, and fences it.
+    pub(super) async fn fence(mut self, own: Identity) -> Result<()> {
+        let number = self.wait(own.cluster).await?;
+        if self.claimant.fence_early(own, number).await? {
+            Ok(())
+        } else {
+            Err(Error::Fenced(self.repository.url().to_owned()))
+        }
+    }
+
+    /// Fills `dir` with the latest state on a new timeline, and fences the owner. Returns `None` if the state is that of a new database.
+    pub(super) async fn restore(mut self, dir: &Path, options: &Options) -> Result<Option<RestorePlan>> {
+        let (repository, options) = (self.repository, restore_options(options));
+        let env = repository.env();
+        let mut own = Identity::random(env);
+        own.timeline = TimelineId(own.timeline.0 | 1);
+        match repository.verify_owner(None).await {
+            Err(Error::NoRepository(_)) => repository.prepare_for(own.cluster).await?,
+            found => own.cluster = found?.cluster,
+        }
+        self.wait(own.cluster).await?;
+        let mut round = Instant::now();
+        let Some(plan) = latest(repository).await? else {
+            self.fence(own).await?;
+            if !is_without_data(repository).await? {
+                return Err(Error::Fenced(repository.url().to_owned()));
+            }
+            crate::restore::destination::remove_unfinished(&*env.fs, dir)?;
+            drop(Store::create(env.clone(), dir, &options.engine, own)?);
+            return Ok(None);
+        };
+        let mut restore = Unfinished::download(repository, &plan, dir, &options).await?;
+        for _ in 0..ROUNDS_MAX {
+            if std::mem::replace(&mut round, Instant::now()).elapsed() < SHORT_ROUND {
+                break;
+            }
+            restore = restore.read_on().await.map_err(|e| overtaken(repository, e))?;
+        }
+        match self.fence(own).await {
+            Err(e @ Error::Owned(_)) => return restore.discard().await.and(Err(e)),
+            fenced => fenced?,
+        }
+        let restore = restore.read_on().await.map_err(|e| overtaken(repository, e))?;
+        restore.finish(own.timeline).await.map(Some)
+    }
+}
+
+/// The owner may have taken a base backup beyond its archived log. The next attempt starts from that one.
+fn overtaken(repository: &Repository, error: Error) -> Error {
+    if matches!(error, Error::Gap { .. }) { Error::Fenced(repository.url().to_owned()) } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Backups;
+
+    /// Only the time of this runtime passes, so the owner has always just written.
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_goes_on_writing_is_not_fenced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (url, laptop) = (format!("file://{}/bucket", dir.path().display()), dir.path().join("laptop"));
+        let (db, backups) = Backups::builder(&url).open(dir.path().join("production")).unwrap();
+        let repository = &Repository::open(&url).unwrap();
+        let succession =
+            Succession { repository, claimant: &mut Claimant::new(repository.clone(), 1), decision: Decision::None };
+        let (began, refused) = (Instant::now(), succession.restore(&laptop, &Options::default()).await);
+        assert!(
+            matches!(refused, Err(Error::Owned(_))) && began.elapsed() >= QUIET_TIME && !laptop.exists(),
+            "{refused:?}"
+        );
+        db.put("key", "").unwrap();
+        backups.close(db).unwrap();
+    }
+}

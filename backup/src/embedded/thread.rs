@@ -1,0 +1,120 @@
+//! The thread and the runtime of the backups. The program may have no runtime, or one that must not block.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use mainstay_engine::db::WriteGate;
+use mainstay_engine::store::Store;
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
+
+use super::Checked;
+use super::status::Shared;
+use super::writer::Worker;
+use crate::catalog::base::BaseInfo;
+use crate::error::Result;
+use crate::owner::{Claimant, Verdict};
+
+/// Maximum time for which closing the database uploads the rest.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which it then waits for a file access that hangs.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A runtime must be neither used nor dropped in async code, which the caller may be. So this lives only on threads of this module.
+pub(super) struct OwnRuntime(Option<Runtime>);
+
+impl OwnRuntime {
+    pub(super) fn new(dir: &Path) -> mainstay_engine::Result<Self> {
+        let built = tokio::runtime::Builder::new_current_thread().thread_name("backups").enable_all().build();
+        Ok(Self(Some(built.map_err(no_thread(dir))?)))
+    }
+
+    #[expect(clippy::expect_used, reason = "only `drop` takes the runtime")]
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.0.as_ref().expect("there is a runtime").block_on(Box::pin(work))
+    }
+}
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(|runtime| runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
+    }
+}
+
+fn no_thread(dir: &Path) -> impl FnOnce(std::io::Error) -> mainstay_engine::Error {
+    move |e| mainstay_engine::Error::io("start a thread for", dir, e)
+}
+
+/// Runs work that needs an [`OwnRuntime`], and waits for it.
+pub(super) fn on_own_thread<T: Send>(dir: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("backups".to_owned()).spawn_scoped(scope, work);
+        thread.map_err(no_thread(dir))?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// What the backups get if they have opened the database.
+#[derive(Debug)]
+pub(super) struct Opened {
+    pub(super) claimant: Claimant,
+    pub(super) gate: Arc<WriteGate>,
+    /// The base backup that the database was just restored from.
+    pub(super) base: Option<BaseInfo>,
+    /// Gets the result of the first claim that no other writer contests.
+    pub(super) first_verdict: SyncSender<Verdict>,
+}
+
+/// The thread of the backups. The database drops this when it closes.
+pub(super) struct Running {
+    closing: CancellationToken,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Running {
+    /// The connections of a repository belong to the runtime that has made them, so that one continues.
+    #[expect(clippy::disallowed_methods, reason = "see the module")]
+    pub(super) fn start(
+        store: &Arc<Store>,
+        options: Checked,
+        shared: Arc<Shared>,
+        opened: Option<(OwnRuntime, Opened)>,
+    ) -> mainstay_engine::Result<Self> {
+        let (closing, dir, (runtime, opened)) = (CancellationToken::new(), store.dir().to_owned(), opened.unzip());
+        let (worker, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
+        let (report, started) = std::sync::mpsc::sync_channel(1);
+        let run = move || {
+            let runtime = match runtime.map_or_else(|| OwnRuntime::new(&dir), Ok) {
+                Ok(runtime) => runtime,
+                Err(e) => return drop(report.send(e)),
+            };
+            drop(report);
+            runtime.block_on(async {
+                let too_late = async {
+                    closed.cancelled().await;
+                    tokio::time::sleep(CLOSE_TIMEOUT).await;
+                };
+                tokio::select! {
+                    () = Box::pin(worker.run(opened)) => {}
+                    () = too_late => {}
+                }
+            });
+            drop(runtime);
+            shared.close();
+        };
+        let thread =
+            std::thread::Builder::new().name("backups".to_owned()).spawn(run).map_err(no_thread(store.dir()))?;
+        let running = Self { closing, thread: Some(thread) };
+        started.recv().map_or(Ok(running), Err)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.closing.cancel();
+        // A panic has been printed already.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}

@@ -1,0 +1,83 @@
+//! Fences the owner before the data that succeeds it is complete.
+//!
+//! A restore that reads the end of the archive after its fence misses no confirmed write \[I17\]. Its database then records that same
+//! fence. If another writer has created one in between, the data may be stale, and never takes over.
+
+use std::time::Duration;
+
+use mainstay_engine::ClusterId;
+use mainstay_engine::store::Identity;
+
+use super::{Claimant, Look, Writer};
+use crate::catalog::owners::FenceDoc;
+use crate::error::Result;
+use crate::owner::machine::RECORD_TIMEOUT;
+use crate::owner::silence::last_sign;
+use crate::owner::succession::{self, Decision, LastWrite, QUIET_TIME, Seen, Succession};
+use crate::repository::documents::FORMAT;
+use crate::timers::scaled;
+
+/// Whether a new timeline may fence the owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// It may create the fence with this number.
+    Now(u64),
+    /// Another writer has been silent only for `quiet`. The wait ends after `left`, unless that writes again.
+    Later { quiet: Duration, left: Duration },
+}
+
+impl Claimant {
+    /// Finds out whether the owner has closed or is silent. Changes nothing.
+    pub(crate) async fn turn(&mut self, cluster: ClusterId, decision: Decision) -> Result<Turn> {
+        let access = self.repository.access().await?;
+        let mut look = Look { began: self.repository.env().clock.monotonic(), ..Look::default() };
+        self.read_owners(&access, cluster, &mut look).await?;
+        let fenced_us = self.unrecorded(&access, &look).await?.map(|(_, written_us)| written_us);
+        if let Some(written_us) = fenced_us.filter(|_| !look.owners.is_withdrawn) {
+            let quiet = self.silence.age(&self.repository, written_us, look.began).await?;
+            if let Some(left) = scaled(RECORD_TIMEOUT).checked_sub(quiet) {
+                return Ok(Turn::Later { quiet, left });
+            }
+        }
+        let mut write = None;
+        if let Some(&timeline) = look.order.last().filter(|_| decision == Decision::None)
+            && let Some((written_us, epoch)) =
+                last_sign(&access, cluster, timeline, &look.owners, &self.documents).await?
+            && !look.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
+        {
+            // A fence counts as a write, because its time is lost to the owner.
+            let quiet = self.silence.age(&self.repository, fenced_us.unwrap_or(0).max(written_us), look.began).await?;
+            write = Some(LastWrite { timeline, is_after_restore: false, quiet });
+        }
+        let facts = succession::Facts { repository: Seen::Answered(write), copy: None, decision };
+        Ok(match write.filter(|_| succession::judge(facts) != Succession::Successor) {
+            Some(LastWrite { quiet, .. }) => Turn::Later { quiet, left: scaled(QUIET_TIME).saturating_sub(quiet) },
+            None => Turn::Now(look.owners.newest.saturating_add(1)),
+        })
+    }
+
+    /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.
+    pub(crate) async fn fence_early(&mut self, Identity { cluster, timeline }: Identity, number: u64) -> Result<bool> {
+        // The record of the owner says in which epoch, and where, it begins.
+        let (format, process) = (FORMAT, self.process);
+        self.create_fence(FenceDoc { format, cluster, number, process, node: 1, timeline, ..FenceDoc::default() }).await
+    }
+
+    /// Tells the owner that the early fence will get no record, if there is one.
+    pub(crate) async fn withdraw_early(&mut self) {
+        let number = std::mem::take(&mut self.created).number;
+        if number > 0 {
+            self.withdraw(number).await;
+        }
+    }
+
+    /// Lets the next claim continue with the early fence. From now on, a new timeline takes over with that one or not at all.
+    pub(crate) async fn continue_early(&mut self, writer: &Writer) -> Result<()> {
+        let number = Some(self.created.number).filter(|number| *number > 0);
+        self.machine.continue_early(writer.id.timeline, writer.id.epoch, number);
+        if let Some(number) = number {
+            self.created = self.describe_fence(writer, number).await?;
+        }
+        Ok(())
+    }
+}
