@@ -9,7 +9,7 @@
 //! is as full as the primary's accepts all that the primary has accepted. Refused work has not started and is tried again
 //! later, so everything resumes by itself when there is space.
 //!
-//! Deletes may also use a sixteenth of a segment more, however full the disk is. Known limit: a replica that no commit needs can use
+//! Deletes may also use a sixteenth of the largest segment more, however full the disk is. Known limit: a replica that no commit needs can use
 //! up its reserve, and deletes then cannot reach it.
 //!
 //! In a database, the segment and the reserve are smaller while it has few writes and little data.
@@ -75,6 +75,7 @@ pub(crate) struct Space {
     data: AtomicU64,
     /// The size of the next segment.
     segment: AtomicU64,
+    segment_max: u64,
     /// For each kind of [`Work`], the space that was missing when it was last refused; 0 if it is not waiting.
     waits: [AtomicU64; 4],
     /// Space reserved for the current flush and for the segment being prepared.
@@ -133,6 +134,7 @@ impl Space {
             reserve_max: options.disk_reserve_bytes.min(1 << 60),
             data: AtomicU64::new(u64::MAX),
             segment: AtomicU64::new(options.segment_bytes.min(SEGMENT_BYTES_MAX)),
+            segment_max: options.segment_bytes.min(SEGMENT_BYTES_MAX),
             waits: Default::default(),
             flushing: AtomicU64::new(0),
             making: AtomicU64::new(0),
@@ -224,7 +226,23 @@ impl Space {
     }
 
     fn reserve_bytes(&self) -> u64 {
-        self.reserve_max.min(self.data.load(Ordering::Relaxed).max(self.segment_bytes()))
+        self.reserve_for(self.data.load(Ordering::Relaxed))
+    }
+
+    fn reserve_for(&self, data_bytes: u64) -> u64 {
+        // Between two measurements, the log can take another segment, and a memtable another chunk.
+        self.reserve_max.min(data_bytes.max(2 * self.segment_bytes()))
+    }
+
+    /// Returns how much more space writes have after the data has shrunk by `bytes`. The reserve may shrink, too.
+    pub(crate) fn gain_of(&self, bytes: u64) -> u64 {
+        let data = self.data.load(Ordering::Relaxed);
+        bytes + self.reserve_for(data).saturating_sub(self.reserve_for(data.saturating_sub(bytes)))
+    }
+
+    /// The largest size of a segment.
+    pub(crate) const fn segment_bytes_max(&self) -> u64 {
+        self.segment_max
     }
 
     /// Limits the reserve to the size of the data, because no rewrite needs more.

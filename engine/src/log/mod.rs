@@ -443,6 +443,16 @@ impl Log {
         lock(&self.shared.prepare).sizes.min()
     }
 
+    /// The size of the next segment, or 0 if it has no file yet.
+    pub(crate) fn prepared_bytes(&self) -> u64 {
+        lock(&self.shared.prepare).blank.as_ref().map_or(0, |blank| blank.bytes)
+    }
+
+    /// Prepares a next segment with room for a record of about this size.
+    pub(crate) fn prepare_for(&self, bytes: u64) -> Result<()> {
+        self.shared.prepare_for(&mut lock(&self.shared.prepare), bytes + segment::FRAMES_AT)
+    }
+
     /// Deletes the file of the next segment, if there is one.
     pub(crate) fn discard_prepared(&self) -> Result<()> {
         self.shared.discard_blank(&mut lock(&self.shared.prepare))

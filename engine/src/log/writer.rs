@@ -437,14 +437,8 @@ impl Shared {
 
     /// Returns the next segment, which has room for a frame of this size. Completes its preparation if necessary.
     fn next_segment(&self, head: &Head, frame_len: u64) -> Result<Arc<Segment>> {
-        let needed = FRAMES_AT + frame_len + MARK_BYTES;
         let mut prepare = lock(&self.prepare);
-        if prepare.blank.as_ref().is_some_and(|blank| blank.bytes < needed) {
-            self.discard_blank(&mut prepare)?;
-        }
-        while !prepare.ready {
-            self.prepare_piece(&mut prepare, needed)?;
-        }
+        self.prepare_for(&mut prepare, frame_len)?;
         if frame_len > 0 {
             let (log_bytes, at) = (lock(&self.segments).iter().map(|s| s.bytes).sum(), self.env.clock.monotonic());
             prepare.sizes.note(Filled { bytes: head.offset, next_frame_bytes: frame_len, log_bytes, at });
@@ -456,6 +450,18 @@ impl Shared {
             wake.wake();
         }
         Ok(Arc::new(blank.into_segment(segment::next_salt(head.segment.salt), head.last)))
+    }
+
+    /// Completes the preparation of a next segment with room for a frame of this size.
+    pub(super) fn prepare_for(&self, prepare: &mut Prepare, frame_len: u64) -> Result<()> {
+        let needed = (FRAMES_AT + frame_len + MARK_BYTES).min(self.segment_bytes_max);
+        if prepare.blank.as_ref().is_some_and(|blank| blank.bytes < needed) {
+            self.discard_blank(prepare)?;
+        }
+        while !prepare.ready {
+            self.prepare_piece(prepare, needed)?;
+        }
+        Ok(())
     }
 
     pub(super) fn prepare_step(&self) -> Result<Progress> {

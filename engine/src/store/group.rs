@@ -63,7 +63,8 @@ impl WriteGroup<'_> {
         store.check_room()?;
         let result = id.result(last.epoch, now, store.session_expiry(now))?;
         let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
-        let position = store.log.append_quietly(Kind::Batch, last.epoch, now, (id.session, id.sequence), fill)?;
+        let append = || store.log.append_quietly(Kind::Batch, last.epoch, now, (id.session, id.sequence), fill);
+        let position = store.append_with_space(batch, append)?;
         self.has_records = true;
         Ok(position)
     }

@@ -16,7 +16,7 @@ use crate::lsn::Lsn;
 const MEASURE_PART: u64 = 16;
 /// Deletes may use this fraction of a log segment after other writes are rejected, on the disk of the tables and in the log.
 const DELETES_PART: u64 = 2;
-/// Deletes of this fraction of a log segment are accepted however full the disk is, because the log has allocated their
+/// Deletes of this fraction of the largest segment are accepted however full the disk is, as far as the log has allocated their
 /// space. Another program may have filled the disk.
 const GRACE_PART: u64 = 16;
 /// Approximate size of a record's header, and of an entry in a memtable, without keys and values.
@@ -124,7 +124,7 @@ impl Store {
         if room.free >= needed {
             return Ok(());
         }
-        let take = |used: u64| Some(used + bytes).filter(|used| *used <= segment / GRACE_PART);
+        let take = |used: u64| Some(used + bytes).filter(|used| *used <= self.space.segment_bytes_max() / GRACE_PART);
         let taken = self.headroom.grace_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
         taken.map(drop).map_err(|_| self.space.write_refusal(Shortage { needed, ..room }))
     }

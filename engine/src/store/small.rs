@@ -8,10 +8,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use super::Store;
+use crate::batch::Batch;
 use crate::error::{Error, Result};
 use crate::exec::{Progress, pause};
 use crate::limits::Options;
-use crate::lsn::Lsn;
+use crate::lsn::{Lsn, Position};
 
 /// The log is flushed and started again if the next start would read more than this many of the smallest segments.
 const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
@@ -19,10 +20,19 @@ const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
 const ATTEMPTS: usize = 3;
 /// A write that frees space waits at most this often for other threads, and this long each time.
 const PAUSES_MAX: u32 = 10_000;
+const REMOVAL_PAUSES_MAX: u32 = 2000;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Set for a database. The lock is held while space is freed.
-pub(super) type Small = OnceLock<Mutex<Estimate>>;
+pub(super) type Small = OnceLock<Mutex<Memory>>;
+
+/// What earlier writes have found out, so that a full disk does not make each one slow.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    estimate: Estimate,
+    /// Number of obsolete tables that readers of the program seem to keep.
+    kept_tables: u64,
+}
 
 /// The last applied record when the size of the history was estimated, and the result in bytes.
 type Estimate = Option<(Lsn, u64)>;
@@ -41,8 +51,13 @@ impl Store {
     pub(crate) fn tidy_up(&self) -> Result<()> {
         self.sync()?;
         self.shorten_log()?;
-        self.log.discard_prepared()?;
-        self.tree.compact_small()
+        self.tree.compact_small()?;
+        // The next start deletes this file, and so has room for a flush even if another program has filled the disk.
+        self.log.restart_sizes(self.log.segment_bytes_min());
+        if self.log.prepared_bytes() > self.log.segment_bytes_min() {
+            self.log.discard_prepared()?;
+        }
+        self.log.prepare_for(0)
     }
 
     /// Releases all log that no slot needs, unless there is little of it. Continues with a small segment.
@@ -65,15 +80,26 @@ impl Store {
     pub(super) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         let checked = check();
         match self.small.get() {
-            Some(estimate) if matches!(checked, Err(Error::DiskFull { .. })) => {
-                self.free_space(&mut estimate.lock().unwrap_or_else(PoisonError::into_inner), &check)
+            Some(memory) if matches!(checked, Err(Error::DiskFull { .. })) => {
+                self.free_space(&mut memory.lock().unwrap_or_else(PoisonError::into_inner), &check)
             }
             _ => checked,
         }
     }
 
+    /// Appends a batch. If there is no space for its segment, a database frees some and tries once more.
+    #[inline]
+    pub(super) fn append_with_space(&self, batch: &Batch, append: impl Fn() -> Result<Position>) -> Result<Position> {
+        match append() {
+            Err(Error::DiskFull { .. }) if self.small.get().is_some() => {
+                self.with_space(|| self.log.prepare_for(batch.encoded_len() as u64)).and_then(|()| append())
+            }
+            appended => appended,
+        }
+    }
+
     #[cold]
-    fn free_space(&self, estimate: &mut Estimate, check: &dyn Fn() -> Result<()>) -> Result<()> {
+    fn free_space(&self, memory: &mut Memory, check: &dyn Fn() -> Result<()>) -> Result<()> {
         // Returns how many bytes are missing, or `None` if the check succeeds.
         let missing = || match check() {
             Err(Error::DiskFull { kept_back, .. }) => {
@@ -82,24 +108,37 @@ impl Store {
             other => other.map(|()| None),
         };
         for _ in 0..ATTEMPTS {
+            self.wait_for_removals(memory);
             unless_short(self.shorten_log())?;
             let Some(bytes) = missing()? else { return Ok(()) };
-            let history = self.history_bytes(estimate, bytes)?;
-            if history + self.retained_bytes() < bytes {
-                break;
-            }
-            if history > 0 {
-                *estimate = None;
+            let history = self.history_bytes(&mut memory.estimate, bytes)?;
+            let gives_up = history > 0 && history + self.retained_bytes() >= bytes;
+            if gives_up {
+                memory.estimate = None;
                 self.give_up_history(|| Ok(missing()?.is_none()))?;
             }
+            self.wait_for_removals(memory);
             let Some(bytes) = missing()? else { return Ok(()) };
-            // The history may only be on its way out.
+            // Otherwise, the next attempt sees what is left of the history.
             if history < bytes && bytes <= self.retained_bytes() {
                 self.log.release_with_slots(self.tree.flushed().lsn)?;
                 self.log.remove_spares()?;
+            } else if !gives_up {
+                break;
             }
         }
         check()
+    }
+
+    /// Waits until other threads have removed the files of obsolete tables.
+    fn wait_for_removals(&self, memory: &mut Memory) {
+        for _ in 0..REMOVAL_PAUSES_MAX {
+            if self.tree.obsolete_tables() <= memory.kept_tables {
+                break;
+            }
+            pause(PAUSE);
+        }
+        memory.kept_tables = self.tree.obsolete_tables();
     }
 
     /// The size of the log that only slots need.
@@ -113,7 +152,8 @@ impl Store {
         if let Some((_, bytes)) = estimate.filter(|(lsn, _)| *lsn == applied) {
             return Ok(bytes);
         }
-        let bytes = self.tree.history_bytes(enough)?;
+        let (in_history, in_main) = self.tree.history_bytes(enough)?;
+        let bytes = in_history + self.space.gain_of(in_main);
         *estimate = Some((applied, bytes)).filter(|_| bytes < enough);
         Ok(bytes)
     }
@@ -121,6 +161,8 @@ impl Store {
     /// Gives up all history, and helps to free its space until `is_enough`. The background threads do the rest.
     fn give_up_history(&self, is_enough: impl Fn() -> Result<bool>) -> Result<()> {
         let (applied, mut pauses) = (self.tree.applied().lsn, 0);
+        // If another program has filled the disk, this makes room for the flush.
+        self.log.discard_prepared()?;
         self.drop_history(applied);
         while self.dropped_history() < applied && pauses < PAUSES_MAX && !is_enough()? {
             let step = || match self.reclaim(false)? {

@@ -282,7 +282,8 @@ impl Store {
         // Keep other writers from applying this record between the append and `apply_batch`.
         let applier = self.applier.lock().unwrap_or_else(PoisonError::into_inner);
         let fill = |out: &mut Vec<u8>| batch.encode(out);
-        let position = self.log.append_with(Kind::Batch, last.epoch, order.now, 0, 0, fill)?;
+        let position =
+            self.append_with_space(batch, || self.log.append_with(Kind::Batch, last.epoch, order.now, 0, 0, fill))?;
         self.committed.raise(position.lsn);
         let waits = self.tree.apply_batch(position, batch)?;
         self.applied.raise(position.lsn);

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use crate::codec::{Cursor, Malformed};
@@ -35,9 +35,15 @@ use super::{Hit, RangeDelete, held};
 #[derive(Debug, Default)]
 pub(crate) struct FileRemoval {
     stopped: RwLock<bool>,
+    /// Number of obsolete tables whose files are not removed yet.
+    pending: AtomicU64,
 }
 
 impl FileRemoval {
+    pub(crate) fn pending(&self) -> u64 {
+        self.pending.load(Ordering::Acquire)
+    }
+
     /// Forbids further removals, and waits for one in progress.
     pub(crate) fn stop(&self) {
         *self.stopped.write().unwrap_or_else(PoisonError::into_inner) = true;
@@ -63,6 +69,7 @@ impl Drop for SharedPath {
                 // The manifest no longer names the file. If this fails, the next open removes it.
                 let _ = self.fs.remove_file(&self.path);
             }
+            removal.pending.fetch_sub(1, Ordering::Release);
         }
     }
 }
@@ -70,8 +77,9 @@ impl Drop for SharedPath {
 /// An open table.
 #[derive(Debug)]
 pub(crate) struct Table {
-    path: Arc<SharedPath>,
+    // Closed first, so that the removal of an obsolete file frees its space.
     file: Arc<dyn File>,
+    path: Arc<SharedPath>,
     cache: Arc<BlockCache>,
     number: u64,
     pub(super) id: u128,
@@ -241,7 +249,9 @@ impl Table {
 
     /// Removes the file when the last handle is dropped. If the tree has ended by then, the next open removes it.
     pub(crate) fn mark_obsolete(&self) {
-        self.path.obsolete.store(true, Ordering::Release);
+        if !self.path.obsolete.swap(true, Ordering::AcqRel) {
+            self.path.removal.as_ref().inspect(|removal| _ = removal.pending.fetch_add(1, Ordering::Release));
+        }
     }
 
     /// Notes that a scan skipped many deletes in a row in this table. Compaction then merges it.

@@ -184,6 +184,13 @@ impl Tree {
         lock(&self.compacting).has_step_waiting()
     }
 
+    /// Returns the number of tables that were replaced or deleted, and whose files some thread or reader still keeps.
+    pub(crate) fn obsolete_tables(&self) -> u64 {
+        // Tables become obsolete under this lock, just after they have left the tree.
+        let _compacting = lock(&self.compacting);
+        self.removal.pending()
+    }
+
     /// Returns whether a merge is running, and whether one of its parts needs a thread.
     pub(crate) fn merging(&self) -> (bool, bool) {
         let state = lock(&self.compacting);

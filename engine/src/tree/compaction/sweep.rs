@@ -252,19 +252,19 @@ impl Tree {
         }
     }
 
-    /// Estimates how many bytes a sweep frees if all history is given up. It stops when it has found `enough`.
-    pub(crate) fn history_bytes(&self, enough: u64) -> Result<u64> {
+    /// Estimates how many bytes a sweep frees if all history is given up: in history tables, and in the main tables. It stops when it has found `enough`.
+    pub(crate) fn history_bytes(&self, enough: u64) -> Result<(u64, u64)> {
         let (applied, version) = (self.applied(), self.version());
-        let mut bytes = version.history.iter().map(|t| t.bytes()).sum();
+        let (history, mut bytes): (u64, u64) = (version.history.iter().map(|t| t.bytes()).sum(), 0);
         for table in version.tables() {
-            if bytes >= enough {
+            if history + bytes >= enough {
                 break;
             }
             let useless = self.useless_bytes(&version, table, (applied.lsn, applied.ts));
             let useless = useless.or_else(|e| self.note_error(e).map(|()| 0))?;
             bytes += if useless >= table.bytes() / URGENT.useless_part { useless } else { 0 };
         }
-        Ok(bytes)
+        Ok((history, bytes))
     }
 
     /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.

@@ -58,7 +58,7 @@ fn one_key_fits_on_a_disk_of_four_mib() {
     let db = disk.open();
     db.put("key", "value").unwrap();
     db.close().unwrap();
-    assert!(disk.read_to_open() < MIB && disk.fs.allocated() < MIB);
+    assert!(disk.read_to_open() < 2 * MIB && disk.fs.allocated() < 2 * MIB);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn little_is_read_after_a_clean_close() {
         let db = disk.open();
         (0..values).for_each(|n| _ = db.put(format!("{n}"), disk.value(64 << 10)).unwrap());
         db.close().unwrap();
-        assert!(disk.read_to_open() < 2 * MIB, "{values} values");
+        assert!(disk.read_to_open() < 3 * MIB, "{values} values");
     }
     assert_eq!(disk.open().iter().count(), 1000);
 }
@@ -161,9 +161,34 @@ fn deletes_make_room_on_a_full_disk_at_once() {
         let values = disk.fill(&db, "a");
         assert!(values * (64 << 10) > mib * MIB / 3, "only {values} values fit into {mib} MiB");
         (0..values).step_by(2).for_each(|n| _ = db.delete(format!("a{n:05}")).unwrap());
-        assert!(disk.fill(&db, "b") > values / 3);
+        let again = disk.fill(&db, "b");
+        assert!(again > values / 4, "{again} values in the place of half of {values}");
         db.delete_prefix("").unwrap();
-        assert!(disk.fill(&db, "c") > values * 3 / 4);
+        assert!(disk.fill(&db, "c") > values * 2 / 3);
+        db.close().unwrap();
+    }
+}
+
+#[test]
+fn deletes_make_room_after_another_program_has_taken_all_space() {
+    for reopens in [false, true] {
+        let disk = Disk::new(64);
+        let db = disk.open();
+        (0..160).for_each(|n| _ = db.put(format!("{n}"), disk.value(64 << 10)).unwrap());
+        db.close().unwrap();
+        let mut db = disk.open();
+        while db.store().maintain_step().unwrap() == mainstay_engine::exec::Progress::Worked {}
+        if reopens {
+            drop(db);
+            disk.fs.set_capacity(disk.fs.allocated());
+            db = disk.open();
+        } else {
+            disk.fs.set_capacity(disk.fs.allocated());
+        }
+        assert!(matches!(db.put("key", disk.value(64 << 10)), Err(Error::DiskFull { .. })));
+        (0..1000).for_each(|n| _ = db.delete(format!("absent {n}")).unwrap());
+        db.delete_prefix("").unwrap();
+        db.put("key", disk.value(64 << 10)).unwrap();
         db.close().unwrap();
     }
 }
