@@ -19,6 +19,7 @@ use serde::Serialize;
 use ulid::Ulid;
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::history::{TimelineRange, history};
 use crate::catalog::restore_point::read_points;
 use crate::catalog::{Catalog, TimelineArchive};
 use crate::error::{Error, Result};
@@ -178,8 +179,10 @@ impl<'a> Sweep<'a> {
     async fn run(self, policy: &Policy, now: CommitTs, own: Option<TimelineId>) -> Result<Pruned> {
         let points = read_points(&self.access, self.catalog.repo.cluster).await?;
         let mut used = self.archived_since(policy.used_since(now)).await?;
+        let mut continued = self.continued(&used).await?;
+        continued.retain(|timeline| Some(*timeline) != own);
         used.extend(own);
-        let kept = decide(policy, now, &self.catalog, &points, &used)?;
+        let kept = decide(policy, now, &self.catalog, &points, &used, &continued)?;
         let judge = |base: &BaseDoc| Judged { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
         bases.sort_by_key(Judged::order);
@@ -218,6 +221,30 @@ impl<'a> Sweep<'a> {
             let is_recent = |l: &Listed| Some(l.written_us >= since.0);
             if !self.access.find(Listing::Wal(*timeline, *epoch), LIST_PAGE, is_recent).await?.is_empty() {
                 found.insert(*timeline);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the timelines in the history of the owner that have nothing after their fork, and that still have a base backup or
+    /// recent log. A database that starts on empty disks leaves one each time.
+    async fn continued(&self, used: &BTreeSet<TimelineId>) -> Result<BTreeSet<TimelineId>> {
+        let (catalog, mut found) = (&self.catalog, BTreeSet::new());
+        let Some(newest) = catalog.owner.as_ref().and(catalog.newest_timelines().pop()) else { return Ok(found) };
+        for TimelineRange { timeline, to, .. } in history(catalog, newest)? {
+            let (mut archive, last_base) =
+                (catalog.archive(timeline).clone(), catalog.bases_on(timeline).map(|b| b.at.lsn).max());
+            let begins_later = archive.epochs.values().any(|epoch| epoch.start_lsn > to);
+            if timeline == newest
+                || begins_later
+                || last_base > Some(to)
+                || last_base.is_none() && !used.contains(&timeline)
+            {
+                continue;
+            }
+            archive.list(&self.access, timeline, to.next(), Lsn::MAX).await?;
+            if archive.unknown.is_empty() && archive.named().all(|piece| piece.to <= to) {
+                found.insert(timeline);
             }
         }
         Ok(found)

@@ -161,7 +161,8 @@ impl Kept {
     }
 }
 
-/// Decides what to keep at the time `now`. The timelines `used` are in use, whatever the documents show.
+/// Decides what to keep at the time `now`. The timelines `used` are in use, whatever the documents show. The timelines
+/// `continued` are wholly in the newest history, so the policy applies to them only as a part of that.
 ///
 /// # Errors
 /// `UnknownTimeline` or `Damaged` if the history of a timeline is not known.
@@ -171,11 +172,12 @@ pub(crate) fn decide(
     catalog: &Catalog,
     points: &[PointDoc],
     used: &BTreeSet<TimelineId>,
+    continued: &BTreeSet<TimelineId>,
 ) -> Result<Kept> {
     let mut kept = Kept::default();
     let cutoff = before(now, policy.any_moment.saturating_add(scaled(GRACE)));
     let newest = catalog.newest_timelines();
-    for timeline in catalog.known_timelines() {
+    for &timeline in catalog.known_timelines().difference(continued) {
         if !used.contains(&timeline)
             && !newest.contains(&timeline)
             && !is_in_use(catalog, timeline, policy.used_since(now))
@@ -286,8 +288,15 @@ mod tests {
 
     /// Returns the days of the kept base backups, and the first kept LSN of each timeline.
     fn kept(policy: &str, day: u64, catalog: &Catalog) -> (Pairs, Pairs) {
-        let kept =
-            decide(&policy.parse().unwrap(), CommitTs(day * DAY_US + 5), catalog, &[], &BTreeSet::new()).unwrap();
+        let kept = decide(
+            &policy.parse().unwrap(),
+            CommitTs(day * DAY_US + 5),
+            catalog,
+            &[],
+            &BTreeSet::new(),
+            &BTreeSet::new(),
+        )
+        .unwrap();
         let day_of = |id: &Ulid| (id.0 as u64 / 1000, id.0 as u64 % 1000);
         (kept.bases.keys().map(day_of).collect(), kept.log.iter().map(|(t, lsn)| (t.0, lsn.0)).collect())
     }

@@ -13,7 +13,7 @@ use ulid::Ulid;
 
 use crate::catalog::end::archived_lsn;
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::owners::Owners;
+use crate::catalog::owners::{OwnerDoc, Owners};
 use crate::catalog::{PARALLEL_READS, Piece, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, Listing, ObjectName, UnknownNames, WalName};
@@ -202,7 +202,8 @@ impl Verifier {
             self.documents(Listing::Bases, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id))).await?;
         let gap = |d: &GapDoc| (d.cluster, ObjectName::Gap(d.timeline, d.first_lsn, d.last_lsn));
         let accepted: Vec<GapDoc> = self.documents(Listing::Gaps, gap).await?;
-        if let Some((name, why)) = Owners::read(&self.access, self.cluster, &Remembered::default()).await?.damage {
+        let Owners { owner, damage, .. } = Owners::read(&self.access, self.cluster, &Remembered::default()).await?;
+        if let Some((name, why)) = damage {
             self.report(name, format!("cannot be read, so the order of the timelines is inferred: {why}"));
         }
         self.out.bases = bases.len() as u64;
@@ -235,7 +236,10 @@ impl Verifier {
             let origin =
                 timelines.get(timeline).filter(|_| !bases.iter().any(|b| b.timeline == *timeline && is_old(b)));
             let start = origin.filter(|d| archives.get(&d.parent).is_some_and(|a| !a.objects.is_empty()));
-            let needed = (start.map(|d| d.start_lsn), forks.max().unwrap_or_default());
+            let fork = forks.max();
+            let begun = archive.epochs.values().map(|f| f.start_lsn.prev()).max().unwrap_or_default();
+            let end = begun.min(end_at_takeover(owner.as_ref(), *timeline, fork)).max(fork.unwrap_or_default());
+            let needed = (start.map(|d| d.start_lsn), end);
             // Until a prune has ended, the log may start anywhere.
             let bases = if is_pruning { &[][..] } else { &bases };
             for gap in self.find_gaps(*timeline, archive, bases, needed) {
@@ -300,7 +304,7 @@ impl Verifier {
     }
 
     /// Reports missing documents of epochs, and returns the gaps in the log. `needed` is a range that must be there: it begins at the
-    /// start of the timeline, if that is known to be needed, and ends where another timeline continues.
+    /// start of the timeline, if that is known to be needed, and ends where an epoch or another timeline continues.
     fn find_gaps(
         &mut self,
         timeline: TimelineId,
@@ -318,8 +322,7 @@ impl Verifier {
         let (Some(first), Some(last), true) = (pieces.first(), pieces.last(), undocumented.is_empty()) else {
             return Vec::new();
         };
-        let started = archive.epochs.values().map(|f| f.start_lsn.prev()).max().unwrap_or_default();
-        let end = last.to.max(started).max(needed.1);
+        let end = last.to.max(needed.1);
         // The log before a base backup may have been deleted. Then the archive starts with the object that continues a
         // base backup.
         let mut before: Vec<Lsn> = bases.iter().filter(|b| b.timeline == timeline).map(|b| b.at.lsn).collect();
@@ -444,4 +447,16 @@ fn contents(bases: &[BaseDoc]) -> Vec<Content> {
         }
     }
     all.into_values().collect()
+}
+
+/// Returns up to where a timeline must be archived if it was taken over, and otherwise `Lsn::MAX`. Its last writer may have been fenced
+/// after it had begun an epoch, and before it had uploaded the records before that. `fork` is where the last of its children began.
+fn end_at_takeover(owner: Option<&OwnerDoc>, timeline: TimelineId, fork: Option<Lsn>) -> Lsn {
+    let Some(owner) = owner.filter(|owner| owner.fence.timeline != timeline) else { return Lsn::MAX };
+    match owner.earlier.iter().find(|earlier| earlier.timeline == timeline) {
+        Some(earlier) => earlier.end.map(|end| end.lsn),
+        // The record names only the last timelines.
+        None => fork,
+    }
+    .unwrap_or(Lsn::MAX)
 }
