@@ -118,7 +118,7 @@ pub enum Error {
     )]
     RepositoryGone(String),
     /// The repository is encrypted, and no key was given.
-    #[error("the repository {0} is encrypted; give the file with its key (--key-file)")]
+    #[error("the repository {0} is encrypted; give the file with its key (--key-file, or `key_file` in a program)")]
     NoKey(String),
     /// A key was given for a repository that is not encrypted.
     #[error(

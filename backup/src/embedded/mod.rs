@@ -123,7 +123,7 @@ impl Backups {
     /// `Unprotected` with the reason, if writes may exist only in the directory. Those of [`Db::close`].
     pub fn close(&self, db: Db) -> Result<()> {
         db.close()?;
-        self.flush(CLOSE_TIMEOUT)
+        if self.0.is_all_confirmed() { Ok(()) } else { self.flush(CLOSE_TIMEOUT) }
     }
 }
 
@@ -180,7 +180,8 @@ impl Builder {
     /// [`Db::open`] reads the result. To continue from there, open it with [`Builder::take_over`] and [`Builder::open`].
     ///
     /// # Errors
-    /// The directory is not empty, or the repository does not have that moment. The error says which ones it has.
+    /// The directory is not empty, or the repository does not have that moment. The error says which ones it has. A time after the last
+    /// upload is only known if the database has closed.
     pub fn restore_to_time(&self, dir: impl AsRef<Path>, time: SystemTime) -> Result<Lsn> {
         let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.restore(dir.as_ref(), Target::Time(CommitTs(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))))
@@ -199,8 +200,18 @@ impl Builder {
         let (repository, options) = (self.check(&dir)?.repository, succeed::restore_options(&self.options));
         on_own_thread(&dir, || {
             OwnRuntime::new(&dir)?.block_on(async {
-                let (plan, restored) =
-                    restore(&repository, &plan(&repository, target, None).await?, &dir, &options).await?;
+                let plan = match (plan(&repository, target, None).await, target) {
+                    (Err(late @ Error::AfterArchive { .. }), Target::Time(time))
+                        if time <= repository.env().clock.wall() =>
+                    {
+                        let latest = plan(&repository, Target::Latest, None).await?;
+                        Some(latest)
+                            .filter(|plan| plan.closed_fence.is_some() && plan.landing_ts <= time)
+                            .ok_or(late)?
+                    }
+                    (planned, _) => planned?,
+                };
+                let (plan, restored) = restore(&repository, &plan, &dir, &options).await?;
                 plan.problems.iter().for_each(|problem| tracing::warn!("backups: {problem}"));
                 Ok(restored.lsn)
             })

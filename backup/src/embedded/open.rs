@@ -115,7 +115,8 @@ impl Attempt<'_> {
         };
         let (tell, first_verdict) = std::sync::mpsc::sync_channel(1);
         let url = self.checked.repository.url().to_owned();
-        let opened = Opened { claimant: self.claimant, gate: db.write_gate(), base, first_verdict: tell };
+        let problem = (step == Step::OpenAlone).then(|| format!("nothing is backed up: {url} is out of reach"));
+        let opened = Opened { claimant: self.claimant, gate: db.write_gate(), base, problem, first_verdict: tell };
         let backups = self.checked.start(&db, Some((self.runtime, opened)))?;
         let timeout = if step == Step::OpenAlone { Duration::ZERO } else { OWNER_TIMEOUT };
         match first_verdict.recv_timeout(timeout) {

@@ -57,6 +57,10 @@ pub(super) enum Part {
 pub(super) struct State {
     /// Set while the database owns the repository.
     pub(super) supervisor: Option<Arc<Supervisor>>,
+    /// Whether the last answer of the repository was that another writer has it.
+    pub(super) is_fenced: bool,
+    /// Whether the database has closed while it was fenced, and all its writes were confirmed before that.
+    is_all_confirmed: bool,
     problems: BTreeMap<Part, String>,
 }
 
@@ -127,7 +131,12 @@ impl Shared {
 
     pub(super) fn close(&self) {
         let status = self.status();
-        if status.rpo != Some(Duration::ZERO) {
+        let confirmed = self.restorable.get();
+        let is_confirmed = matches!(&*self.source.lock(), Source::Open(store) if confirmed > Lsn::ZERO && age_after(store, confirmed) == Some(Duration::ZERO));
+        let mut state = self.state.lock();
+        state.is_all_confirmed = state.is_fenced && is_confirmed;
+        drop(state);
+        if status.rpo != Some(Duration::ZERO) && !self.is_all_confirmed() {
             tracing::warn!(
                 status.problem,
                 "the database has closed, and its repository may lack writes until its next start with this directory"
@@ -136,6 +145,10 @@ impl Shared {
         *self.source.lock() = Source::Closed(status);
         self.state.lock().supervisor = None;
         self.restorable.close();
+    }
+
+    pub(super) fn is_all_confirmed(&self) -> bool {
+        self.state.lock().is_all_confirmed
     }
 
     /// Sets or ends the problem of a part, and logs a new one.

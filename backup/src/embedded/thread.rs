@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::Checked;
-use super::status::Shared;
+use super::status::{Part, Shared};
 use super::writer::Worker;
 use crate::catalog::base::BaseInfo;
 use crate::error::Result;
@@ -63,6 +63,8 @@ pub(super) struct Opened {
     pub(super) gate: Arc<WriteGate>,
     /// The base backup that the database was just restored from.
     pub(super) base: Option<BaseInfo>,
+    /// What is wrong until the first claim has ended.
+    pub(super) problem: Option<String>,
     /// Gets the result of the first claim that no other writer contests.
     pub(super) first_verdict: SyncSender<Verdict>,
 }
@@ -84,6 +86,7 @@ impl Running {
     ) -> mainstay_engine::Result<Self> {
         let (closing, dir, (runtime, opened)) = (CancellationToken::new(), store.dir().to_owned(), opened.unzip());
         let (worker, closed) = (Worker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
+        shared.report(Part::Ownership, opened.as_ref().and_then(|opened| opened.problem.clone()));
         let (report, started) = std::sync::mpsc::sync_channel(1);
         let run = move || {
             let runtime = match runtime.map_or_else(|| OwnRuntime::new(&dir), Ok) {

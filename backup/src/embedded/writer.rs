@@ -37,6 +37,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Size to which objects grow while the archive is behind.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
+const TAKEN_OVER: &str =
+    "another database has taken over the repository. Close this one; opening it again continues from the other";
 const NOT_TAKEN_OVER: &str = "it was restored, and has not taken over the repository; open it again";
 
 /// What the thread of the backups does.
@@ -95,7 +97,7 @@ impl Worker {
         recall(store, Known::First(repository)).await;
         let writer = writer_of(store, Role::Primary, self.options.decision).await;
         let (mut claimant, gate, base, first_verdict) = match opened {
-            Some(Opened { mut claimant, gate, base, first_verdict }) => {
+            Some(Opened { mut claimant, gate, base, first_verdict, .. }) => {
                 // Without its fence, a new timeline does not take over, and the database is opened again.
                 let _ = claimant.continue_early(&writer).await;
                 (claimant, gate, base, Some(first_verdict))
@@ -104,6 +106,10 @@ impl Worker {
             None => (Claimant::new(repository.clone(), new_ulid(store.env()).0), Arc::default(), None, None),
         };
         let tell = |verdict: &Verdict| first_verdict.iter().for_each(|first| drop(first.try_send(verdict.clone())));
+        let set_fenced = |why: Option<String>| {
+            self.shared.state.lock().is_fenced = why.is_some();
+            gate.set(why);
+        };
         let mut pause = PAUSE_MIN;
         loop {
             let is_last = self.closing.is_cancelled();
@@ -111,14 +117,14 @@ impl Worker {
             let why = match (verdict, claimant.fence()) {
                 (Ok(verdict @ (Verdict::Current | Verdict::Disputed(_))), Some(fence)) => {
                     let supervisor = self.supervise(Arc::clone(&fence), base.clone());
-                    gate.set(None);
+                    set_fenced(None);
                     tell(&verdict);
                     let fenced = tokio::select! {
                         ended = self.own(&supervisor) => ended.err(),
                         () = self.watch(&mut claimant, &writer, verdict, &fence) => Some(fence.lose()),
                     };
                     let Some(fenced) = fenced else { return };
-                    gate.set(Some(fenced.to_string()));
+                    set_fenced(Some(fenced.to_string()));
                     self.shared.state.lock().supervisor = None;
                     self.shared.report(Part::Ownership, Some(fenced.to_string()));
                     // The other writer may withdraw, so this was not the last attempt.
@@ -129,13 +135,10 @@ impl Worker {
                 (Ok(verdict), _) => verdict,
                 (Err(error), _) => Verdict::Unreadable(error.to_string()),
             };
-            let text = match why {
-                Verdict::Waiting(_) if first_verdict.is_some() => Some(NOT_TAKEN_OVER.to_owned()),
-                _ => self.explain(&why),
-            };
+            let text = self.explain(&why, first_verdict.is_some());
             // A repository that is out of reach says nothing about other writers.
             if !matches!(why, Verdict::Gone | Verdict::Unreadable(_)) {
-                gate.set(text.clone());
+                set_fenced(text.clone());
             }
             self.shared.report(Part::Ownership, text.map(|why| format!("nothing is backed up: {why}")));
             if why == Verdict::Contested {
@@ -206,17 +209,19 @@ impl Worker {
         while claimant.fence().as_deref() == Some(fence) {
             // Other answers say nothing about a timeline that was found before.
             if matches!(verdict, Verdict::Current | Verdict::Disputed(_)) {
-                self.shared.report(Part::Rival, self.explain(&verdict));
+                self.shared.report(Part::Rival, self.explain(&verdict, false));
             }
             sleep(claimant.pause_after(&verdict, began.elapsed())).await;
             verdict = claimant.claim(writer).await.unwrap_or(verdict);
         }
     }
 
-    /// Says what is wrong, and what to do.
-    fn explain(&self, verdict: &Verdict) -> Option<String> {
+    /// Says what is wrong, and what to do. A database that the backups have opened can be opened again.
+    fn explain(&self, verdict: &Verdict, is_opened: bool) -> Option<String> {
         Some(match verdict {
             Verdict::Current => return None,
+            Verdict::Waiting(_) if is_opened => NOT_TAKEN_OVER.to_owned(),
+            Verdict::Behind(..) | Verdict::Fenced(..) | Verdict::Replaced(_) if is_opened => TAKEN_OVER.to_owned(),
             Verdict::Unreadable(why) | Verdict::Foreign(why) => why.clone(),
             Verdict::Gone => format!(
                 "the repository {} has disappeared. Bring it back, or use another URL if it is lost forever",

@@ -54,9 +54,9 @@ impl Site {
         keys
     }
 
-    /// Makes all objects two minutes older.
+    /// Makes all objects so much older that the owner is silent, and its pins have expired.
     fn let_time_pass(&self) {
-        self.bucket.edit(|objects| objects.values_mut().for_each(|object| object.written -= Duration::from_secs(120)));
+        self.bucket.edit(|objects| objects.values_mut().for_each(|object| object.written -= Duration::from_secs(240)));
     }
 
     /// Opening fails with this text, and changes neither the bucket nor the keys of the directory.
@@ -169,6 +169,7 @@ fn a_start_costs_the_same_if_every_run_is_killed_after_its_first_flush() {
         run.confirm(&format!("{generation}"));
         let requests = run.port.requests().len();
         run.kill();
+        site.let_time_pass();
         requests
     });
     let requests: Vec<_> = requests.collect();
@@ -257,6 +258,7 @@ fn a_directory_with_data_opens_without_its_repository_until_it_learns_that_it_is
         site.open_by(port, "data", false).unwrap()
     };
     let run = offline();
+    assert!(run.backups.status().problem.is_some());
     run.db.put("meanwhile", "").unwrap();
     run.port.answer(|_| None);
     run.backups.flush(PATIENCE).unwrap();
@@ -291,6 +293,74 @@ fn it_accepts_writes_again_if_the_other_writer_gives_up() {
 }
 
 #[test]
+fn a_fenced_database_closes_without_an_error_only_if_all_its_writes_were_confirmed() {
+    for writes_more in [false, true] {
+        let site = Site::new();
+        let old = site.open("old", false).unwrap();
+        old.confirm("old");
+        cut_after(&old.port, 0);
+        let _new = site.open("new", true).unwrap();
+        if writes_more {
+            old.db.put("lost", "").unwrap();
+        }
+        old.port.answer(|_| None);
+        until_problem(&old.backups, "opening it again");
+        assert_eq!(old.backups.close(old.db).is_err(), writes_more);
+    }
+}
+
+#[test]
+fn the_policy_applies_to_earlier_generations_unless_they_have_writes_of_their_own() {
+    let site = Site::new();
+    for generation in 1..=4 {
+        site.run(&format!("{generation}"), &format!("{generation}"));
+    }
+    let Run { db, backups, port } = site.open("5", false).unwrap();
+    backups.flush(PATIENCE).unwrap();
+    let lsn = db.put("5", "").unwrap();
+    db.put("rolled back", "").unwrap();
+    backups.close(db).unwrap();
+    site.builder(&port).restore_to_lsn(site.place.join("6"), lsn).unwrap();
+    let back = site.open("6", true).unwrap();
+    back.backups.close(back.db).unwrap();
+    site.run("7", "7");
+
+    let clock = mainstay_engine::clock::SimClock::new(Env::real().clock.wall());
+    clock.advance(Duration::from_secs(10 * 86_400));
+    let repository = in_bucket(&port, "p").with_env(Env { clock, ..Env::real() });
+    let pruned = tokio::runtime::Runtime::new().unwrap().block_on(crate::upkeep::prune::prune(
+        &repository,
+        None,
+        &"7d".parse().unwrap(),
+        true,
+    ));
+    let is_kept: Vec<_> = pruned.unwrap().bases.iter().map(|base| !base.kept_for.is_empty()).collect();
+    assert_eq!(is_kept, [false, false, false, false, true, false, true]);
+}
+
+#[test]
+fn a_writer_that_is_fenced_before_it_has_caught_up_leaves_no_damage() {
+    let site = Site::new();
+    site.run("old", "old");
+    Db::open(site.place.join("old")).unwrap().put("unconfirmed", "").unwrap();
+    // Its next run says where its epoch begins, but uploads nothing.
+    let port = site.bucket.another_port();
+    let (refused, was_refused) = std::sync::mpsc::channel();
+    port.answer(move |request| {
+        let is_log = request.method == "PUT" && request.object().contains("wal/");
+        is_log.then(|| refused.send(())).map(|_| Answer::refusal(403, "AccessDenied", "cut"))
+    });
+    let old = site.open_by(port, "old", false).unwrap();
+    was_refused.recv().unwrap();
+    old.kill();
+    site.let_time_pass();
+    site.run("new", "new");
+    let repository = in_bucket(&site.bucket, "p");
+    let verified = tokio::runtime::Runtime::new().unwrap().block_on(crate::verify(&repository, 1.0, |_, _| ()));
+    assert_eq!(verified.unwrap().findings, []);
+}
+
+#[test]
 fn it_waits_until_the_owner_has_closed() {
     let site = Site::new();
     let old = site.open("old", false).unwrap();
@@ -315,6 +385,7 @@ fn a_program_restores_a_moment_and_continues_from_it_only_on_request() {
     let (lsn, time) = (db.put("2", "").unwrap(), SystemTime::now());
     db.delete_prefix("").unwrap();
     backups.close(db).unwrap();
+    site.builder(&port).restore_to_time(site.place.join("closed"), SystemTime::now()).unwrap();
     site.run("third", "after");
     site.builder(&port).restore_to_time(site.place.join("time"), time).unwrap();
     assert_eq!(site.builder(&port).restore_to_lsn(site.place.join("lsn"), lsn).unwrap(), lsn);
