@@ -9,8 +9,8 @@
 //! is as full as the primary's accepts all that the primary has accepted. Refused work has not started and is tried again
 //! later, so everything resumes by itself when there is space.
 //!
-//! Deletes may also use a sixteenth of the largest segment more, however full the disk is. Known limit: a replica that no commit needs can use
-//! up its reserve, and deletes then cannot reach it.
+//! Deletes may also use a sixteenth of the largest segment more, however full the disk is. Known limit: a replica that
+//! no commit needs can use up its reserve, and deletes then cannot reach it.
 //!
 //! In a database, the segment and the reserve are smaller while it has few writes and little data.
 

@@ -132,7 +132,10 @@ impl Shared {
     pub(super) fn close(&self) {
         let status = self.status();
         let confirmed = self.restorable.get();
-        let is_confirmed = matches!(&*self.source.lock(), Source::Open(store) if confirmed > Lsn::ZERO && age_after(store, confirmed) == Some(Duration::ZERO));
+        let is_confirmed = match &*self.source.lock() {
+            Source::Open(store) => confirmed > Lsn::ZERO && age_after(store, confirmed) == Some(Duration::ZERO),
+            _ => false,
+        };
         let mut state = self.state.lock();
         state.is_all_confirmed = state.is_fenced && is_confirmed;
         drop(state);

@@ -98,8 +98,7 @@ impl Worker {
         let writer = writer_of(store, Role::Primary, self.options.decision).await;
         let (mut claimant, gate, base, first_verdict) = match opened {
             Some(Opened { mut claimant, gate, base, first_verdict, .. }) => {
-                // Without its fence, a new timeline does not take over, and the database is opened again.
-                let _ = claimant.continue_early(&writer).await;
+                claimant.continue_early(&writer).await;
                 (claimant, gate, base, Some(first_verdict))
             }
             // This gate belongs to no database.

@@ -72,12 +72,15 @@ impl Claimant {
     }
 
     /// Lets the next claim continue with the early fence. From now on, a new timeline takes over with that one or not at all.
-    pub(crate) async fn continue_early(&mut self, writer: &Writer) -> Result<()> {
-        let number = Some(self.created.number).filter(|number| *number > 0);
-        self.machine.continue_early(writer.id.timeline, writer.id.epoch, number);
-        if let Some(number) = number {
-            self.created = self.describe_fence(writer, number).await?;
+    pub(crate) async fn continue_early(&mut self, writer: &Writer) {
+        let mut fence = None;
+        // A fence whose record cannot be written is as good as none.
+        if self.created.number > 0
+            && let Ok(doc) = self.describe_fence(writer, self.created.number).await
+        {
+            fence = Some(doc.number);
+            self.created = doc;
         }
-        Ok(())
+        self.machine.continue_early(writer.id.timeline, writer.id.epoch, fence);
     }
 }

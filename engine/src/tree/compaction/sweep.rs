@@ -252,7 +252,8 @@ impl Tree {
         }
     }
 
-    /// Estimates how many bytes a sweep frees if all history is given up: in history tables, and in the main tables. It stops when it has found `enough`.
+    /// Estimates how many bytes a sweep frees if all history is given up: in history tables, and in the main tables.
+    /// It stops when it has found `enough`.
     pub(crate) fn history_bytes(&self, enough: u64) -> Result<(u64, u64)> {
         let (applied, version) = (self.applied(), self.version());
         let (history, mut bytes): (u64, u64) = (version.history.iter().map(|t| t.bytes()).sum(), 0);
