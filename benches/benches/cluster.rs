@@ -1,13 +1,15 @@
 //! Compares a cluster with etcd and Redis, if they are installed. Then measures puts, gets and scans on one node, and on
 //! three nodes in each mode, and transactions on one key. The nodes are real processes on this machine.
 //!
-//! `cargo bench -p mainstay-benches --bench cluster -- [peers|modes|hot-key] [--quick] [--json FILE] [--against BINARY]`
+//! `cargo bench -p mainstay-benches --bench cluster -- [peers|counts|modes|hot-key] [--quick] [--json FILE] [--against BINARY]`
 //!
-//! With `--against`, the part `peers` compares this build of the server with another one instead of etcd.
+//! With `--against`, the part `peers` compares this build of the server with another one instead of etcd. The part `counts` prints
+//! the allocations and system calls for an operation under the same loads, which vary much less than times.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use hdrhistogram::Histogram;
 use mainstay_benches::compare::Comparison;
-use mainstay_benches::{Nodes, binary, figure, load};
+use mainstay_benches::{Nodes, binary, counts, figure, load};
 use mainstay_client::{Client, Condition, Scan, Write};
 
 #[derive(Clone)]
@@ -39,17 +41,26 @@ fn main() -> anyhow::Result<()> {
             "--quick" => (plan.seconds, plan.keys, plan.rounds, turns) = (Duration::from_secs(2), 10_000, 1, 1),
             "--against" => against = Some(args.next().context("--against needs a binary")?.into()),
             "--json" => plan.json = Some(args.next().context("--json needs a file")?.into()),
-            "peers" | "modes" | "hot-key" => plan.part = Some(arg),
+            "peers" | "counts" | "modes" | "hot-key" => plan.part = Some(arg),
             // Cargo passes this to every benchmark.
             "--bench" => {}
-            other => anyhow::bail!("unknown argument {other}; use peers, modes, hot-key, --quick, --json or --against"),
+            other => anyhow::bail!(
+                "unknown argument {other}; use peers, counts, modes, hot-key, --quick, --json or --against"
+            ),
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let runs = |part| plan.part.as_deref().is_none_or(|only| only == part);
+    let comparison = Comparison { binary: plan.binary.clone(), against, rounds: turns, json: plan.json.clone() };
+    if counts::is_counted() {
+        return runtime.block_on(comparison.count());
+    }
     if runs("peers") {
-        let comparison = Comparison { binary: plan.binary.clone(), against, rounds: turns, json: plan.json.clone() };
         runtime.block_on(comparison.run())?;
+    }
+    if runs("counts") {
+        let mut again = Command::new(std::env::current_exe()?);
+        counts::run_counted(again.args(std::env::args().skip(1)).env("BENCH_BINARY", &plan.binary))?;
     }
     if runs("hot-key") {
         runtime.block_on(hot_key(&plan))?;

@@ -11,6 +11,7 @@ use hdrhistogram::Histogram;
 use mainstay_client::Client;
 use tokio::time::Instant;
 
+use crate::counts::{SystemCalls, allocations};
 use crate::load::median;
 use crate::peers::{Etcd, Redis, Store};
 use crate::usage::Usage;
@@ -149,6 +150,38 @@ impl Comparison {
         Ok(())
     }
 
+    /// Prints the allocations and system calls for an operation. It must run in [`crate::counts::run_counted`].
+    ///
+    /// # Errors
+    /// A node does not start, or an operation fails.
+    pub async fn count(&self) -> anyhow::Result<()> {
+        let other = self.against.iter().map(|binary| ("other build", binary));
+        for (name, binary) in [("mainstay", &self.binary)].into_iter().chain(other) {
+            let system = System::mainstay(name, binary)?;
+            fill(&system.clients).await?;
+            let sides = [("nodes", system.nodes.processes()), ("clients", vec![std::process::id()])];
+            for load in LOADS {
+                // This turn opens the connections.
+                measure(&system, load).await?;
+                let begin = |(_, processes): &(_, Vec<_>)| Ok((SystemCalls::start(processes), allocations(processes)?));
+                let begun = sides.iter().map(begin).collect::<anyhow::Result<Vec<_>>>()?;
+                let operations = run_tasks(&system.clients, load).await?.len() as f64;
+                for ((side, processes), (calls, before)) in sides.iter().zip(begun) {
+                    let counts = [("allocs", Some(allocations(processes)? - before)), ("syscalls", calls.stop())];
+                    for (what, count) in counts {
+                        let workload = format!("{}-{what}-{side}", load.name);
+                        let Some(count) = count else {
+                            println!("{name:<22} {workload:<26} unknown: this needs perf, and the right to use it");
+                            continue;
+                        };
+                        figure(self.json.as_deref(), &workload, name, count as f64 / operations, "each", None)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn start(&self) -> anyhow::Result<Vec<System>> {
         let mut systems = vec![System::mainstay("mainstay", &self.binary)?];
         if let Some(other) = &self.against {
@@ -219,20 +252,13 @@ async fn fill(clients: &[Any]) -> anyhow::Result<()> {
 
 async fn measure(System { nodes, clients, .. }: &System, load: Load) -> anyhow::Result<Turn> {
     let usage = || anyhow::Ok((nodes.usage()?, Usage::of([std::process::id()])?));
-    let next = Arc::new(AtomicU64::new(0));
     let syncs_before = nodes.syncs()?;
     let before = usage()?;
     let start = Instant::now();
-    let clients = clients.iter().take(load.clients).cycle().take(load.tasks);
-    let tasks = clients.map(|client| tokio::spawn(send(client.clone(), load, start + TURN, Arc::clone(&next))));
-    let times = try_join_all(tasks).await?;
+    let latencies = run_tasks(clients, load).await?;
     let took = start.elapsed();
     let after = usage()?;
     let syncs = nodes.syncs()?.zip(syncs_before).map(|(after, before)| after - before);
-    let mut latencies = Histogram::<u64>::new(2)?;
-    for times in times {
-        latencies.add(times?)?;
-    }
     let count = latencies.len() as f64;
     let (of_nodes, of_clients) = (after.0.since(&before.0), after.1.since(&before.1));
     Ok(Turn {
@@ -243,6 +269,18 @@ async fn measure(System { nodes, clients, .. }: &System, load: Load) -> anyhow::
         switches_of_nodes: of_nodes.switches as f64 / count,
         records_per_sync: syncs.filter(|_| load.writes).map(|syncs| count / syncs),
     })
+}
+
+/// Runs the tasks of a load for one turn. Returns their latencies in microseconds.
+async fn run_tasks(clients: &[Any], load: Load) -> anyhow::Result<Histogram<u64>> {
+    let (end, next) = (Instant::now() + TURN, Arc::new(AtomicU64::new(0)));
+    let clients = clients.iter().take(load.clients).cycle().take(load.tasks);
+    let tasks = clients.map(|client| tokio::spawn(send(client.clone(), load, end, Arc::clone(&next))));
+    let mut latencies = Histogram::new(2)?;
+    for times in try_join_all(tasks).await? {
+        latencies.add(times?)?;
+    }
+    Ok(latencies)
 }
 
 /// Sends one request after the other until `end`. Returns their latencies in microseconds.

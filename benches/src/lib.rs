@@ -1,6 +1,7 @@
 //! Starts nodes for the benchmarks and prints the results.
 
 pub mod compare;
+pub mod counts;
 pub mod load;
 pub mod peers;
 pub mod usage;
@@ -69,7 +70,11 @@ impl Nodes {
     /// # Errors
     /// A node has ended.
     pub fn usage(&self) -> anyhow::Result<Usage> {
-        Usage::of(self.children.iter().map(NodeProcess::id))
+        Usage::of(self.processes())
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        self.children.iter().map(NodeProcess::id).collect()
     }
 
     /// Returns how often a node has synced its log, on average. `None` for other systems.
