@@ -315,7 +315,7 @@ impl Client {
         self.at(endpoint, true, self.end(), |a| async move {
             let request = CreateBackupRequest { accept_gap, restore_point: restore_point.to_owned() };
             let messages = a.admin().create_backup(request).await?.into_inner();
-            Ok(BackupProgress { messages, endpoint: a.primary.addr })
+            Ok(BackupProgress { messages, endpoint: a.primary.addr.to_string() })
         })
         .await
     }
@@ -354,7 +354,7 @@ impl Client {
     pub async fn scrub(&self, endpoint: &str, bytes_per_second: u64) -> Result<Scrubbing> {
         self.at(endpoint, false, self.end(), |a| async move {
             let messages = a.admin().scrub(ScrubRequest { bytes_per_second }).await?.into_inner();
-            Ok(Scrubbing { messages, endpoint: a.primary.addr })
+            Ok(Scrubbing { messages, endpoint: a.primary.addr.to_string() })
         })
         .await
     }

@@ -7,12 +7,11 @@ use std::time::Duration;
 use mainstay_proto::v1;
 use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::kv_client::KvClient;
-use mainstay_proto::v1::reply::Reply;
-use mainstay_proto::v1::request::Request;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::messages::Operation;
 use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
 use crate::route::{Primary, ask_to_forward};
 use crate::token::Connection;
@@ -30,7 +29,8 @@ pub(crate) struct Attempt {
     /// The node that the call is sent to. The term is 0 if it need not be the primary.
     pub(crate) primary: Primary,
     pub(crate) pipeline: Arc<Pipeline>,
-    pub(crate) left: Duration,
+    /// When the call times out.
+    pub(crate) end: Instant,
     /// Number of earlier attempts whose outcome is unknown.
     pub(crate) unanswered: u32,
 }
@@ -49,7 +49,7 @@ impl Attempt {
     /// Creates a request with the remaining time as its timeout.
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        request.set_timeout(self.left);
+        request.set_timeout(self.end.saturating_duration_since(Instant::now()));
         if self.primary.is_relay {
             ask_to_forward(&mut request);
         }
@@ -57,31 +57,27 @@ impl Attempt {
     }
 
     /// Sends a write to the node.
-    pub(crate) async fn write(&self, request: v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
-        let request = v1::WriteRequest { unanswered: self.unanswered, ..request };
+    pub(crate) async fn write(&self, request: &v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
+        let unanswered = self.unanswered;
+        let repeated = (unanswered > 0).then(|| Box::new(v1::WriteRequest { unanswered, ..request.clone() }));
+        let request = repeated.as_deref().unwrap_or(request);
         let bytes = request.encoded_len();
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
             // In a box, because each call would otherwise copy the memory for this rare one several times.
-            let alone = Box::pin(async { self.kv().write(self.request(request)).await });
+            let alone = Box::pin(async { self.kv().write(self.request(request.clone())).await });
             return alone.await.map(tonic::Response::into_inner);
         }
-        match self.pipeline.call(Request::Write(request), bytes, self.left).await? {
-            Reply::Write(written) => Ok(written),
-            _ => Err(Status::unknown("the node sent the reply of another request")),
-        }
+        self.pipeline.call(Operation::Write, (request, bytes), self.end).await
     }
 
     /// Sends a read to the node.
-    pub(crate) async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Status> {
+    pub(crate) async fn get(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Status> {
         let bytes = request.encoded_len();
         if bytes > REQUEST_BYTES_MAX || self.primary.is_relay {
-            let alone = Box::pin(async { self.kv().get(self.request(request)).await });
+            let alone = Box::pin(async { self.kv().get(self.request(request.clone())).await });
             return alone.await.map(tonic::Response::into_inner);
         }
-        match self.pipeline.call(Request::Get(request), bytes, self.left).await? {
-            Reply::Get(found) => Ok(found),
-            _ => Err(Status::unknown("the node sent the reply of another request")),
-        }
+        self.pipeline.call(Operation::Get, (request, bytes), self.end).await
     }
 }
 

@@ -162,7 +162,7 @@ impl Shared {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let (asked, seen) = (clock::now(), self.with(|copy| copy.lsn)?);
-            match self.client.read(newest_lsn(), Consistency::Primary, self.client.end()).await {
+            match self.client.read(&mut newest_lsn(), Consistency::Primary, self.client.end()).await {
                 Ok(read) if read.lsn < seen => return Ok(()),
                 Ok(read) => self.with(|copy| {
                     copy.awaited.truncate(AWAITED_MAX - 1);

@@ -1,6 +1,8 @@
 //! The retry loop of all calls to the primary.
 //!
 //! The loop may send any call again. This is safe for writes because they carry a session.
+//!
+//! Waits that most calls do not need are boxed. That keeps the future of a call small, and so cheap to create and to move.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -46,17 +48,9 @@ impl Attempts<'_> {
         let route = self.client.route();
         let nodes = self.client.nodes();
         loop {
-            let primary = if let Some(known) = route.known() {
-                known
-            } else {
-                self.queue.join().map_err(|e| self.last(e))?;
-                let found = tokio::select! {
-                    biased;
-                    found = tokio::time::timeout_at(self.end, route.primary(0)) => found.ok(),
-                    // Each question is an attempt to reach the cluster.
-                    () = route.unreachable(self.client.retry().attempts.max(1) - self.count) => None,
-                };
-                found.ok_or_else(|| self.last(route.no_primary()))?
+            let primary = match route.known() {
+                Some(known) => known,
+                None => Box::pin(self.find_primary()).await?,
             };
             if primary.is_relay {
                 route.try_direct();
@@ -65,16 +59,28 @@ impl Attempts<'_> {
                 (self.term, self.here, self.longest) = (primary.term, 0, Duration::ZERO);
             }
             if self.here > 0 {
-                self.pause().await?;
+                Box::pin(self.pause()).await?;
             }
             let pass = tokio::select! {
                 biased;
                 pass = nodes.enter(&primary.addr, self.kind, primary.term, self.end, &mut self.queue) => pass,
-                () = route.superseded(primary.term) => continue,
+                () = async { Box::pin(route.superseded(primary.term)).await } => continue,
             };
             self.queue.leave();
             return Ok((primary, pass.map_err(|e| self.last(e))?));
         }
+    }
+
+    async fn find_primary(&mut self) -> Result<Primary> {
+        let route = self.client.route();
+        self.queue.join().map_err(|e| self.last(e))?;
+        let found = tokio::select! {
+            biased;
+            found = tokio::time::timeout_at(self.end, route.primary(0)) => found.ok(),
+            // Each question is an attempt to reach the cluster.
+            () = route.unreachable(self.client.retry().attempts.max(1) - self.count) => None,
+        };
+        found.ok_or_else(|| self.last(route.no_primary()))
     }
 
     /// Waits before another attempt at the same primary.
@@ -91,9 +97,9 @@ impl Attempts<'_> {
         Ok(())
     }
 
-    /// Counts the next attempt. Returns the time that it may take.
-    fn begin(&mut self) -> Result<Duration> {
-        let left = self.end.saturating_duration_since(Instant::now());
+    /// Counts the next attempt, unless it is too late for one.
+    fn begin(&mut self, now: Instant) -> Result<()> {
+        let left = self.end.saturating_duration_since(now);
         // If there may not be enough time for another attempt, return the error now. A timeout would make the outcome
         // unknown, although we know that the call was not executed.
         let is_too_late = |e: &mut Error| match e.class() {
@@ -108,7 +114,7 @@ impl Attempts<'_> {
         }
         self.count += 1;
         self.here += 1;
-        Ok(left)
+        Ok(())
     }
 
     /// Notes that an attempt failed. Returns the error if there must be no other attempt.
@@ -194,20 +200,15 @@ impl Client {
         };
         loop {
             let (primary, mut pass) = attempts.ready().await?;
-            let begun = Instant::now();
-            let left = attempts.begin()?;
+            let begun = pass.at;
+            attempts.begin(begun)?;
             let pipeline = self.route().pipeline(&primary.addr)?;
-            let attempt = Attempt { primary: primary.clone(), pipeline, left, unanswered: attempts.unanswered };
+            let attempt = Attempt { primary: primary.clone(), pipeline, end, unanswered: attempts.unanswered };
             let mut sent = pin!(call(attempt));
             // Most answers come at once. Until then, one timer is enough.
             let answer = match tokio::time::timeout_at(end.min(begun + SILENCE), &mut sent).await {
                 Ok(answer) => Ok(Some(answer)),
-                Err(_) => tokio::select! {
-                    biased;
-                    answer = answer(end, sent) => Ok(answer),
-                    _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
-                    never = pass.trial.watch() => match never {},
-                },
+                Err(_) => Box::pin(self.late_answer(kind, end, &primary, &mut pass, sent)).await,
             };
             let error = match answer {
                 Ok(Some(Ok(done))) => {
@@ -224,6 +225,23 @@ impl Client {
             pass.trial.fail(&error);
             self.route().failed(&primary, &error);
             attempts.fail(error, begun.elapsed())?;
+        }
+    }
+
+    /// Waits for the answer of a silent primary until `end`. Fails if another node becomes the primary.
+    async fn late_answer<T>(
+        &self,
+        kind: Kind,
+        end: Instant,
+        primary: &Primary,
+        pass: &mut Pass,
+        sent: impl Future<Output = T>,
+    ) -> Result<Option<T>> {
+        tokio::select! {
+            biased;
+            answer = answer(end, sent) => Ok(answer),
+            _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
+            never = pass.trial.watch() => match never {},
         }
     }
 }

@@ -382,9 +382,12 @@ impl Client {
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
         let pipeline = self.inner.route.pipeline(endpoint)?;
-        let left = end.saturating_duration_since(Instant::now());
-        let attempt =
-            Attempt { primary: Primary { addr: plain(endpoint), ..Primary::default() }, pipeline, left, unanswered: 0 };
+        let attempt = Attempt {
+            primary: Primary { addr: plain(endpoint).into(), ..Primary::default() },
+            pipeline,
+            end,
+            unanswered: 0,
+        };
         match answer(end, call(attempt)).await {
             Some(Ok(done)) => Ok(done),
             Some(Err(status)) => {

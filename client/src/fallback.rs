@@ -164,7 +164,7 @@ async fn write_at(
     let request = &request;
     let call = |a: Attempt| async move {
         open.fetch_add(1, Ordering::Relaxed);
-        a.write(request.clone()).await.inspect_err(|status| {
+        a.write(request).await.inspect_err(|status| {
             if Error::from_status(&a.primary.addr, status, true).class() != ErrorClass::Indeterminate {
                 open.fetch_sub(1, Ordering::Relaxed);
             }

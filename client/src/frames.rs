@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use mainstay_proto::frames::{self, EMPTY, HEARTBEAT, HELLO_BYTES_MAX, PREFACE};
-use mainstay_proto::v1;
 use prost::Message;
 use prost::bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
+use crate::messages::{Replies, Requests};
 use crate::pipeline::MESSAGE_BYTES_MAX;
 use crate::tls::Tls;
 use crate::token::Caller;
@@ -82,8 +82,8 @@ impl Frames {
     /// Sends requests and hands over the replies, until the requests end or the connection does.
     pub(crate) async fn exchange(
         self,
-        requests: impl Stream<Item = v1::Requests> + Unpin,
-        answer: impl FnMut(v1::Replies),
+        requests: impl Stream<Item = Requests> + Unpin,
+        answer: impl FnMut(Replies),
     ) -> io::Result<()> {
         let (reader, writer) = tokio::io::split(self.socket);
         tokio::select! {
@@ -110,7 +110,7 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
 async fn receive(
     mut socket: impl AsyncRead + Unpin,
     mut arrived: BytesMut,
-    mut answer: impl FnMut(v1::Replies),
+    mut answer: impl FnMut(Replies),
 ) -> io::Result<()> {
     let mut silence = pin!(sleep(SILENCE_MAX));
     loop {
@@ -132,12 +132,14 @@ async fn receive(
 
 async fn send(
     mut socket: impl AsyncWrite + Unpin,
-    mut requests: impl Stream<Item = v1::Requests> + Unpin,
+    mut requests: impl Stream<Item = Requests> + Unpin,
 ) -> io::Result<()> {
     let mut heartbeats = interval_at(Instant::now() + HEARTBEAT, HEARTBEAT);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut frame = Vec::new();
     loop {
-        let mut frame = Vec::new();
+        frame.clear();
+        frame.shrink_to(16 * READ_BYTES);
         tokio::select! {
             biased;
             next = requests.next() => match next {

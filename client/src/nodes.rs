@@ -113,6 +113,8 @@ pub(crate) struct Place(#[expect(dead_code, reason = "held until the call ends")
 pub(crate) struct Pass {
     pub(crate) place: Place,
     pub(crate) trial: Trial,
+    /// When the call got it.
+    pub(crate) at: Instant,
 }
 
 /// The part of a [`Pass`] that tells the circuit about the result.
@@ -241,17 +243,17 @@ impl Nodes {
             let Some(trial) = self.admit(&node, kind, term, now) else {
                 let give_up = *give_up.get_or_insert((now + OPEN_PATIENCE).min(end));
                 queue.join()?;
-                tokio::time::sleep_until((now + self.breaker.pause / 10).min(give_up)).await;
+                Box::pin(tokio::time::sleep_until((now + self.breaker.pause / 10).min(give_up))).await;
                 continue;
             };
-            let Some(i) = kind.limit() else { return Ok(Pass { place: Place(None), trial }) };
+            let Some(i) = kind.limit() else { return Ok(Pass { place: Place(None), trial, at: now }) };
             if let Some(place) = place.take().or_else(|| Arc::clone(&node.places[i]).try_acquire_owned().ok()) {
-                return Ok(Pass { place: Place(Some(place)), trial });
+                return Ok(Pass { place: Place(Some(place)), trial, at: now });
             }
             // Check the circuit again after waiting.
             drop(trial);
             queue.join()?;
-            let free = tokio::time::timeout_at(end, Arc::clone(&node.places[i]).acquire_owned()).await;
+            let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.places[i]).acquire_owned())).await;
             place = free.ok().and_then(|p| p.ok());
             if place.is_none() {
                 let (n, what) = self.limits.each()[i];

@@ -5,27 +5,29 @@
 //!
 //! Each stream starts as a gRPC call. If it is used much, and the node and the way to it allow that, it moves to [`Frames`].
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use futures::Stream;
-use mainstay_proto::v1::kv_client::KvClient;
 use mainstay_proto::{frames, v1};
 use prost::Message;
-use tokio::sync::oneshot;
+use prost::bytes::BytesMut;
 use tokio::time::Instant;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status, Streaming};
-
-use v1::reply::Reply;
-use v1::request::Request;
+use tonic_prost::ProstCodec;
 
 use crate::error::is_connect_error;
 use crate::frames::{Frames, Way};
+use crate::messages::{Operation, Replies, Reply, Requests};
 use crate::task::Task;
 use crate::token::Connection;
 
@@ -33,6 +35,8 @@ use crate::token::Connection;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// Size from which a message is sent, in bytes.
 const MESSAGE_BYTES: usize = 256 << 10;
+/// Size of the memory that several small requests share, in bytes.
+const SHARED_BYTES: usize = 4 << 10;
 
 /// Number of replies after which a stream is worth a connection of its own.
 const FRAMES_AFTER: usize = 32;
@@ -42,16 +46,20 @@ const FRAMES_PAUSE: Duration = Duration::from_secs(10);
 /// Stands for a stream that is not open yet.
 const NO_TIMELINE: u64 = u64::MAX;
 
-type Answer = oneshot::Sender<Result<Reply, Status>>;
-
 /// A request that was not sent yet.
 #[derive(Debug)]
 struct Waiting {
     number: u64,
-    request: Request,
-    bytes: usize,
+    operation: Operation,
+    content: BytesMut,
     deadline: Instant,
-    answer: Answer,
+}
+
+/// A call that has not returned yet.
+#[derive(Debug)]
+enum Progress {
+    Open(Waker),
+    Ended(Result<Reply, Status>),
 }
 
 #[derive(Debug, Default)]
@@ -68,8 +76,41 @@ struct State {
     /// Number of callers that got a reply since the last message.
     answered: usize,
     waiting: VecDeque<Waiting>,
-    /// Requests that were sent but not answered.
-    sent: HashMap<u64, Answer>,
+    /// Memory for the next requests.
+    room: BytesMut,
+    /// By the number of their requests. Those of the open calls were sent, unless they are waiting.
+    calls: HashMap<u64, Progress>,
+}
+
+impl State {
+    /// Queues a request of this size, and returns its number.
+    fn push(
+        &mut self,
+        operation: Operation,
+        request: (&impl Message, usize),
+        deadline: Instant,
+        caller: &Waker,
+    ) -> u64 {
+        let (request, bytes) = request;
+        if self.room.capacity() < bytes {
+            self.room.reserve(bytes.max(SHARED_BYTES));
+        }
+        request.encode_raw(&mut self.room);
+        self.last_number += 1;
+        let number = self.last_number;
+        self.waiting.push_back(Waiting { number, operation, content: self.room.split(), deadline });
+        self.calls.insert(number, Progress::Open(caller.clone()));
+        number
+    }
+
+    /// Ends a call if it is open. Returns its caller, who should be woken after the lock is released.
+    fn end(&mut self, number: u64, result: Result<Reply, Status>) -> Option<Waker> {
+        let call = self.calls.get_mut(&number).filter(|call| matches!(call, Progress::Open(_)))?;
+        match std::mem::replace(call, Progress::Ended(result)) {
+            Progress::Open(caller) => Some(caller),
+            Progress::Ended(_) => None,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -80,22 +121,12 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer(&self, replies: v1::Replies) {
+    fn answer(&self, Replies { replies }: Replies) {
         let mut state = self.state();
-        state.answered = state.answered.saturating_add(replies.replies.len());
-        for v1::Reply { number, reply } in replies.replies {
-            let Some(answer) = state.sent.remove(&number) else { continue };
-            let reply = match reply {
-                Some(Reply::Error(e)) => {
-                    let message = e.message.clone();
-                    let details = e.encode_to_vec();
-                    Err(Status::with_details(Code::Unknown, message, details.into()))
-                }
-                Some(reply) => Ok(reply),
-                None => Err(Status::unknown("the node sent an empty reply")),
-            };
-            let _ = answer.send(reply);
-        }
+        state.answered = state.answered.saturating_add(replies.len());
+        let callers: Vec<_> = replies.into_iter().filter_map(|reply| state.end(reply.number, Ok(reply))).collect();
+        drop(state);
+        callers.into_iter().for_each(Waker::wake);
     }
 
     /// Lets the gRPC call of a stream take no more requests. It still gets the replies to those that it has sent.
@@ -119,21 +150,21 @@ impl Shared {
         if std::mem::take(&mut state.has_frames) {
             state.frames_ended = Some(Instant::now());
         }
-        let sender = state.sender.take();
-        let sent = std::mem::take(&mut state.sent);
-        let waiting = std::mem::take(&mut state.waiting);
-        drop(state);
-        // The sender has to end, too. Otherwise, it would keep the connection open.
-        if let Some(sender) = sender {
-            sender.wake();
-        }
         // Details say why the node did not accept the stream. Then it has not read any request.
         let is_rejected = !why.details().is_empty();
         // Otherwise, keep only the message. The rest of the status may say that nothing was sent, which is not known.
         let unknown = || if is_rejected { why.clone() } else { Status::unavailable(why.message()) };
         let not_sent = || if is_rejected { why.clone() } else { not_sent(why) };
-        sent.into_values().for_each(|a| drop(a.send(Err(unknown()))));
-        waiting.into_iter().for_each(|w| drop(w.answer.send(Err(not_sent()))));
+        // The sender has to end, too. Otherwise, it would keep the connection open.
+        let mut woken = Vec::from_iter(state.sender.take());
+        for waiting in std::mem::take(&mut state.waiting) {
+            woken.extend(state.end(waiting.number, Err(not_sent())));
+        }
+        for number in Vec::from_iter(state.calls.keys().copied()) {
+            woken.extend(state.end(number, Err(unknown())));
+        }
+        drop(state);
+        woken.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -157,9 +188,9 @@ struct Outgoing {
 }
 
 impl Stream for Outgoing {
-    type Item = v1::Requests;
+    type Item = Requests;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::Requests>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Requests>> {
         let mut state = self.shared.state();
         if (state.stream, state.has_frames) != (self.stream, self.is_frames) {
             return Poll::Ready(None);
@@ -169,24 +200,26 @@ impl Stream for Outgoing {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let mut requests = Vec::new();
-        let mut bytes = 0;
-        let now = Instant::now();
-        while bytes < MESSAGE_BYTES
-            && let Some(next) = state.waiting.pop_front()
-        {
-            let left = next.deadline.saturating_duration_since(now);
-            // At least 1, because 0 means that there is no deadline.
-            let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
-            requests.push(v1::Request { number: next.number, timeout_ms, request: Some(next.request) });
-            bytes += next.bytes;
-            state.sent.insert(next.number, next.answer);
-        }
-        if requests.is_empty() {
+        if state.waiting.is_empty() {
             state.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        Poll::Ready(Some(v1::Requests { requests }))
+        let (mut count, mut bytes) = (0, 0);
+        while bytes < MESSAGE_BYTES
+            && let Some(next) = state.waiting.get(count)
+        {
+            count += 1;
+            bytes += next.content.len() + Requests::OVERHEAD;
+        }
+        let mut requests = Requests(Vec::with_capacity(bytes));
+        let now = Instant::now();
+        for next in state.waiting.drain(..count) {
+            let left = next.deadline.saturating_duration_since(now);
+            // At least 1, because 0 means that there is no deadline.
+            let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
+            requests.push(next.number, timeout_ms, next.operation, &next.content);
+        }
+        Poll::Ready(Some(requests))
     }
 }
 
@@ -220,8 +253,12 @@ impl Target {
     }
 
     /// Runs a stream until it ends. Returns the reason.
-    async fn run(&self, mut kv: KvClient<Connection>, shared: &Arc<Shared>, stream: u64) -> Result<Status, Status> {
-        let replies = kv.pipeline(Outgoing { shared: Arc::clone(shared), stream, is_frames: false }).await?;
+    async fn run(&self, channel: Connection, shared: &Arc<Shared>, stream: u64) -> Result<Status, Status> {
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        grpc.ready().await.map_err(|e| Status::unknown(format!("the connection is not ready: {e}")))?;
+        let requests = tonic::Request::new(Outgoing { shared: Arc::clone(shared), stream, is_frames: false });
+        let path = PathAndQuery::from_static("/mainstay.v1.Kv/Pipeline");
+        let replies = grpc.streaming(requests, path, ProstCodec::default()).await?;
         // Only the first streams can reach another cluster, because the client does not know its own one yet.
         self.check(replies.metadata())?;
         self.timeline.store(self.way.caller.cluster.start(), Ordering::Release);
@@ -235,8 +272,8 @@ impl Target {
             received = &mut over_grpc => return received.map(|_| ended()),
             Some(frames) = self.open_frames(shared, &headers) => frames,
         };
-        let answer = |replies: v1::Replies| {
-            if replies.replies.iter().any(|r| matches!(&r.reply, Some(Reply::Error(e)) if e.code == "NOT_PRIMARY")) {
+        let answer = |replies: Replies| {
+            if replies.replies.iter().any(|r| r.error.as_ref().is_some_and(|e| e.code == "NOT_PRIMARY")) {
                 self.is_misled.store(true, Ordering::Relaxed);
             }
             shared.answer(replies);
@@ -300,22 +337,28 @@ impl Pipeline {
         self.target.check(answer)
     }
 
-    /// Sends a request and waits for its reply. The server drops the request when `left` has passed.
-    pub(crate) async fn call(&self, request: Request, bytes: usize, left: Duration) -> Result<Reply, Status> {
-        let (answer, reply) = oneshot::channel();
-        let number = self.enqueue(Waiting { number: 0, request, bytes, deadline: Instant::now() + left, answer });
-        let mut call = Call { shared: &self.shared, number: Some(number) };
-        let reply = reply.await;
-        call.number = None;
-        reply.unwrap_or_else(|_| Err(Status::unavailable("the client is closing")))
+    /// Sends a request of this size, and waits for its reply. The server drops the request at the deadline.
+    pub(crate) async fn call<A: Message + Default>(
+        &self,
+        operation: Operation,
+        request: (&impl Message, usize),
+        deadline: Instant,
+    ) -> Result<A, Status> {
+        let mut call = Call { shared: &self.shared, number: None };
+        let reply = poll_fn(|cx| match call.number {
+            Some(number) => call.poll(number, cx.waker()),
+            None => {
+                call.number = Some(self.enqueue(operation, request, deadline, cx.waker()));
+                Poll::Pending
+            }
+        });
+        content(reply.await?, operation)
     }
 
     /// Queues a request for the stream and returns its number.
-    fn enqueue(&self, request: Waiting) -> u64 {
+    fn enqueue(&self, operation: Operation, request: (&impl Message, usize), deadline: Instant, caller: &Waker) -> u64 {
         let mut state = self.shared.state();
-        state.last_number += 1;
-        let number = state.last_number;
-        state.waiting.push_back(Waiting { number, ..request });
+        let number = state.push(operation, request, deadline, caller);
         let stream = (!state.is_open).then_some(state.stream);
         state.is_open = true;
         let sender = state.sender.take();
@@ -332,21 +375,34 @@ impl Pipeline {
     fn open(&self, stream: u64) {
         let why = Status::unavailable("the runtime of the connection has ended");
         let ending = Ending { shared: Arc::clone(&self.shared), stream, why };
-        let kv = KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let channel = self.channel.clone();
         let target = Arc::clone(&self.target);
         // Lock first. If this stream fails at once, its task must not replace, and so end, that of the next one.
         let mut current = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
         let receiver = Task::spawn(async move {
             let mut ending = ending;
-            let (Ok(why) | Err(why)) = target.run(kv, &ending.shared, stream).await;
+            let (Ok(why) | Err(why)) = target.run(channel, &ending.shared, stream).await;
             ending.why = why;
         });
         *current = Some(receiver);
     }
 }
 
+/// Decodes the reply to a request.
+fn content<A: Message + Default>(reply: Reply, operation: Operation) -> Result<A, Status> {
+    if let Some(error) = reply.error {
+        return Err(Status::with_details(Code::Unknown, &error.message, error.encode_to_vec().into()));
+    }
+    let content = match operation {
+        Operation::Write => reply.write,
+        Operation::Get => reply.get,
+    };
+    let content = content.ok_or_else(|| Status::unknown("the node sent the reply of another request"))?;
+    A::decode(content).map_err(|e| Status::unknown(format!("the node sent a malformed reply: {e}")))
+}
+
 /// Receives replies until there were `enough`, or the node ends the call. Returns their number.
-async fn receive(shared: &Shared, replies: &mut Streaming<v1::Replies>, enough: usize) -> Result<usize, Status> {
+async fn receive(shared: &Shared, replies: &mut Streaming<Replies>, enough: usize) -> Result<usize, Status> {
     let mut count = 0;
     // Without the details of a status, because the node has read requests of this stream.
     while count < enough
@@ -368,17 +424,35 @@ impl Drop for Pipeline {
 /// A call that waits for its reply. If the caller gives up, the request is no longer sent.
 struct Call<'a> {
     shared: &'a Shared,
-    /// Number of the request, or `None` after the reply.
+    /// Number of the request, from when it is queued until the reply.
     number: Option<u64>,
+}
+
+impl Call<'_> {
+    fn poll(&mut self, number: u64, caller: &Waker) -> Poll<Result<Reply, Status>> {
+        let mut state = self.shared.state();
+        let call = state.calls.remove(&number);
+        if let Some(Progress::Ended(result)) = call {
+            self.number = None;
+            return Poll::Ready(result);
+        }
+        state.calls.insert(number, Progress::Open(caller.clone()));
+        drop(state);
+        Poll::Pending
+    }
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         let Some(number) = self.number else { return };
         let mut state = self.shared.state();
-        if state.sent.remove(&number).is_none() {
-            state.waiting.retain(|w| w.number != number);
+        let call = state.calls.remove(&number);
+        if let Ok(at) = state.waiting.binary_search_by_key(&number, |waiting| waiting.number) {
+            state.waiting.remove(at);
         }
+        // Dropping a waker may drop a task with other calls.
+        drop(state);
+        drop(call);
     }
 }
 
@@ -387,28 +461,27 @@ mod tests {
     use super::*;
     use crate::error::{Error, ErrorClass};
 
-    type Receiver = oneshot::Receiver<Result<Reply, Status>>;
-
     fn stream() -> (Arc<Shared>, Outgoing) {
         let shared = Arc::<Shared>::default();
         (Arc::clone(&shared), Outgoing { shared, stream: 0, is_frames: false })
     }
 
-    fn enqueue(shared: &Shared, number: u64) -> Receiver {
-        let (answer, reply) = oneshot::channel();
-        let request = Request::Get(v1::GetRequest::default());
-        shared.state().waiting.push_back(Waiting { number, request, bytes: 0, deadline: Instant::now(), answer });
-        reply
+    fn enqueue(shared: &Shared, number: u64) -> Call<'_> {
+        let request = (&v1::GetRequest::default(), 0);
+        assert_eq!(shared.state().push(Operation::Get, request, Instant::now(), Waker::noop()), number);
+        Call { shared, number: Some(number) }
     }
 
     /// Returns the numbers of the requests in the next message.
     fn sent(outgoing: &mut Outgoing) -> Poll<Option<Vec<u64>>> {
         let next = Pin::new(outgoing).poll_next(&mut Context::from_waker(Waker::noop()));
-        next.map(|message| message.map(|m| m.requests.iter().map(|r| r.number).collect()))
+        let numbers = |m: Requests| v1::Requests::decode(&m.0[..]).unwrap().requests.iter().map(|r| r.number).collect();
+        next.map(|message| message.map(numbers))
     }
 
-    fn class(mut reply: Receiver) -> ErrorClass {
-        Error::from_status("node", &reply.try_recv().unwrap().unwrap_err(), true).class()
+    fn class(mut call: Call<'_>) -> ErrorClass {
+        let Poll::Ready(Err(status)) = call.poll(call.number.unwrap(), Waker::noop()) else { panic!("no error") };
+        Error::from_status("node", &status, true).class()
     }
 
     #[test]
@@ -440,11 +513,24 @@ mod tests {
     #[test]
     fn a_request_is_not_sent_after_its_caller_gave_up() {
         let (shared, mut outgoing) = stream();
-        let _replies = [1, 2].map(|n| enqueue(&shared, n));
-        drop(Call { shared: &shared, number: Some(1) });
+        let [first, second] = [1, 2].map(|n| enqueue(&shared, n));
+        drop(first);
         assert_eq!(sent(&mut outgoing), Poll::Ready(Some(vec![2])));
-        drop(Call { shared: &shared, number: Some(2) });
-        assert!(shared.state().sent.is_empty());
+        drop(second);
+        assert!(shared.state().calls.is_empty());
         assert_eq!(sent(&mut outgoing), Poll::Pending);
+    }
+
+    #[test]
+    fn a_reply_that_has_arrived_outlasts_its_stream() {
+        let (shared, mut outgoing) = stream();
+        let mut call = enqueue(&shared, 1);
+        assert_eq!(sent(&mut outgoing), Poll::Ready(Some(vec![1])));
+        let written = v1::WriteResponse { lsn: 7, ..Default::default() };
+        let reply = v1::Reply { number: 1, reply: Some(v1::reply::Reply::Write(written.clone())) };
+        shared.answer(Replies::decode(&v1::Replies { replies: vec![reply] }.encode_to_vec()[..]).unwrap());
+        shared.close(0, &Status::unavailable("reset"));
+        let Poll::Ready(Ok(reply)) = call.poll(1, Waker::noop()) else { panic!("no reply") };
+        assert_eq!(content::<v1::WriteResponse>(reply, Operation::Write).unwrap(), written);
     }
 }

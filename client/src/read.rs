@@ -317,7 +317,7 @@ impl Client {
     /// # Errors
     /// The same as [`Client::get`].
     pub async fn get_with(&self, key: impl Into<Vec<u8>>, options: ReadOptions) -> Result<Option<Entry>> {
-        Ok(self.get_many([key], options).await?.pop())
+        Ok(self.read_key(key.into(), options, self.end()).await?.entry)
     }
 
     /// Reads several keys at the same position. Returns those that exist, in the order of `keys`.
@@ -330,8 +330,8 @@ impl Client {
         options: ReadOptions,
     ) -> Result<Vec<Entry>> {
         let keys = keys.into_iter().map(|k| k.into().into()).collect();
-        let request = v1::GetRequest { keys, at_lsn: options.at_lsn, ..v1::GetRequest::default() };
-        Ok(self.read(request, options.consistency, self.end()).await?.found.into_iter().map(Entry::from).collect())
+        let mut request = v1::GetRequest { keys, at_lsn: options.at_lsn, ..v1::GetRequest::default() };
+        Ok(self.read(&mut request, options.consistency, self.end()).await?.found.into_iter().map(Entry::from).collect())
     }
 
     /// Returns the writes that a read has to settle. Only a read of the newest data can do that.
@@ -341,16 +341,16 @@ impl Client {
 
     pub(crate) async fn read(
         &self,
-        request: v1::GetRequest,
+        request: &mut v1::GetRequest,
         consistency: Consistency,
         end: Instant,
     ) -> Result<v1::GetResponse> {
         let Some(fallback) = self.fallback() else { return self.read_here(request, consistency, end).await };
-        let request = &request;
+        let request = &*request;
         Box::pin(fallback.repeat(end, |client, period| async move {
             let side = period.side;
-            let request = v1::GetRequest { at_lsn: side.position(request.at_lsn)?, ..request.clone() };
-            let mut read = client.read_here(request, consistency, end).await?;
+            let mut request = v1::GetRequest { at_lsn: side.position(request.at_lsn)?, ..request.clone() };
+            let mut read = client.read_here(&mut request, consistency, end).await?;
             read.found.iter_mut().for_each(|entry| entry.version = side.convert(entry.version));
             Ok(v1::GetResponse { lsn: side.convert(read.lsn), ..read })
         }))
@@ -359,15 +359,15 @@ impl Client {
 
     async fn read_here(
         &self,
-        mut request: v1::GetRequest,
+        request: &mut v1::GetRequest,
         consistency: Consistency,
         end: Instant,
     ) -> Result<v1::GetResponse> {
         (request.consistency, request.max_lag_ms) = consistency.wire();
         let unsettled = self.unsettled(consistency, request.at_lsn);
         request.settled |= unsettled.is_some();
-        let request = &request;
-        let call = |a: Attempt| async move { a.get(request.clone()).await };
+        let request = &*request;
+        let call = |a: Attempt| async move { a.get(request).await };
         let (found, _) = match consistency {
             Consistency::Primary => self.open_at_primary(Kind::Read, end, call).await?,
             Consistency::Stale | Consistency::MaxLag(_) => Box::pin(self.at_any(Kind::Read, end, call)).await?,
@@ -377,13 +377,20 @@ impl Client {
     }
 
     pub(crate) async fn read_one(&self, key: Vec<u8>, consistency: Consistency, end: Instant) -> Result<Read> {
-        let request = v1::GetRequest { keys: vec![key.into()], ..v1::GetRequest::default() };
-        let mut found = self.read(request, consistency, end).await?;
-        let age = match consistency {
+        self.read_key(key, ReadOptions::new(consistency), end).await
+    }
+
+    async fn read_key(&self, key: Vec<u8>, options: ReadOptions, end: Instant) -> Result<Read> {
+        let mut request =
+            v1::GetRequest { keys: vec![key.into()], at_lsn: options.at_lsn, ..v1::GetRequest::default() };
+        let mut found = self.read(&mut request, options.consistency, end).await?;
+        // The entry gets the memory of the caller's key.
+        let entry = found.found.pop().zip(request.keys.pop()).map(|(entry, key)| v1::KeyValue { key, ..entry }.into());
+        let age = match options.consistency {
             Consistency::Primary => Some(Duration::ZERO),
             _ => found.age_ms.map(Duration::from_millis),
         };
-        Ok(Read { entry: found.found.pop().map(Entry::from), lsn: found.lsn, age })
+        Ok(Read { entry, lsn: found.lsn, age })
     }
 
     /// Scans a range at one position, in key order.
@@ -415,12 +422,12 @@ impl Client {
             if a.primary.is_relay {
                 // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
                 let position = v1::GetRequest { at_lsn: request.at_lsn, ..newest_lsn() };
-                request.at_lsn = a.get(position).await?.lsn;
+                request.at_lsn = a.get(&position).await?.lsn;
                 (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
             }
             let pages = a.kv().scan(a.request(request)).await?;
             a.pipeline.check(pages.metadata())?;
-            Ok((pages.into_inner(), a.primary.addr))
+            Ok((pages.into_inner(), a.primary.addr.to_string()))
         };
         let ((pages, endpoint), place) = match scan.options.consistency {
             Consistency::Primary => self.open_at_primary(Kind::Scan, end, call).await?,

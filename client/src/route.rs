@@ -48,7 +48,7 @@ pub(crate) struct Primary {
     /// The highest known term.
     pub(crate) term: Term,
     /// The address of this term's primary, or empty if unknown.
-    pub(crate) addr: String,
+    pub(crate) addr: Arc<str>,
     /// Whether `addr` is that of a relay instead.
     pub(crate) is_relay: bool,
 }
@@ -228,7 +228,7 @@ impl Route {
                 term > known.term || (itself && term == known.term && (known.addr.is_empty() || known.is_relay));
             if newer {
                 *self.named() = Some(addr.clone());
-                *known = Primary { term, addr, is_relay: false };
+                *known = Primary { term, addr: addr.into(), is_relay: false };
             }
             newer
         });
@@ -247,7 +247,7 @@ impl Route {
         self.primary.send_if_modified(|known| {
             let is_needed = term >= known.term && known.addr.is_empty();
             if is_needed {
-                *known = Primary { term, addr: addr.to_owned(), is_relay: true };
+                *known = Primary { term, addr: addr.into(), is_relay: true };
             }
             is_needed
         });
@@ -323,7 +323,7 @@ impl Route {
         self.primary.send_if_modified(|known| {
             let same = known == primary;
             if same {
-                known.addr.clear();
+                known.addr = Arc::default();
             }
             same
         });

@@ -5,6 +5,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use crate::fork::process_id;
 use crate::retry::random;
 
 /// The sessions of a client that have no write in flight.
@@ -31,7 +32,7 @@ pub(crate) struct Session<'a> {
 
 impl Sessions {
     pub(crate) fn take(&self) -> Session<'_> {
-        self.take_in(std::process::id())
+        self.take_in(process_id())
     }
 
     fn take_in(&self, process: u32) -> Session<'_> {

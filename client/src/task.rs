@@ -2,6 +2,8 @@
 
 use tokio::task::AbortHandle;
 
+use crate::fork::process_id;
+
 /// A task in the background. It ends when this is dropped, and also when its runtime does.
 #[derive(Debug)]
 pub(crate) struct Task {
@@ -12,12 +14,12 @@ pub(crate) struct Task {
 impl Task {
     /// Starts a task. Must be called in a tokio runtime.
     pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { handle: tokio::spawn(task).abort_handle(), process: std::process::id() }
+        Self { handle: tokio::spawn(task).abort_handle(), process: process_id() }
     }
 
     /// Whether the task still runs. A forked process inherits no running task.
     pub(crate) fn is_running(&self) -> bool {
-        !self.handle.is_finished() && self.process == std::process::id()
+        !self.handle.is_finished() && self.process == process_id()
     }
 }
 

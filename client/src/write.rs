@@ -213,14 +213,14 @@ impl Client {
             return Err(Error::new(ErrorClass::NeverRetry, "LIMIT", text));
         }
         let mut done = match self.fallback() {
-            None => self.at_primary(kind, |a| async move { a.write(request.clone()).await }).await?,
+            None => self.at_primary(kind, |a| async move { a.write(request).await }).await?,
             Some(fallback) => Box::pin(fallback.write(request, write.lease, kind, self.end())).await?,
         };
         // The LSNs of the second cluster are marked, and its epochs are its own.
         let is_here = self.fallback().is_none() || Side::First.position(done.lsn).is_ok();
         if request.replicated && done.level == "local" {
             // An older server has ignored the field.
-            if !is_here || self.until_committed().await.ok() != Some(done.epoch) {
+            if !is_here || Box::pin(self.until_committed()).await.ok() != Some(done.epoch) {
                 let text = "the outcome is unknown: the primary has acknowledged the write, but it may not have reached the replicas";
                 return Err(Error::new(ErrorClass::Indeterminate, "INDETERMINATE", text));
             }

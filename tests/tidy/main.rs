@@ -104,8 +104,12 @@ fn dependencies_have_one_crypto_provider_and_need_no_build_tools() {
 }
 
 /// The only files that may contain unsafe code. Benchmarks of other engines may contain it, too.
-const MAY_BE_UNSAFE: [&str; 3] =
-    ["engine/src/fs/window.rs", "server/node/src/system/allocator.rs", "engine/tests/allocations.rs"];
+const MAY_BE_UNSAFE: [&str; 4] = [
+    "client/src/fork.rs",
+    "engine/src/fs/window.rs",
+    "server/node/src/system/allocator.rs",
+    "engine/tests/allocations.rs",
+];
 
 fn source_violations(name: &str, text: &str) -> Vec<String> {
     let mut out = Vec::new();
