@@ -183,8 +183,18 @@ impl Index {
 
     /// Whether the separator after `block` is at or above `key`. If not, the block cannot contain the key.
     pub(super) fn reaches(&self, block: usize, key: &[u8]) -> bool {
+        let (order, tail) = self.compare_start(key);
+        order.then_with(|| Tail::of(tail).cmp(&self.tail(block))).is_le()
+    }
+
+    /// Compares the start of a key with the common prefix. Also returns the rest of the key.
+    fn compare_start<'a>(&self, key: &'a [u8]) -> (Ordering, &'a [u8]) {
+        // It is empty in a table with several keyspaces. With AVX-512, `memcmp` is very slow for the address of an empty vector.
+        if self.shared.is_empty() {
+            return (Ordering::Equal, key);
+        }
         let (start, tail) = key.split_at_checked(self.shared.len()).unwrap_or((key, &[]));
-        self.shared.as_slice().cmp(start).then_with(|| self.tail(block).cmp(&Tail::of(tail))).is_ge()
+        (start.cmp(&self.shared), tail)
     }
 
     /// Returns the location of a block.
@@ -196,8 +206,8 @@ impl Index {
 
     /// Returns the first block that may contain `key` or a higher key, or `len()` if there is none.
     pub(super) fn find(&self, key: &[u8]) -> usize {
-        let (start, tail) = key.split_at_checked(self.shared.len()).unwrap_or((key, &[]));
-        match start.cmp(&self.shared) {
+        let (order, tail) = self.compare_start(key);
+        match order {
             Ordering::Less => return 0,
             Ordering::Greater => return self.len(),
             Ordering::Equal => {}

@@ -32,8 +32,9 @@ pub(crate) struct Outputs {
     origin: Origin,
     level: u8,
     max_ts: CommitTs,
-    main: Option<TableBuilder>,
-    history: Option<TableBuilder>,
+    /// In boxes, because a builder is large, and is taken and put back for each entry.
+    main: Option<Box<TableBuilder>>,
+    history: Option<Box<TableBuilder>>,
     done: Vec<Placed>,
     keep: bool,
 }
@@ -63,7 +64,7 @@ impl Outputs {
     pub(crate) fn add(&mut self, entry: EntryRef<'_>) -> Result<()> {
         // Tables of a level must not overlap, so all versions of a key must be in the same table.
         let full = |b: &TableBuilder| b.bytes() >= self.table_bytes && b.last_key() != entry.key;
-        if self.main.as_ref().is_some_and(full) {
+        if self.main.as_deref().is_some_and(full) {
             self.end_main(&[], &Times::default())?;
         }
         if planted(Bug::LoseInCompaction) && self.origin == Origin::Compaction {
@@ -101,8 +102,9 @@ impl Outputs {
         Ok(self.history.insert(builder))
     }
 
-    fn create(&self, origin: Origin) -> Result<TableBuilder> {
+    fn create(&self, origin: Origin) -> Result<Box<TableBuilder>> {
         TableBuilder::create(&self.env.fs, &self.dir, Tree::random_id(&self.env), self.block_bytes, origin)
+            .map(Box::new)
     }
 
     fn end_main(&mut self, ranges: &[RangeDelete], times: &Times) -> Result<()> {
@@ -165,7 +167,7 @@ impl Outputs {
 
     /// Returns the size of all tables so far in bytes.
     pub(crate) fn written_bytes(&self) -> u64 {
-        self.bytes() + self.main.iter().chain(&self.history).map(TableBuilder::bytes).sum::<u64>()
+        self.bytes() + self.main.iter().chain(&self.history).map(|builder| builder.bytes()).sum::<u64>()
     }
 
     /// Returns the number of entries in the finished tables.
