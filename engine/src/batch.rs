@@ -20,6 +20,15 @@ impl Keyspace {
     pub const USER: Keyspace = Keyspace(1);
 }
 
+/// First byte of the keys in [`Keyspace::SYSTEM`] that have the results of sessions.
+pub(crate) const SESSION: u8 = b's';
+
+/// Whether a key has the result of a session. The tree may forget such a value as soon as there is a newer one, also for views that
+/// exist already.
+pub(crate) const fn is_session_key(keyspace: Keyspace, key: &[u8]) -> bool {
+    matches!((keyspace, key), (Keyspace::SYSTEM, [SESSION, _, _, _, _, _, _, _, _]))
+}
+
 const TAG_PUT: u8 = 1;
 const TAG_DELETE: u8 = 2;
 const TAG_DELETE_RANGE: u8 = 3;

@@ -7,16 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Newest, Store};
-use crate::batch::{Batch, Keyspace};
+use crate::batch::{Batch, Keyspace, SESSION};
 use crate::codec::Cursor;
 use crate::error::Result;
 use crate::limits::SESSION_IDLE_US;
 use crate::lsn::{Chain, CommitTs, Epoch, Lsn, Position};
 use crate::tree::Found;
 use crate::value::Value;
-
-/// First byte of the keys of sessions.
-const KIND: u8 = b's';
 
 /// Names one write of one client. A session has one write in flight at a time, each with a higher sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,7 +49,7 @@ impl WriteId {
 }
 
 pub(super) fn key(session: u64) -> [u8; 9] {
-    let mut key = [KIND; 9];
+    let mut key = [SESSION; 9];
     key[1..].copy_from_slice(&session.to_be_bytes());
     key
 }
@@ -86,7 +83,7 @@ impl Newest {
         batch: &mut Batch,
     ) -> Result<Vec<(u64, Lsn)>> {
         let mut renewed = Vec::new();
-        for entry in self.scan(Keyspace::SYSTEM, &key(first), &[KIND + 1], false).take(max) {
+        for entry in self.scan(Keyspace::SYSTEM, &key(first), &[SESSION + 1], false).take(max) {
             let entry = entry?;
             let Some(session) = entry.key.last_chunk().map(|n| u64::from_be_bytes(*n)) else { continue };
             let found = Found { lsn: entry.lsn, envelope: entry.envelope };
@@ -121,6 +118,8 @@ impl Store {
     /// # Errors
     /// As [`Store::get`].
     pub fn last_write(&self, session: u64) -> Result<Option<(WriteId, Position)>> {
-        self.get(Keyspace::SYSTEM, &key(session))?.map(|found| result(session, &found)).transpose()
+        // A result may be overwritten while a view reads it. In a transaction, nothing newer can be applied.
+        let view = self.tree.view().with_later_records();
+        view.get(Keyspace::SYSTEM, &key(session))?.map(|found| result(session, &found)).transpose()
     }
 }

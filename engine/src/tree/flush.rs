@@ -7,8 +7,6 @@ use std::sync::atomic::Ordering;
 
 use crate::error::{Error, Result};
 use crate::exec::Progress;
-use crate::lsn::Lsn;
-use crate::table::Bounds;
 use crate::table::format::Origin;
 use crate::table::times::Times;
 
@@ -16,7 +14,7 @@ use super::compaction::job::below;
 use super::compaction::outputs::Outputs;
 use super::compaction::rule::{Dropped, Fate, Rule};
 use super::manifest::{Edit, Placed};
-use super::memtable::{Memtable, MemtableCursor};
+use super::memtable::Memtable;
 use super::range_index::RangeIndex;
 use super::{Tree, lock};
 
@@ -59,7 +57,7 @@ impl Tree {
     }
 
     /// Writes the newest version of each key to the main table, and older versions to a history table.
-    fn write_tables(&self, memtable: &Arc<Memtable>) -> Result<Outputs> {
+    fn write_tables(&self, memtable: &Memtable) -> Result<Outputs> {
         let times = memtable.times();
         let ranges = memtable.ranges();
         let version = self.version();
@@ -69,9 +67,7 @@ impl Tree {
         let mut read = 0;
         let mut dropped = Dropped::default();
         let mut out = Outputs::new(self, Origin::Flush, 0, times.last().unwrap_or_default().1);
-        let mut entries = MemtableCursor::new(Arc::clone(memtable), Bounds::all(), false, Lsn::MAX);
-        while entries.advance() {
-            let Some(entry) = entries.entry() else { break };
+        memtable.for_each(|entry| {
             read += 1;
             match rule.judge(entry)? {
                 Fate::Keep => out.add(entry)?,
@@ -82,7 +78,8 @@ impl Tree {
                     }
                 }
             }
-        }
+            Ok::<_, Error>(())
+        })?;
         // Without entries, put the commit timestamps into a history table. A table of level 0 would contain nothing
         // that current reads need, but would get in the way of compactions.
         let no_entries = !out.has_open_main() && ranges.is_empty();

@@ -76,6 +76,11 @@ impl View {
         Self { ts: self.ts.max(now), ..self }
     }
 
+    /// Returns the same view, but also with what is added to its active memtable later. It may see a part of a record.
+    pub(crate) fn with_later_records(self) -> Self {
+        Self { lsn: Lsn::MAX, ..self }
+    }
+
     /// Returns the value of a key, or `None` if it does not exist, was deleted or has expired.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Stores the entries of a memtable in chunks of memory. Entries are never changed, and chunks never move.
+//! Stores the entries of a memtable in chunks of memory. An entry keeps its address and its key.
 //!
 //! ```text
 //!  0  lsn        u64
@@ -6,6 +6,8 @@
 //! 12  value_len  u32   the highest bit is set for a put; a delete has no value
 //! 16  key, value, padding to a multiple of 8
 //! ```
+
+use std::hint::black_box;
 
 use crate::lsn::Lsn;
 
@@ -26,6 +28,7 @@ pub(super) const HEADER: usize = 16;
 /// Maximum number of bytes that an entry needs besides key and value.
 pub(super) const OVERHEAD: usize = HEADER + UNIT;
 const PUT: u32 = 1 << 31;
+const CACHE_LINE: usize = 64;
 
 /// Address of an entry. The upper half is the number of the chunk, and the lower half the offset in units of 8 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +37,14 @@ pub(super) struct Addr(u32);
 impl Addr {
     /// Value of unused slots.
     pub(super) const NONE: Self = Self(u32::MAX);
+
+    const fn chunk(self) -> usize {
+        (self.0 >> 16) as usize
+    }
+
+    const fn offset(self) -> usize {
+        (self.0 & 0xffff) as usize * UNIT
+    }
 }
 
 /// An entry of the arena.
@@ -128,11 +139,31 @@ impl Arena {
         self.chunks.len() - 1
     }
 
+    /// Gives an entry another LSN and value. Returns false unless it is a put whose value has this length.
+    pub(super) fn overwrite(&mut self, addr: Addr, lsn: Lsn, value: &[u8]) -> bool {
+        let entry = self.entry(addr);
+        if entry.value.map(<[u8]>::len) != Some(value.len()) {
+            return false;
+        }
+        let start = HEADER + entry.key.len();
+        let bytes = &mut self.chunks[addr.chunk()][addr.offset()..];
+        bytes[..8].copy_from_slice(&lsn.0.to_le_bytes());
+        bytes[start..][..value.len()].copy_from_slice(value);
+        true
+    }
+
+    /// Brings the first `lines` cache lines at an address into the processor's cache. Nothing depends on these reads, so the cache
+    /// misses of consecutive calls overlap.
+    pub(super) fn prefetch(&self, addr: Addr, lines: usize) {
+        let chunk = &self.chunks[addr.chunk()];
+        for line in 0..lines {
+            black_box(chunk.get(addr.offset() + line * CACHE_LINE).copied());
+        }
+    }
+
     /// Returns the entry at an address from [`Arena::push`].
     pub(super) fn entry(&self, addr: Addr) -> Entry<'_> {
-        let chunk = &self.chunks[(addr.0 >> 16) as usize];
-        let bytes = &chunk[(addr.0 & 0xffff) as usize * UNIT..];
-        let (lsn, rest) = word(bytes);
+        let (lsn, rest) = word(&self.chunks[addr.chunk()][addr.offset()..]);
         let (lens, rest) = word(rest);
         let value_len = (lens >> 32) as u32;
         let (key, rest) = rest.split_at(lens as u32 as usize);

@@ -99,10 +99,10 @@ impl MemtableCursor {
             Some((key, lsn)) => Some(Probe { key, lsn: *lsn }),
             None => (!edge.is_empty()).then_some(Probe { key: edge, lsn: Lsn::MAX }),
         };
-        let mut walk = inner.tree.walk(&inner.arena, from.as_ref(), self.reverse);
-        if self.last.is_some() && !self.reverse {
-            // Skip the last visited entry. It still exists, because entries are never removed.
-            walk.next();
+        let mut walk = inner.trees.walk(&inner.arena, from.as_ref(), self.reverse).peekable();
+        if let Some((key, lsn)) = &self.last {
+            // Skip the last visited entry, unless it was overwritten.
+            walk.next_if(|addr| matches!(inner.arena.entry(*addr), entry if entry.lsn == *lsn && entry.key == key));
         }
         let mut visits = 0;
         let mut bytes = 0;

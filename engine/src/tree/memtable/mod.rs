@@ -1,17 +1,19 @@
 //! The memtable: the newest part of the tree, in memory.
 //!
-//! The entries are in an arena (`arena`), and a B+tree sorts them (`tree`). A filter excludes most keys that are not
+//! The entries are in an arena (`arena`), and B+trees sort them (`trees`, `tree`). A filter excludes most keys that are not
 //! present (`filter`). Those of the tree contain only committed records \[I2\].
+//!
+//! Most records of a node also store the result of their session. Only the newest one is ever read, so it overwrites the one before.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::batch::{Op, raw_ops};
+use crate::batch::{Keyspace, Op, is_session_key, raw_ops};
 use crate::codec::Malformed;
 use crate::lsn::{CommitTs, Lsn, Position};
 use crate::table::filter::key_hash;
 use crate::table::times::Times;
-use crate::table::{Hit, RangeDelete};
+use crate::table::{EntryRef, Hit, InternalKey, RangeDelete};
 
 use super::manifest::Event;
 use super::range_index::RangeIndex;
@@ -26,24 +28,27 @@ mod slots;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod trees;
 
 pub(crate) use change::Change;
 pub(crate) use chunk_pool::ChunkPool;
 pub(crate) use iter::MemtableCursor;
 
-use arena::Arena;
+use arena::{Addr, Arena, Entry};
 use change::Work;
 use filter::{Filter, FilterSize};
 use slots::Probe;
-use tree::Tree;
+use trees::Trees;
 
 /// Maximum number of operations to add before readers can take the lock.
 const APPLY_OPS: usize = 128;
+/// Number of entries that [`Memtable::for_each`] prefetches together, and of the cache lines for each.
+const READ_AHEAD: (usize, usize) = (32, 3);
 
 #[derive(Debug, Default)]
 struct Inner {
     arena: Arena,
-    tree: Tree,
+    trees: Trees,
     size: FilterSize,
     ranges: Vec<RangeDelete>,
     range_index: RangeIndex,
@@ -54,7 +59,7 @@ struct Inner {
     end: Option<Position>,
 }
 
-/// A memtable. Views share it, because entries are only added and never changed.
+/// A memtable. Views share it, because entries are only added and never changed, except for the results of sessions.
 #[derive(Debug)]
 pub(crate) struct Memtable {
     inner: RwLock<Inner>,
@@ -68,9 +73,27 @@ pub(crate) struct Memtable {
 
 impl Inner {
     fn add(&mut self, filter: &Filter, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) {
+        if let (Some(space), key) = key
+            && is_session_key(Keyspace(space), key)
+            && value.is_some_and(|value| self.overwrite(lsn, &InternalKey::new(Keyspace(space), key), value))
+        {
+            return;
+        }
         let addr = self.arena.push(lsn, key, value);
-        filter.add(key_hash(self.arena.entry(addr).key), &mut self.size);
-        self.tree.insert(&self.arena, addr);
+        let key = self.arena.entry(addr).key;
+        filter.add(key_hash(key), &mut self.size);
+        self.trees.insert(&self.arena, key, addr);
+    }
+
+    /// Puts a newer version in the place of a key's newest one, if that has the same size. The order of the entries stays the same.
+    fn overwrite(&mut self, lsn: Lsn, key: &[u8], value: &[u8]) -> bool {
+        self.find(key, Lsn::MAX).is_some_and(|addr| self.arena.overwrite(addr, lsn, value))
+    }
+
+    /// Returns the newest version of `key` at or below `lsn`.
+    fn find(&self, key: &[u8], lsn: Lsn) -> Option<Addr> {
+        let addr = self.trees.of(key)?.at_or_after(&self.arena, &Probe { key, lsn })?;
+        (self.arena.entry(addr).key == key).then_some(addr)
     }
 
     fn bytes(&self) -> usize {
@@ -79,7 +102,7 @@ impl Inner {
             + self.events.capacity() * size_of::<Event>();
         // The capacity of a vector is at most twice its length.
         let times = 2 * self.times.as_bytes().len();
-        self.arena.bytes() + self.tree.bytes() + self.size.bytes() + self.bound_bytes + lists + times
+        self.arena.bytes() + self.trees.bytes() + self.size.bytes() + self.bound_bytes + lists + times
     }
 }
 
@@ -155,6 +178,23 @@ impl Memtable {
         inner
     }
 
+    /// Visits all entries in order, without copying them. Nothing can be added meanwhile, so the memtable should be frozen.
+    pub(crate) fn for_each<E>(&self, mut visit: impl FnMut(EntryRef<'_>) -> Result<(), E>) -> Result<(), E> {
+        let Inner { arena, trees, .. } = &*self.read();
+        let mut walk = trees.walk(arena, None, false);
+        let mut next = Vec::new();
+        loop {
+            next.extend(walk.by_ref().take(READ_AHEAD.0));
+            if next.is_empty() {
+                return Ok(());
+            }
+            next.iter().for_each(|addr| arena.prefetch(*addr, READ_AHEAD.1));
+            for Entry { key, lsn, value } in next.drain(..).map(|addr| arena.entry(addr)) {
+                visit(EntryRef { key, lsn, value })?;
+            }
+        }
+    }
+
     /// Returns the allocated memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
@@ -217,9 +257,8 @@ impl Memtable {
             return None;
         }
         let inner = self.read();
-        let addr = inner.tree.at_or_after(&inner.arena, &Probe { key, lsn })?;
-        let entry = inner.arena.entry(addr);
-        (entry.key == key).then(|| Hit::copied(entry.lsn, entry.value))
+        let entry = inner.arena.entry(inner.find(key, lsn)?);
+        Some(Hit::copied(entry.lsn, entry.value))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::batch::ops;
-use crate::batch::{Batch, Keyspace};
+use crate::batch::{Batch, Keyspace, SESSION};
 use crate::clock::{Clock, OsClock};
 use crate::record::Record;
 use crate::rng::{Rng, SeededRng};
@@ -265,7 +265,8 @@ fn seeks_find_the_next_leaf() {
         let mut run = Run::new(shape, 77);
         (0..2_000).for_each(|_| run.step());
         let inner = run.memtable.read();
-        assert!(inner.tree.shape().0 >= 3, "{shape:?}: {:?}", inner.tree.shape());
+        let (levels, _) = inner.trees.of(&[Keyspace::USER.0]).unwrap().shape();
+        assert!(levels >= 3, "{shape:?}: {levels} levels");
         for (key, Reverse(lsn)) in run.model.entries.keys() {
             for lsn in [*lsn, lsn.prev(), lsn.next(), Lsn::ZERO, Lsn::MAX] {
                 let place = |addr| {
@@ -274,10 +275,10 @@ fn seeks_find_the_next_leaf() {
                 };
                 let probe = Probe { key, lsn };
                 let mut want = run.model.entries.range((key.clone(), Reverse(lsn))..).map(|(k, _)| k.clone());
-                let mut got = inner.tree.walk(&inner.arena, Some(&probe), false).map(place);
+                let mut got = inner.trees.walk(&inner.arena, Some(&probe), false).map(place);
                 assert!(got.next() == want.next() && got.next() == want.next(), "{shape:?}: forward at {lsn}");
                 let mut want = run.model.entries.range(..(key.clone(), Reverse(lsn))).rev().map(|(k, _)| k.clone());
-                let mut got = inner.tree.walk(&inner.arena, Some(&probe), true).map(place);
+                let mut got = inner.trees.walk(&inner.arena, Some(&probe), true).map(place);
                 assert!(got.next() == want.next() && got.next() == want.next(), "{shape:?}: backward at {lsn}");
             }
         }
@@ -299,6 +300,39 @@ fn an_iterator_does_not_see_new_records() {
             }
             assert!(iter.next().is_none(), "{shape:?}, reverse {reverse}");
         }
+    }
+}
+
+#[test]
+fn the_result_of_a_session_overwrites_the_one_before_and_no_scan_misses_another_key() {
+    let session = |n: u64| [&[SESSION][..], &(2 * n).to_be_bytes()].concat();
+    // Each of these follows the key of a session.
+    let other = |n: u64| [&session(n)[..], b"x"].concat();
+    let mut run = Run::new(Shape::Random, 3);
+    let write_all = |run: &mut Run, key: &dyn Fn(u64) -> Vec<u8>, value: &[u8]| {
+        let mut batch = Batch::new();
+        (0..300).for_each(|n| _ = batch.put_with(Keyspace::SYSTEM, &key(n), &Value::plain(value)).unwrap());
+        run.apply(&batch);
+    };
+    write_all(&mut run, &other, b"other");
+    // A result of another size is added as usual.
+    for (value, versions) in [(&b"first"[..], 1), (b"later", 1), (b"renewed", 2), (b"another", 2)] {
+        write_all(&mut run, &session, value);
+        assert_eq!(run.scan(&[], &[], false, Lsn::MAX).len(), 300 + 300 * versions);
+        for key in (0..300).map(|n| internal_key(Keyspace::SYSTEM, &session(n))) {
+            let hit = run.memtable.get(&key, key_hash(&key), Lsn::MAX).unwrap();
+            assert_eq!((hit.lsn, Value::decode(hit.value().unwrap()).unwrap().data), (run.head.0.lsn, value));
+        }
+    }
+    for reverse in [false, true] {
+        let mut others = 0;
+        for item in MemtableCursor::new(Arc::clone(&run.memtable), Bounds::all(), reverse, run.head.0.lsn) {
+            others += usize::from(item.key.ends_with(b"x") && item.key.len() > 10);
+            if others % 8 == 0 {
+                write_all(&mut run, &session, b"another");
+            }
+        }
+        assert_eq!(others, 300, "reverse {reverse}");
     }
 }
 
@@ -340,7 +374,7 @@ fn the_reported_memory_is_correct_and_leaves_are_full() {
             let record = Record::decode(&bytes).unwrap();
             run.memtable.apply(record.position(), Change::of(&record).unwrap()).unwrap();
         }
-        let (_, full) = run.memtable.read().tree.shape();
+        let (_, full) = run.memtable.read().trees.of(&[Keyspace::USER.0]).unwrap().shape();
         assert!(full >= least, "{shape:?}: leaves are {full} % full");
         let per_user_byte = run.memtable.bytes() as f64 / user as f64;
         assert!((1.2..1.6).contains(&per_user_byte), "{shape:?}: {per_user_byte} bytes per byte");
@@ -412,7 +446,7 @@ fn timings() {
             rows[7].push(ns_each(&clock, TIMED, || {
                 for (k, r) in keys.iter().zip(&decoded) {
                     let addr = alone.arena.push(r.header.lsn, (None, k), r.body.get(..103));
-                    alone.tree.insert(&alone.arena, addr);
+                    alone.trees.insert(&alone.arena, alone.arena.entry(addr).key, addr);
                 }
             }));
             drop(alone);
