@@ -38,14 +38,14 @@ pub use lease::{
 };
 pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::not_arrived;
-pub use read::{Entry, Range, ReadAt};
+pub use read::{Entry, Range, ReadAt, SharedMemory};
 pub(crate) use role::RoleChecks;
 pub use system_keys::is_client_write;
 pub use watch::{Change, Changed};
 pub(crate) use write::Archiving;
 pub use write::{
     Abort, Ack, Appended, Decided, Demand, Operation, Outcome, Rejected, Source, Unacknowledged, Write, Written,
-    deadline, put_next_version,
+    deadline, deadline_after, put_next_version,
 };
 
 /// Time that a client has to take an answer while others wait for memory.

@@ -54,7 +54,7 @@ pub(super) async fn scan(
     answer["entries"] = page.entries.iter().map(|e| entry(e, range.keys_only)).collect();
     if let Some(last) = page.entries.last().filter(|_| page.has_more) {
         match range.reverse {
-            true => query.set("end", last.key.clone()),
+            true => query.set("end", last.key.to_vec()),
             false => query.set("start", [&last.key[..], &[0]].concat()),
         }
         query.set("lsn", page.lsn.0.to_string().into_bytes());

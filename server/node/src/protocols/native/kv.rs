@@ -163,7 +163,7 @@ pub(super) fn found(entries: Vec<Entry>, lsn: Lsn, epoch: Epoch, age: Option<Dur
 
 fn key_value(e: Entry) -> v1::KeyValue {
     v1::KeyValue {
-        key: e.key.into(),
+        key: e.key,
         value: e.value,
         version: e.version.0,
         expiry_us: e.expiry_us,

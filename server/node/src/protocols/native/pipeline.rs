@@ -26,7 +26,8 @@ use crate::access::{Action, Caller, Keys, PipelinePass};
 use crate::metrics::Request as Call;
 use crate::net::{ReplyBudget, spawn_for_call};
 use crate::service::{
-    Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, Unacknowledged, Write, deadline, not_arrived,
+    Ack, Appended, Class, Code, Failure, ReadAt, Rejected, Service, SharedMemory, Unacknowledged, Write,
+    deadline_after, not_arrived,
 };
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
@@ -75,7 +76,12 @@ impl Ticket {
 
     /// Counts the request as finished and returns its reply.
     fn reply(self, service: &Service, answer: Result<Answer, Failure>) -> v1::Reply {
-        service.metrics().finished(self.call, self.arrived.elapsed(), answer.as_ref().err().map(|f| f.code));
+        self.reply_at(Instant::now(), service, answer)
+    }
+
+    /// The same for one of several replies, which read the clock only once.
+    fn reply_at(self, now: Instant, service: &Service, answer: Result<Answer, Failure>) -> v1::Reply {
+        service.metrics().finished(self.call, now - self.arrived, answer.as_ref().err().map(|f| f.code));
         let answer = answer.unwrap_or_else(|f| Answer::Error(detail(f)));
         v1::Reply { number: self.number, reply: Some(answer) }
     }
@@ -155,8 +161,9 @@ impl Pipeline {
                     continue;
                 }
                 decided = self.writes.next() => {
+                    let now = Instant::now();
                     let answer = |(ticket, outcome): (Ticket, Result<_, _>)| {
-                        ticket.reply(&self.service, outcome.map(|w| Answer::Write(kv::written(w))))
+                        ticket.reply_at(now, &self.service, outcome.map(|w| Answer::Write(kv::written(w))))
                     };
                     self.ready.extend(decided.into_iter().map(answer));
                     continue;
@@ -211,12 +218,11 @@ impl Pipeline {
     /// Starts admitted requests, each with its size.
     fn execute(&mut self, arrived: Instant, requests: Vec<(v1::Request, usize)>) {
         let now = self.service.now();
-        let waited = arrived.elapsed();
         let mut writes = Vec::new();
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadAt, usize, Vec<Read>)> = Vec::new();
         for (request, bytes) in requests {
-            let deadline = deadline(timeout(&request)) - waited;
+            let deadline = deadline_after(arrived, timeout(&request));
             let ticket = Ticket::new(&request, arrived);
             let started = match request.request {
                 Some(Kind::Write(w)) => kv::write(w, self.pass.caller(), deadline, now).map(|write| {
@@ -309,10 +315,11 @@ fn read_one(
     at: ReadAt,
     age: Option<Duration>,
     keys: &[bytes::Bytes],
+    memory: &mut SharedMemory,
 ) -> Option<Result<(Answer, usize), Failure>> {
     let found = view.as_ref().map_err(Clone::clone).and_then(|(view, epoch)| {
         service.check_whole(view, at, keys)?;
-        let found = service.read(view, keys)?.map(|found| kv::found(found, view.lsn(), *epoch, age));
+        let found = service.read(view, keys, memory)?.map(|found| kv::found(found, view.lsn(), *epoch, age));
         Ok(found.map(|found| (found.encoded_len(), found)))
     });
     found.transpose().map(|found| found.map(|(size, found)| (Answer::Get(found), size)))
@@ -350,39 +357,40 @@ async fn read(service: Service, replies: Replies, at: ReadAt, mut reads: Vec<Rea
     // Without room for a message, the values would stay in memory until the client takes earlier replies. If the client has
     // closed the stream, the pipeline ends soon.
     let Ok(mut room) = replies.reserve().await else { return done };
-    let mut part = Vec::new();
-    let mut bytes = 0;
+    let (mut part, mut bytes, mut memory) = (Vec::new(), 0, SharedMemory::default());
     let mut start = Instant::now();
+    let mut now = start;
     loop {
         // Large answers may have to wait for memory. The others must not wait for them.
         let mut waiting = Vec::new();
         for (ticket, deadline, keys) in reads {
-            let now = Instant::now();
             let answer = if deadline <= now {
                 let text = "the client's timeout expired before this node could execute the read";
                 Err(Failure::new(Code::NotReady, Class::NotExecuted, text))
-            } else if let Some(answer) = read_one(&service, &view, at, age, &keys) {
+            } else if let Some(answer) = read_one(&service, &view, at, age, &keys, &mut memory) {
                 answer
             } else {
                 waiting.push((ticket, deadline, keys));
                 continue;
             };
+            now = Instant::now();
             let size = answer.as_ref().map_or(0, |(_, size)| *size);
             // While the memory for answers is full, only small messages wait for the client.
             let bytes_max = if service.answers().are_too_many() { ReplyBudget::SMALL } else { MESSAGE_BYTES };
             if !part.is_empty() && (bytes + size > bytes_max || now - start >= TIME_SLICE) {
                 let pause = tokio::task::yield_now();
                 let Ok(next) = next_message(&replies, room, &mut part, pause).await else { return done };
-                (room, bytes, start) = (next, 0, Instant::now());
+                now = Instant::now();
+                (room, bytes, start) = (next, 0, now);
             }
             bytes += size;
-            part.push(ticket.reply(&service, answer.map(|(answer, _)| answer)));
+            part.push(ticket.reply_at(now, &service, answer.map(|(answer, _)| answer)));
         }
         let Some(deadline) = waiting.iter().map(|(_, deadline, _)| *deadline).min() else { break };
         let pause = tokio::time::timeout_at(deadline, service.answers().until_few()).map(drop);
         let Ok(next) = next_message(&replies, room, &mut part, pause).await else { return done };
-        (room, bytes, start) = (next, 0, Instant::now());
-        reads = waiting;
+        now = Instant::now();
+        (room, bytes, start, reads) = (next, 0, now, waiting);
     }
     room.send(Ok(v1::Replies { replies: part }));
     done

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::parse_table_name;
@@ -47,7 +47,7 @@ pub struct ReadAt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The key.
-    pub key: Vec<u8>,
+    pub key: Bytes,
     /// The value. Large ones count as an answer until they are dropped.
     pub value: Bytes,
     /// LSN of the record that wrote it.
@@ -84,16 +84,40 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size from which a page is sent, in bytes of keys and values. Larger entries wait while slow clients need much memory.
 const PAGE_BYTES: usize = 64 << 10;
 
+/// Memory that short keys and values share, so that not each of them needs an allocation.
+#[derive(Debug, Default)]
+pub struct SharedMemory(BytesMut);
+
+impl SharedMemory {
+    /// Size of an allocation in bytes. Allocators have a faster way for small ones.
+    const BYTES: usize = 1 << 10;
+
+    /// Copies bytes if they are short.
+    fn copy(&mut self, bytes: &[u8]) -> Option<Bytes> {
+        if bytes.len() > Self::BYTES / 4 {
+            return None;
+        }
+        if self.0.capacity() < bytes.len() {
+            self.0 = BytesMut::with_capacity(Self::BYTES);
+        }
+        self.0.extend_from_slice(bytes);
+        Some(self.0.split().freeze())
+    }
+}
+
 /// Creates an entry whose value counts in `answers`.
 fn entry(
     answers: &ReplyBudget,
-    key: Vec<u8>,
+    memory: &mut SharedMemory,
+    key: &[u8],
     version: Lsn,
     envelope: &[u8],
     keys_only: bool,
 ) -> Result<Entry, Failure> {
     let value = Value::decode(envelope).map_err(|e| Failure::from(Error::from(e)))?;
-    let data = if keys_only { Bytes::new() } else { answers.hold(value.data) };
+    let key = memory.copy(key).unwrap_or_else(|| Bytes::copy_from_slice(key));
+    let data = if keys_only { &[] } else { value.data };
+    let data = memory.copy(data).unwrap_or_else(|| answers.hold(data));
     let metadata = Portable::of(value.metadata).map_err(Error::from)?;
     Ok(Entry { key, value: data, version, metadata, expiry_us: value.expiry.map_or(0, |e| e.0) })
 }
@@ -254,7 +278,7 @@ impl Service {
         let (view, epoch) = self.view_for(at, only.as_deref()).await?;
         self.check_whole(&view, at, keys)?;
         loop {
-            if let Some(found) = self.read(&view, keys)? {
+            if let Some(found) = self.read(&view, keys, &mut SharedMemory::default())? {
                 return Ok((found, view.lsn(), epoch));
             }
             self.answers.until_few().await;
@@ -266,7 +290,12 @@ impl Service {
     ///
     /// # Errors
     /// Reading the data failed, or the result would not fit into a message.
-    pub fn read(&self, view: &View, keys: &[impl AsRef<[u8]>]) -> Result<Option<Vec<Entry>>, Failure> {
+    pub fn read(
+        &self,
+        view: &View,
+        keys: &[impl AsRef<[u8]>],
+        memory: &mut SharedMemory,
+    ) -> Result<Option<Vec<Entry>>, Failure> {
         let mut found = Vec::new();
         let mut bytes = 0;
         for key in keys {
@@ -284,7 +313,7 @@ impl Service {
                 if is_first && bytes > ReplyBudget::SMALL && self.answers.are_too_many() {
                     return Ok(None);
                 }
-                entry(&self.answers, key.to_vec(), lsn, envelope, false).map(Some)
+                entry(&self.answers, memory, key, lsn, envelope, false).map(Some)
             };
             match view.get_with(Keyspace::USER, key, read).map_err(|e| self.read_failed(e))?.transpose()? {
                 Some(Some(entry)) => found.push(entry),
@@ -385,6 +414,7 @@ fn send(pages: &Pages, page: Vec<Entry>, timeout: Duration) -> Result<bool, Fail
 fn scan_into(service: &Service, view: &View, range: &Range, pages: &Pages) -> Result<(), Failure> {
     let limit = if range.limit == 0 { u64::MAX } else { range.limit };
     let mut page = Vec::new();
+    let mut memory = SharedMemory::default();
     let mut bytes = 0;
     let mut count = 0;
     let mut entries = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
@@ -395,7 +425,7 @@ fn scan_into(service: &Service, view: &View, range: &Range, pages: &Pages) -> Re
             return Ok(());
         }
         bytes += size;
-        page.push(entry(&service.streams, found.key.to_vec(), found.lsn, found.envelope, range.keys_only)?);
+        page.push(entry(&service.streams, &mut memory, found.key, found.lsn, found.envelope, range.keys_only)?);
         count += 1;
         if bytes >= PAGE_BYTES || count >= limit {
             bytes = 0;

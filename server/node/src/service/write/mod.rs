@@ -26,7 +26,7 @@ use admit::{Admitted, Permits};
 pub use admit::{Demand, Source};
 pub(super) use range_deletes::RangeDeletes;
 use request::Results;
-pub use request::{Ack, Operation, Write, deadline};
+pub use request::{Ack, Operation, Write, deadline, deadline_after};
 use session::Attempt;
 pub(super) use session::Sessions;
 pub use transaction::{Abort, Decided, put_next_version};

@@ -73,7 +73,13 @@ pub enum Operation<'a> {
 /// Returns the moment when a client with this timeout stops waiting. `None` means the default timeout.
 #[must_use]
 pub fn deadline(timeout: Option<Duration>) -> Instant {
-    Instant::now() + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
+    deadline_after(Instant::now(), timeout)
+}
+
+/// [`deadline`] for a request that has arrived at this moment.
+#[must_use]
+pub fn deadline_after(arrived: Instant, timeout: Option<Duration>) -> Instant {
+    arrived + timeout.unwrap_or(TIMEOUT).min(TIMEOUT_MAX)
 }
 
 /// See [`Operation::Rewrite`].

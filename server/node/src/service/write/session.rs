@@ -5,9 +5,9 @@
 //!
 //! A refused write stores nothing, unless an earlier attempt of it may still arrive. Then it stores a [`fence`].
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use mainstay_engine::batch::Batch;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::{Epoch, Position};
