@@ -83,6 +83,13 @@ impl Newest {
         Ok(found)
     }
 
+    /// Returns true if it is certain that a key still has no value. It must have had none in a view at `lsn`. This reads no table, so
+    /// a transaction with many new keys is much cheaper if it looks them up before it starts.
+    #[must_use]
+    pub fn is_still_absent(&self, lsn: Lsn, keyspace: Keyspace, key: &[u8]) -> bool {
+        !self.view().may_have_put_after(lsn, keyspace, key)
+    }
+
     /// Iterates over the keys in `start..end`, in ascending order or, with `reverse`, in descending order. An empty
     /// `end` means the end of the keyspace.
     #[must_use]

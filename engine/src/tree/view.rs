@@ -9,9 +9,11 @@ use std::sync::Arc;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
+use crate::table::filter::key_hash;
 use crate::table::{InternalKey, internal_end, internal_key, internal_prefix_end};
 use crate::value::Value;
 
+use super::memtable::Memtable;
 use super::merge::Merge;
 use super::version::Version;
 
@@ -79,6 +81,14 @@ impl View {
     /// Returns the same view, but also with what is added to its active memtable later. It may see a part of a record.
     pub(crate) fn with_later_records(self) -> Self {
         Self { lsn: Lsn::MAX, ..self }
+    }
+
+    /// Returns false if the memtables show that no put of a key has followed `lsn`. It reads no table.
+    pub(crate) fn may_have_put_after(&self, lsn: Lsn, keyspace: Keyspace, key: &[u8]) -> bool {
+        let key = InternalKey::new(keyspace, key);
+        let hash = key_hash(&key);
+        let is_newer = |memtable: &Arc<Memtable>| memtable.get(&key, hash, self.lsn).is_some_and(|hit| hit.lsn > lsn);
+        self.version.flushed.lsn > lsn || self.version.memtables().any(is_newer)
     }
 
     /// Returns the value of a key, or `None` if it does not exist, was deleted or has expired.

@@ -149,6 +149,24 @@ fn a_transaction_sees_the_last_write_of_a_session_before_it_is_applied() {
 }
 
 #[test]
+fn a_key_is_not_still_absent_after_a_put_wherever_that_is() {
+    let store = store(&SimFs::new(1), &Options::tiny());
+    let before = store.view().lsn();
+    let still_absent = || {
+        let look = |newest: &Newest| [b"put", b"not"].map(|key| newest.is_still_absent(before, Keyspace::USER, key));
+        store.transact(WriteId::default(), Epoch(0), |newest| Ok((None::<Batch>, look(newest)))).unwrap().result
+    };
+    assert_eq!(still_absent(), [true, true]);
+    store.append(Epoch(0), Batch::new().put(b"put", b"").unwrap(), &[]).unwrap();
+    assert_eq!(still_absent(), [false, true], "in the log");
+    store.sync().unwrap();
+    assert_eq!(still_absent(), [false, true], "in the memtable");
+    store.tree().freeze();
+    store.tree().flush_step().unwrap();
+    assert_eq!(still_absent(), [false, false], "in a table");
+}
+
+#[test]
 fn a_transaction_of_an_old_primary_is_refused() {
     let store = store(&SimFs::new(1), &Options::tiny());
     store.append_epoch_start(Epoch(2)).unwrap();

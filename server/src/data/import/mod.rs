@@ -10,12 +10,12 @@ mod quota;
 mod read;
 mod record;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use foldhash::HashSet;
 use futures::StreamExt;
 use futures::stream::{BoxStream, FuturesUnordered};
 use mainstay_backup::Pace;
@@ -127,7 +127,7 @@ struct Sent {
 
 async fn send(bulk: &Bulk, queue: &Queue, batch: Batch, if_absent: bool) -> Sent {
     let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
-    let keys = batch.keys();
+    let keys = batch.keys().collect();
     if if_absent {
         let result = absent::write(bulk, queue, batch.operations).await.map(|(written, puts, lease_ended)| {
             tally.left_out = tally.records.saturating_sub(puts as u64);
@@ -258,7 +258,7 @@ impl Import {
         let mut in_flight = FuturesUnordered::new();
         // Hashes of the keys in flight. A batch that shares a key with one of them waits, so that
         // writes to the same key stay in order. A hash collision only causes an unnecessary wait.
-        let mut keys_in_flight: HashSet<u64> = HashSet::new();
+        let mut keys_in_flight: HashSet<u64> = HashSet::default();
         let mut waiting: Option<Batch> = None;
         // A batch that deletes a range may touch any key, so it runs alone.
         let mut is_range = false;
@@ -276,7 +276,7 @@ impl Import {
                 let is_free = if b.is_range() {
                     keys_in_flight.is_empty()
                 } else {
-                    b.keys().iter().all(|k| !keys_in_flight.contains(k))
+                    b.keys().all(|k| !keys_in_flight.contains(&k))
                 };
                 is_free && (keys_in_flight.is_empty() || !is_range)
             };

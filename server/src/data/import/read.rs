@@ -1,9 +1,10 @@
 //! Reads JSON Lines or CSV, and groups the records into batches of operations. The reader stops at the first invalid line.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::BuildHasher;
 use std::sync::LazyLock;
 
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
 use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
@@ -55,18 +56,16 @@ pub(super) struct InputError {
 }
 
 /// All batches share a hasher, so that their hashes can be compared.
-static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
 
 fn hash(key: &[u8]) -> u64 {
-    let mut hasher = HASHER.build_hasher();
-    hasher.write(key);
-    hasher.finish()
+    HASHER.hash_one(key)
 }
 
 impl Batch {
     /// Returns the hashes of the keys.
-    pub(super) fn keys(&self) -> Vec<u64> {
-        self.by_key.keys().copied().collect()
+    pub(super) fn keys(&self) -> impl Iterator<Item = u64> {
+        self.by_key.keys().copied()
     }
 
     /// Whether this batch deletes a range. Such a batch must not run at the same time as another.

@@ -233,6 +233,20 @@ async fn an_etcd_with_tls_and_users_replaces_the_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_of_several_rewrites_of_a_new_key_at_once_gives_it_a_version() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    enable(cluster.node(1));
+    cluster.start();
+    let client = cluster.client();
+    let write = (0..20).fold(Write::new(), |write, n| write.rewrite(format!("k{n}"), "v", None, &Metadata::default()));
+    let written = futures::future::try_join_all((0..8).map(|_| client.write(write.clone()))).await.unwrap();
+    let first = written.iter().map(|written| written.lsn.cast_signed()).min().unwrap();
+    let all = Api(channel(&cluster.nodes[0])).all().await;
+    assert_eq!(all.iter().map(|kv| (kv.create_revision, kv.version)).collect::<Vec<_>>(), [(first, 8); 20]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undo_and_import_write_as_a_client_of_etcd_would() {
     let scratch = Scratch::new();
     let bucket = scratch.bucket();

@@ -1,12 +1,12 @@
 //! Executes the writes that read first: those with conditions, leases, rewrites or increments, and repeated ones.
 
-use std::collections::HashSet;
 use std::str;
 
+use foldhash::{HashSet, HashSetExt};
 use mainstay_engine::batch::{Batch, Condition, Keyspace};
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, Error, Position, expiry};
+use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
 use super::Rejected;
 use super::acknowledge::unknown;
@@ -32,6 +32,7 @@ impl Service {
         write: &Write,
         attempt: Attempt,
     ) -> Result<(Position, Results), Rejected> {
+        let absent_at = rewritten_keys_absent_at(store, write);
         let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
             if attempt == Attempt::Unknown
                 && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
@@ -39,7 +40,7 @@ impl Service {
                 return Ok((Some(position), earlier_results(newest, write, &position)?));
             }
             let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
-            Ok((None, execute(newest, write, clock, store.session_expiry(newest.time()), batch)?))
+            Ok((None, execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?))
         })?;
         let mut depends_on = Some((epoch, done.depends_on));
         // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
@@ -53,6 +54,15 @@ impl Service {
     }
 }
 
+/// Returns an LSN at which no key that a write rewrites had a value, as is usual in an import. The transaction then needs no table
+/// for them. Otherwise, it would run up to three times, and look up each key in each run.
+fn rewritten_keys_absent_at(store: &Store, write: &Write) -> Option<Lsn> {
+    let view = (!write.rewrites.is_empty()).then(|| store.view())?;
+    // The transaction meets an error again.
+    let is_absent = |key| matches!(view.get_with(Keyspace::USER, key, |_, _| ()), Ok(None));
+    write.rewrites.iter().all(|rewrite| is_absent(write.rewritten(&rewrite.key))).then(|| view.lsn())
+}
+
 /// Whether a write was refused because of the state of a key or a lease.
 const fn depends_on_data(failure: &Failure) -> bool {
     matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone)
@@ -62,6 +72,7 @@ const fn depends_on_data(failure: &Failure) -> bool {
 fn execute(
     newest: &Newest,
     write: &Write,
+    absent_at: Option<Lsn>,
     clock: Option<Clock>,
     expiry: CommitTs,
     batch: &mut Batch,
@@ -73,7 +84,7 @@ fn execute(
         }
     }
     batch.clone_from(&write.batch);
-    let skipped = rewrite(newest, write, batch)?;
+    let skipped = rewrite(newest, write, absent_at, batch)?;
     let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
     let results = Results { incremented: sums.collect::<Result<_, _>>()?, skipped };
     // A write needs a record for its acknowledgement, even if all its keys were skipped.
@@ -127,19 +138,21 @@ fn not_met(newest: &Newest, number: u32, condition: &Condition) -> Result<Failur
 }
 
 /// Adds the rewrites of a write. Returns the numbers of those whose lease has ended.
-fn rewrite(newest: &Newest, write: &Write, batch: &mut Batch) -> Result<Vec<u32>, Error> {
+fn rewrite(newest: &Newest, write: &Write, absent_at: Option<Lsn>, batch: &mut Batch) -> Result<Vec<u32>, Error> {
     let mut skipped = Vec::new();
     // Only the last rewrite of a key counts. An earlier one would leave the key in the index of its lease.
-    let mut seen = HashSet::new();
-    let mut is_last: Vec<bool> = write.rewrites.iter().rev().map(|r| seen.insert(&r.key)).collect();
+    let mut seen = HashSet::with_capacity(write.rewrites.len());
+    let mut is_last: Vec<bool> = write.rewrites.iter().rev().map(|r| seen.insert(write.rewritten(&r.key))).collect();
     is_last.reverse();
     for ((number, rewrite), is_last) in (0..).zip(&write.rewrites).zip(is_last) {
         let Portable { lease, fields } = &rewrite.metadata;
         if *lease != 0 && !lease_exists(newest.view(), *lease)? {
             skipped.push(number);
         } else if is_last {
-            let value = Value { expiry: rewrite.expiry, metadata: fields, data: &rewrite.value };
-            put_next_version(batch, &rewrite.key, value, etcd_field(newest, &rewrite.key)?, *lease)?;
+            let key = write.rewritten(&rewrite.key);
+            let value = Value { expiry: rewrite.expiry, metadata: fields, data: write.rewritten(&rewrite.value) };
+            let is_new = absent_at.is_some_and(|lsn| newest.is_still_absent(lsn, Keyspace::USER, key));
+            put_next_version(batch, key, value, if is_new { None } else { etcd_field(newest, key)? }, *lease)?;
         }
     }
     Ok(skipped)

@@ -1,5 +1,6 @@
 //! A write as a client requests it: its operations, its conditions, and what it waits for.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace};
@@ -85,8 +86,9 @@ pub fn deadline_after(arrived: Instant, timeout: Option<Duration>) -> Instant {
 /// See [`Operation::Rewrite`].
 #[derive(Debug)]
 pub(super) struct Rewrite {
-    pub(super) key: Vec<u8>,
-    pub(super) value: Vec<u8>,
+    /// Where key and value are in [`Write::rewritten`].
+    pub(super) key: Range<usize>,
+    pub(super) value: Range<usize>,
     pub(super) expiry: Option<CommitTs>,
     pub(super) metadata: Portable,
 }
@@ -107,6 +109,7 @@ pub struct Write {
     /// The numbers to increment, and by how much.
     pub(super) increments: Vec<(Vec<u8>, i64)>,
     pub(super) rewrites: Vec<Rewrite>,
+    rewritten: Vec<u8>,
     pub(super) ack: Ack,
     /// Whether mode `async` with `max_lag` may acknowledge it before its commit. Locks and users must survive every failover.
     pub(in crate::service) may_be_lost: bool,
@@ -132,6 +135,7 @@ impl Write {
             conditions: Vec::new(),
             increments: Vec::new(),
             rewrites: Vec::new(),
+            rewritten: Vec::new(),
             ack,
             may_be_lost: ack == Ack::Committed,
             waits_for_replicas: false,
@@ -200,6 +204,11 @@ impl Write {
         !self.increments.is_empty() || !self.rewrites.is_empty()
     }
 
+    /// Returns the key or the value of a [`Rewrite`].
+    pub(super) fn rewritten(&self, part: &Range<usize>) -> &[u8] {
+        &self.rewritten[part.clone()]
+    }
+
     pub(super) fn demand(&self) -> Demand {
         let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
         let increments = self.increments.iter().map(|(key, _)| key.len());
@@ -234,12 +243,11 @@ impl Write {
                 let malformed =
                     |_| Failure::bad("the metadata of a put is not a list of fields; pass it as it was read");
                 let metadata = Portable { lease, ..Portable::of(fields).map_err(malformed)? };
-                self.rewrites.push(Rewrite {
-                    key: key.to_vec(),
-                    value: value.to_vec(),
-                    expiry: ttl.map(after),
-                    metadata,
+                let [key, value] = [key, value].map(|part| {
+                    self.rewritten.extend_from_slice(part);
+                    self.rewritten.len() - part.len()..self.rewritten.len()
                 });
+                self.rewrites.push(Rewrite { key, value, expiry: ttl.map(after), metadata });
                 Ok(())
             }
             Operation::PutLeased(key, value, lease) => lease::put(self, key, value, lease),
