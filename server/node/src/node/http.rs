@@ -30,8 +30,9 @@ pub(super) fn router(forwarder: &Arc<Forwarder>, gate: Gate, trend: Arc<Trend>) 
     // Programs may use any name of the node for monitoring, because it shows no keys and changes nothing.
     console::monitoring(node.clone())
         .merge(guarded.layer(from_fn_with_state(node, same_site::check)))
-        .fallback(failure::unknown_path)
         .method_not_allowed_fallback(failure::unknown_method)
-        .layer(from_fn_with_state(gate, guard::check))
+        .route_layer(from_fn_with_state(gate, guard::check))
+        // No credentials would make an unknown path work, so the caller is not asked for any.
+        .fallback(failure::unknown_path)
         .layer(header)
 }

@@ -228,6 +228,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match mainstay_backup::duration::parse(text) {
         Some(Duration::ZERO) => Err("must be greater than zero".to_owned()),
         Some(duration) => Ok(duration),
+        None if mainstay_backup::duration::parse(&format!("{text}s")).is_some() && text.parse::<f64>().is_ok() => {
+            Err(format!("a duration needs a unit, such as {text}s"))
+        }
         None => Err(EXPECTED.to_owned()),
     }
 }

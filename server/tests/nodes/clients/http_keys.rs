@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::web::{http, request};
-use crate::support::{Scratch, TestNode};
+use crate::support::web::{exchange, http, request};
+use crate::support::{Scratch, TestNode, mainstay, read_jsonl};
 
 fn started(scratch: &Scratch) -> TestNode {
     let mut node = TestNode::new(scratch, 1, &[]);
@@ -55,6 +55,7 @@ fn the_pages_of_a_scan_show_one_moment() {
     for (query, expected) in [
         ("", "a,k/1,k/2 +&,k/3,ay//,l"),
         ("prefix=k/&limit=1&reverse=true", "ay//|k/3|k/2 +&|k/1"),
+        ("prefix=k/&reverse=False&keys_only=True", "k/1,k/2 +&,k/3,ay//"),
         ("prefix=k/&start=a&end=k/3", "k/1,k/2 +&"),
         ("start=z&end=a", ""),
     ] {
@@ -91,6 +92,32 @@ fn a_batch_is_atomic_and_is_executed_once_for_each_idempotency_key() {
 }
 
 #[test]
+fn a_write_waits_for_the_level_that_it_names() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.start();
+    for level in ["local", "committed", "replicated", "archived"] {
+        let header = format!("mainstay-ack: {level}");
+        let (code, head, _) = exchange(&http(&node), "PUT", "/v1/kv/level", &[&header], level.as_bytes());
+        assert!(code == 204 && head.contains(&header), "{head}");
+    }
+    node.kill();
+    let restored = mainstay(&["restore", "--repository", &scratch.bucket(), "--to-latest", "--prefix", "level"]);
+    assert_eq!(read_jsonl(&String::from_utf8_lossy(&restored.stdout))["level"], "archived", "{restored:?}");
+}
+
+#[test]
+fn if_match_takes_a_version_with_or_without_quotes() {
+    let scratch = Scratch::new();
+    let node = started(&scratch);
+    for quote in ["", "\""] {
+        let version = write(&node, json!([{"op": "put", "key": "a", "value": "1"}]));
+        let put = || request(&http(&node), "PUT", "/v1/kv/a", &[&format!("if-match: {quote}{version}{quote}")], "2").0;
+        assert_eq!([put(), put()], [204, 412]);
+    }
+}
+
+#[test]
 fn every_error_is_json_and_names_the_limit() {
     let scratch = Scratch::new();
     let node = started(&scratch);
@@ -105,7 +132,11 @@ fn every_error_is_json_and_names_the_limit() {
         ("POST /v1/batch", Some("origin: http://other.example"), "", 403, "another site"),
         ("POST /v1/kv/a", None, "", 400, "use PUT"),
         ("POST /v1/kv/text?increment=1", None, "", 400, "not a whole number"),
-        ("PUT /v1/kv/a", Some("mainstay-ack: all"), "", 400, "committed or replicated"),
+        ("PUT /v1/kv/a", Some("mainstay-ack: all"), "", 400, "replicated or archived"),
+        ("PUT /v1/kv/a?ttl=60", None, "", 400, "such as 60s"),
+        ("PUT /v1/kv/a?ttl=soon", None, "", 400, "such as 500ms"),
+        ("PUT /v1/kv/a", Some("if-match: \"1"), "", 400, "If-Match"),
+        ("PUT /v1/kv/a", Some("mainstay-ack: archived"), "", 409, "repository"),
         ("PUT /v1/kv/a", Some("idempotency-key:"), "", 400, "256"),
         ("PUT /v1/kv/a", None, &"v".repeat((16 << 20) + 1), 413, "16777216"),
         ("GET /v1/scan?limit=10001", None, "", 400, "10000"),

@@ -19,6 +19,7 @@ fn example(name: &str) -> String {
 
 /// Returns the commands in the code blocks of a page. One that the page shows with an error must fail.
 fn commands(page: &str) -> String {
+    let installs = |command: &str| command.starts_with("cargo ") || command.starts_with("pip ");
     let mut script = String::new();
     for block in page.split("```").skip(1).step_by(2) {
         let mut lines = block.lines().peekable();
@@ -28,12 +29,14 @@ fn commands(page: &str) -> String {
                 assert!(read("examples/hello.rs").ends_with(&block["rust\n".len()..]), "{block}");
                 continue;
             }
+            // The tests of the Python package run it.
+            Some("python") => continue,
             _ => "",
         };
         while let Some(line) = lines.next() {
             if line.ends_with("--example hello") {
                 script += &example("hello");
-            } else if let Some(command) = line.strip_prefix(prompt).filter(|c| !c.starts_with("cargo ")) {
+            } else if let Some(command) = line.strip_prefix(prompt).filter(|c| !installs(c)) {
                 script += command;
                 script += match lines.peek() {
                     Some(next) if next.starts_with("error: ") => " && exit 1\n",
@@ -56,7 +59,7 @@ fn paste(page: &str) -> String {
         {}",
         commands(page)
     );
-    for port in [7400, 7401, 7410, 7411, 7420, 7421] {
+    for port in [7400, 7401, 7402, 7410, 7411, 7412, 7420, 7421, 7422] {
         script = script.replace(&format!(":{port}"), &format!(":{}", free_port()));
     }
     let scratch = Scratch::new();

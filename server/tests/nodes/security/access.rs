@@ -216,8 +216,10 @@ async fn roles_and_prefixes_limit_every_way_in() {
         ("/v1/trend", None, 401),
         ("/v1/trend", Some(token), 200),
         ("/v1/history?key=app/1", Some(token), 403),
-        ("/no-such-page", None, 401),
-        ("/no-such-page", Some(token), 403),
+        ("/no-such-page", None, 404),
+        ("/no-such-page", Some(token), 404),
+        ("/v1/kv/", Some(token), 404),
+        ("POST /v1/cluster", None, 401),
     ] {
         assert_eq!(http(&place, path, token).await, code, "{path} {}", token.is_some());
     }

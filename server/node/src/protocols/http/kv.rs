@@ -126,8 +126,9 @@ fn expectation(headers: &HeaderMap) -> Result<Option<Expect>, Failure> {
         (Some("*"), None) => Ok(Some(Expect::Exists)),
         (None, Some("*")) => Ok(Some(Expect::Absent)),
         (Some(tag), None) => {
-            let version = tag.strip_prefix('"').and_then(|t| t.strip_suffix('"')?.parse().ok());
-            let version = version.ok_or_else(|| Failure::bad("If-Match must be * or the ETag of an earlier answer"))?;
+            // Scans and batches return versions as numbers, so the quotes are optional.
+            let version = tag.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(tag).parse();
+            let version = version.map_err(|_| Failure::bad("If-Match must be *, a version, or an ETag"))?;
             Ok(Some(Expect::Version(Lsn(version))))
         }
         _ => Err(Failure::bad("a write takes either If-Match, or If-None-Match: *")),

@@ -49,9 +49,13 @@ impl Query {
         text.map(|text| parse(&text).map_err(|e| Failure::bad(format!("{name}={text}: {e}")))).transpose()
     }
 
-    /// Whether a parameter is `true`, or is given without a value.
+    /// Whether a parameter is `true` in any case, or is given without a value.
     pub(crate) fn switch(&self, name: &str) -> Result<bool, Failure> {
-        let parse = |text: &str| Ok(text.is_empty() || text.parse().map_err(|_| "expected true or false")?);
+        let parse = |text: &str| match text.to_ascii_lowercase().as_str() {
+            "" | "true" => Ok(true),
+            "false" => Ok(false),
+            _ => Err("expected true or false".to_owned()),
+        };
         Ok(self.get(name, parse)?.unwrap_or(false))
     }
 

@@ -39,11 +39,10 @@ pub(super) async fn execute(
 ) -> Result<Written, Refused> {
     let keys = operations.iter().map(|(keys, _)| *keys);
     caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| Keys::Prefix(&c.key))))?;
-    let mut write = Write::new(conditions, Ack::Committed, deadline(None), id(caller, headers)?);
-    match headers.get(ACK).map(HeaderValue::as_bytes) {
-        None | Some(b"committed") => {}
-        Some(b"replicated") => write.wait_for_replicas(),
-        Some(_) => return Err(Failure::bad("the header mainstay-ack must be committed or replicated").into()),
+    let (ack, replicated) = level(headers)?;
+    let mut write = Write::new(conditions, ack, deadline(None), id(caller, headers)?);
+    if replicated {
+        write.wait_for_replicas();
     }
     let now = node.service.now();
     for (_, operation) in operations {
@@ -64,6 +63,19 @@ pub(super) async fn execute(
 pub(super) fn position(written: &Written) -> [(HeaderName, HeaderValue); 3] {
     let level = HeaderValue::from_static(written.level);
     [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level)]
+}
+
+/// Returns what a write waits for, and whether it also waits for the replicas.
+fn level(headers: &HeaderMap) -> Result<(Ack, bool), Failure> {
+    Ok(match headers.get(ACK).map(HeaderValue::as_bytes) {
+        Some(b"local") => (Ack::Local, false),
+        None | Some(b"committed") => (Ack::Committed, false),
+        Some(b"replicated") => (Ack::Committed, true),
+        Some(b"archived") => (Ack::Archived, false),
+        Some(_) => {
+            return Err(Failure::bad("the header mainstay-ack must be local, committed, replicated or archived"));
+        }
+    })
 }
 
 /// Turns an idempotency key into a session with a single write. All versions of the server must compute the same one.
