@@ -1,0 +1,99 @@
+"""Entries and scans. All entries of a scan are from one position in the log, also across a failover."""
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime
+
+from ._call import Attempt, Caller, Stream
+from ._errors import Error, can_retry
+from ._values import from_unix_us
+from .generated.mainstay.v1 import kv_pb2 as kv
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A key and its value."""
+
+    key: bytes
+    value: bytes
+    """Empty in a scan with `keys_only`."""
+    version: int
+    """LSN of the write that set the value."""
+    expires_at: datetime | None
+    """When the key expires, by the clock of the cluster."""
+
+
+# Other clients can set an expiry that is too late for a `datetime`. This is the end of the year 9999.
+_EXPIRY_US_MAX = 253_402_300_799_000_000
+
+
+def to_entry(found: kv.KeyValue) -> Entry:
+    expires_at = from_unix_us(min(found.expiry_us, _EXPIRY_US_MAX)) if found.expiry_us else None
+    return Entry(found.key, found.value, found.version, expires_at)
+
+
+class Entries(Iterator[Entry]):
+    """The entries of a scan, which arrive in pages. After `NotExecuted`, you can continue to iterate."""
+
+    lsn: int
+    """The position of the scanned data. To see every later change, watch `after` it."""
+
+    def __init__(self, caller: Caller, request: kv.ScanRequest, timeout: float) -> None:
+        self._caller = caller
+        self._timeout = timeout
+        # Always the request for the entries that have not arrived yet.
+        self._request = request
+        self._stream: Stream[kv.ScanPage] | None = None
+        self._page: Iterator[kv.KeyValue] = iter(())
+        self._is_complete = False
+        self._next_page()
+
+    def __next__(self) -> Entry:
+        while (found := next(self._page, None)) is None:
+            if self._is_complete:
+                raise StopIteration
+            self._next_page()
+        return to_entry(found)
+
+    def _next_page(self) -> None:
+        deadline = time.monotonic() + self._timeout
+        page = None
+        if self._stream is not None:
+            try:
+                page = self._stream.next(deadline)
+            except Error as error:
+                self._stream = None
+                # With `LIMIT`, the node has ended the stream because the program was slow to read it.
+                if not (can_retry(error) or error.code == "LIMIT") or time.monotonic() >= deadline:
+                    raise
+        if self._stream is None:
+            self._stream, page = self._caller.at_primary(deadline, self._open)
+        if page is None:
+            self._is_complete = True
+            return
+        request = self._request
+        self.lsn = request.at_lsn = page.lsn
+        request.settled = False
+        self._page = iter(page.entries)
+        if not page.entries:
+            self._is_complete = True
+            return
+        last = page.entries[-1].key
+        if request.reverse:
+            request.end = last
+        else:
+            request.start = last + b"\0"
+        # In a request, an empty end and a limit of 0 would both mean all keys.
+        self._is_complete = (request.reverse and not last) or request.limit == len(page.entries)
+        request.limit = max(request.limit - len(page.entries), 0)
+
+    def _open(self, attempt: Attempt) -> tuple[Stream[kv.ScanPage], kv.ScanPage]:
+        request = kv.ScanRequest()
+        request.CopyFrom(self._request)
+        if attempt.primary.is_relay:
+            # A relay forwards no streams. It reads its own data, as of an LSN that the primary has confirmed.
+            position = kv.GetRequest(at_lsn=request.at_lsn, settled=True)
+            request.at_lsn = attempt.send(attempt.connection.get, position).lsn
+            request.consistency, request.settled = kv.CONSISTENCY_STALE, False
+        return attempt.open(attempt.connection.scan, request)

@@ -1,0 +1,178 @@
+"""Writes: atomic batches with conditions, and the sessions that make their retries safe."""
+
+import secrets
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal
+
+from ._call import Attempt, Caller
+from ._errors import Indeterminate, NeverRetry, NotExecuted
+from ._node import MESSAGE_BYTES_MAX
+from ._values import Bytes, Seconds, from_unix_us, prefix_end, to_bytes, to_integer, to_ttl_ms
+from .generated.mainstay.v1 import kv_pb2 as kv
+
+Ack = Literal["local", "committed", "replicated", "archived"]
+"""What a write waits for: the primary's disk, the rule of the cluster's mode, the replicas, or the repository."""
+
+_ACKS = {
+    "local": kv.ACK_LOCAL,
+    "committed": kv.ACK_COMMITTED,
+    "replicated": kv.ACK_COMMITTED,
+    "archived": kv.ACK_ARCHIVED,
+}
+
+
+class Condition:
+    """A condition for executing a write. Create it with one of the static methods."""
+
+    def __init__(self, message: kv.Condition) -> None:
+        self._message = message
+
+    @staticmethod
+    def exists(key: Bytes) -> "Condition":
+        """The key has a value."""
+        return Condition(kv.Condition(key=to_bytes(key, "key"), exists=True))
+
+    @staticmethod
+    def absent(key: Bytes) -> "Condition":
+        """The key has no value."""
+        return Condition(kv.Condition(key=to_bytes(key, "key"), exists=False))
+
+    @staticmethod
+    def version(key: Bytes, lsn: int) -> "Condition":
+        """The last write of the key has this LSN, which is `Entry.version`."""
+        return Condition(kv.Condition(key=to_bytes(key, "key"), version=to_integer(lsn, "the version", 1)))
+
+    @staticmethod
+    def value(key: Bytes, value: Bytes) -> "Condition":
+        """The key has this value."""
+        return Condition(kv.Condition(key=to_bytes(key, "key"), value=to_bytes(value, "value")))
+
+
+class Write:
+    """Operations that `Client.write` executes atomically. Each method adds to this write, and returns it."""
+
+    def __init__(self) -> None:
+        self._request = kv.WriteRequest()
+
+    def put(self, key: Bytes, value: Bytes, *, ttl: Seconds | None = None) -> "Write":
+        """Sets a key. With `ttl`, it expires that many seconds after the commit."""
+        ttl_ms = 0 if ttl is None else to_ttl_ms(ttl)
+        self._request.operations.add(
+            put=kv.Put(key=to_bytes(key, "key"), value=to_bytes(value, "value"), ttl_ms=ttl_ms)
+        )
+        return self
+
+    def delete(self, key: Bytes) -> "Write":
+        """Deletes a key."""
+        self._request.operations.add(delete=kv.Delete(key=to_bytes(key, "key")))
+        return self
+
+    def delete_range(self, start: Bytes, end: Bytes) -> "Write":
+        """Deletes the keys from `start` up to, but not including, `end`. An empty `end` means all later keys."""
+        keys = kv.DeleteRange(start=to_bytes(start, "start"), end=to_bytes(end, "end"))
+        self._request.operations.add(delete_range=keys)
+        return self
+
+    def delete_prefix(self, prefix: Bytes) -> "Write":
+        """Deletes all keys that start with `prefix`, which must not be empty."""
+        start = to_bytes(prefix, "prefix")
+        if not start:
+            raise ValueError('the prefix is empty; to delete all keys, use Write().delete_range("", "")')
+        return self.delete_range(start, prefix_end(start))
+
+    def increment(self, key: Bytes, by: int = 1) -> "Write":
+        """Adds to the number in a key, after the other operations. `Written.incremented` has the result."""
+        increment = kv.Increment(key=to_bytes(key, "key"), by=to_integer(by, "by", -(1 << 63)))
+        self._request.operations.add(increment=increment)
+        return self
+
+    def condition(self, condition: Condition) -> "Write":
+        """Adds a condition. If one is not met, nothing is written, and the write raises `ConditionFailed`."""
+        if not isinstance(condition, Condition):
+            raise TypeError(f"expected a Condition such as Condition.absent(key), not {type(condition).__name__}")
+        self._request.conditions.append(condition._message)
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """An acknowledged write."""
+
+    lsn: int
+    """Position in the log. It is also the new version of the written keys."""
+    epoch: int
+    level: str
+    """What the write has reached, as in `Ack`. In mode `async`, it can be `local` by default."""
+    degraded: bool
+    """Whether the cluster runs with fewer copies than configured."""
+    commit_time: datetime
+    incremented: tuple[int, ...]
+    """The results of the increments, in their order."""
+
+
+class Writer:
+    """Sends the writes of a client, and remembers those with an unknown outcome until a read has settled them."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self._lock = threading.Lock()
+        # The cluster remembers only the last write of a session, so concurrent writes need different ones.
+        self._idle_sessions: list[tuple[int, int]] = []
+        self._unknown = self._settled = 0
+
+    def write(self, write: Write, ack: Ack, deadline: float) -> Written:
+        if not isinstance(write, Write):
+            raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
+        if ack not in _ACKS:
+            raise ValueError(f"ack must be one of {', '.join(_ACKS)}, not {ack!r}")
+        # A copy, because other threads may send the same write.
+        request = kv.WriteRequest(ack=_ACKS[ack], replicated=ack == "replicated")
+        request.MergeFrom(write._request)
+        # The session and the number of attempts need some bytes, too.
+        if (size := request.ByteSize() + 32) > MESSAGE_BYTES_MAX:
+            text = f"the write has {size} bytes, but the limit is {MESSAGE_BYTES_MAX}; split it into smaller writes"
+            raise NeverRetry(text, "LIMIT")
+
+        def send(attempt: Attempt) -> kv.WriteResponse:
+            request.unanswered = attempt.unanswered
+            return attempt.send(attempt.connection.write, request)
+
+        with self._session() as (request.session, request.sequence):
+            done = self._caller.at_primary(deadline, send, writes=True)
+            if request.replicated and done.level == "local":
+                text = "the outcome is unknown: the primary is too old to wait for the replicas; upgrade it"
+                raise Indeterminate(text, "INDETERMINATE")
+        time = from_unix_us(done.commit_ts_us)
+        return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))
+
+    @contextmanager
+    def _session(self) -> Iterator[tuple[int, int]]:
+        """Yields a session and its next sequence number."""
+        with self._lock:
+            # Not from `random`: programs seed it, and their workers would then get each other's results.
+            idle = self._idle_sessions
+            session, last = idle.pop() if idle else (secrets.randbits(64) or 1, secrets.randbits(48))
+        is_known = False
+        try:
+            yield session, last + 1
+            is_known = True
+        except (NotExecuted, NeverRetry):
+            is_known = True
+            raise
+        finally:
+            # An interrupt such as Ctrl-C also leaves the outcome unknown.
+            with self._lock:
+                self._unknown += not is_known
+                self._idle_sessions.append((session, last + 1))
+
+    @contextmanager
+    def settling(self) -> Iterator[bool]:
+        """Yields whether a read must wait for writes with an unknown outcome. They could otherwise appear after it."""
+        unknown = self._unknown
+        yield unknown > self._settled
+        with self._lock:
+            self._settled = max(self._settled, unknown)

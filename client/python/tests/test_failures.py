@@ -1,0 +1,181 @@
+"""Failovers, restores and clusters that are down."""
+
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conftest import NewCluster
+from nodes import TIMEOUT, mainstay, until
+
+from mainstay_client import Client, Indeterminate, NeverRetry, NotExecuted, Put, Write
+
+
+def test_each_increment_counts_once_while_primaries_are_killed_and_paused(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3).start()
+    counters = [b"n/0", b"n/1", b"n/2"]
+    # For each thread: the counters, and the sums that were acknowledged.
+    acknowledged: list[list[tuple[bytes, int]]] = [[] for _ in range(8)]
+    stop = threading.Event()
+
+    def count(results: list[tuple[bytes, int]]) -> None:
+        while not stop.is_set():
+            key = counters[len(results) % len(counters)]
+            results.append((key, db.increment(key)))
+
+    def watch() -> list[tuple[bytes, int]]:
+        seen = []
+        for change in changes:
+            (put,) = change.operations
+            assert isinstance(put, Put)
+            if put.key == b"n/end":
+                break
+            seen.append((put.key, int(put.value)))
+        return seen
+
+    def all_threads_go_on() -> None:
+        goals = [len(results) + 10 for results in acknowledged]
+        until(lambda: all(len(r) >= goal or t.done() for r, goal, t in zip(acknowledged, goals, counting, strict=True)))
+
+    with ThreadPoolExecutor(9) as threads, Client(cluster.endpoints, timeout=TIMEOUT) as db:
+        changes = db.watch("n/")
+        watching = threads.submit(watch)
+        counting = [threads.submit(count, results) for results in acknowledged]
+        for _ in range(2):
+            all_threads_go_on()
+            killed = cluster.primary()
+            killed.kill()
+            all_threads_go_on()
+            killed.start()
+            paused = cluster.primary()
+            paused.pause()
+            all_threads_go_on()
+            paused.resume()
+        all_threads_go_on()
+        stop.set()
+        for thread in counting:
+            thread.result()
+        db.put("n/end", "")
+        seen = watching.result(TIMEOUT)
+        for entry in db.get_many(counters):
+            sums = list(range(1, int(entry.value) + 1))
+            assert sorted(n for results in acknowledged for key, n in results if key == entry.key) == sums
+            assert [n for key, n in seen if key == entry.key] == sums
+        assert {key for key, _ in seen} == set(counters)
+
+
+@pytest.mark.parametrize("failure", ["kill", "pause"])
+def test_a_scan_continues_at_the_next_primary(new_cluster: NewCluster, failure: str) -> None:
+    cluster = new_cluster(3).start()
+    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
+        # More than the buffers between node and client hold.
+        keys = [f"k/{number:03}".encode() for number in range(200)]
+        for key in keys:
+            db.put(key, bytes(200_000))
+        primary = cluster.primary()
+        entries = db.scan("k/")
+        found = [next(entries).key]
+        getattr(primary, failure)()
+        db.delete_prefix("k/")
+        assert found + [entry.key for entry in entries] == keys
+
+
+def test_one_endpoint_is_enough_to_find_the_primary(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3).start()
+    primary = cluster.primary()
+    replica = next(node for node in cluster.nodes if node is not primary)
+    with Client(replica.endpoint, timeout=TIMEOUT) as db:
+        db.put("a", "1")
+        replica.kill()
+        assert db.increment("a") == 2
+
+
+def test_errors_tell_not_executed_from_unknown(new_cluster: NewCluster) -> None:
+    (node,) = new_cluster(1).nodes
+    with Client(node.endpoint, timeout=TIMEOUT) as db:
+        with pytest.raises(NotExecuted, match=f"{node.endpoint}") as error:
+            db.increment("n", timeout=0.5)
+        assert error.value.code == "UNREACHABLE"
+        node.start()
+        assert db.increment("n") == 1
+        node.pause()
+        with pytest.raises(Indeterminate):
+            db.increment("n", timeout=0.5)
+        with pytest.raises(NotExecuted):
+            db.get("n", timeout=0.5)
+        # The paused node has never read the request.
+        node.kill()
+        node.start()
+        assert db.increment("n") == 2
+
+
+def test_a_running_client_follows_a_restore(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3).start()
+    with Client(cluster.endpoints, timeout=TIMEOUT) as db, ThreadPoolExecutor() as threads:
+        db.put("order/1", "paid", ack="archived")
+        good = db.write(Write().increment("orders")).lsn
+        changes = db.watch("order/")
+        db.delete_prefix("order/", ack="archived")
+        assert next(changes).lsn > good
+        cluster.kill()
+        with pytest.raises(NotExecuted):
+            db.get("orders", timeout=0.5)
+        waiting = threads.submit(db.increment, "orders")
+
+        for node in cluster.nodes:
+            shutil.rmtree(node.data)
+        mainstay("restore", "--repository", cluster.repository, "--to-lsn", good, "--data", cluster.nodes[0].data)
+        cluster.nodes[0].args.append("--take-over")
+        cluster.start()
+
+        assert waiting.result(TIMEOUT) == 2
+        assert [entry.value for entry in db.scan("order/")] == [b"paid"]
+        # The watch has seen a delete that no longer exists.
+        with pytest.raises(NeverRetry) as error:
+            next(changes)
+        assert error.value.code == "LOG_GONE"
+
+
+def test_a_client_never_returns_to_an_old_timeline_or_another_cluster(new_cluster: NewCluster) -> None:
+    old, restored = new_cluster(1).start(), new_cluster(1)
+    with Client([old.endpoints, restored.endpoints], timeout=TIMEOUT) as db:
+        db.put("a", "1", ack="archived")
+        old.kill()
+        (node,) = restored.nodes
+        mainstay("restore", "--repository", old.repository, "--to-latest", "--data", node.data)
+        node.start()
+        assert db.get("a")
+
+        def refuses(why: str) -> bool:
+            with pytest.raises(NotExecuted) as error:
+                db.get("a", timeout=1)
+            return error.value.code == "WRONG_CLUSTER" and why in str(error.value)
+
+        node.kill()
+        old.start()
+        until(lambda: refuses("old timeline"))
+        shutil.rmtree(node.data)
+        node.args = []
+        node.start()
+        until(lambda: refuses("belongs to cluster"))
+
+
+def test_a_watch_notices_that_the_disk_was_set_back(new_cluster: NewCluster) -> None:
+    (node,) = new_cluster(1).nodes
+    node.args, copy = [], node.data.with_name("copy")
+    node.start()
+    node.kill()
+    shutil.copytree(node.data, copy)
+    node.start()
+    with Client(node.endpoint, timeout=TIMEOUT) as db, db.watch() as changes:
+        db.put("a", "lost")
+        next(changes)
+        node.kill()
+        shutil.rmtree(node.data)
+        copy.rename(node.data)
+        node.args = ["--moved"]
+        node.start()
+        for _ in range(3):
+            db.put("a", "other")
+        with pytest.raises(NeverRetry, match="set back"):
+            next(changes)

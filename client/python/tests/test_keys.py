@@ -1,0 +1,174 @@
+"""Reads, writes, scans and watches on one node."""
+
+import asyncio
+import pickle
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from nodes import TIMEOUT, until
+
+from mainstay_client import (
+    Ack,
+    Client,
+    Condition,
+    ConditionFailed,
+    Current,
+    Delete,
+    DeleteRange,
+    Entry,
+    NeverRetry,
+    Put,
+    Write,
+)
+
+
+def keys(db: Client, prefix: bytes | str = "", **options: Any) -> list[bytes]:
+    return [entry.key for entry in db.scan(prefix, **options)]
+
+
+def test_keys_and_values_are_text_or_bytes(db: Client) -> None:
+    written = db.put("größe", "ü")
+    assert db.get("größe".encode()) == Entry("größe".encode(), "ü".encode(), written.lsn, None)
+    db.put(bytearray(b"\0\xff"), memoryview(b""))
+    assert [entry.value for entry in db.get_many([b"\0\xff", "missing", "größe"])] == [b"", "ü".encode()]
+    db.delete("größe")
+    assert db.get("größe") is None
+
+
+@pytest.mark.parametrize("ack", ["local", "committed", "replicated", "archived"])
+def test_a_write_reaches_the_level_that_it_names(db: Client, ack: Ack) -> None:
+    assert db.put("a", "1", ack=ack).level == ack
+
+
+def test_a_failed_condition_writes_nothing_and_shows_the_key(db: Client) -> None:
+    version = db.put("a", "1", condition=Condition.absent("a")).lsn
+    batch = Write().put("b", "2").increment("n", 5).increment("n", -2).condition(Condition.exists("a"))
+    with pytest.raises(ConditionFailed) as failed:
+        db.write(Write().put("b", "2").condition(Condition.exists("a")).condition(Condition.value("a", "2")))
+    copy = pickle.loads(pickle.dumps(failed.value))
+    assert (copy.code, copy.current, str(copy)) == ("CONDITION_FAILED", Current(1, version, b"1"), str(failed.value))
+    assert keys(db) == [b"a"]
+    assert db.write(batch).incremented == (5, 3)
+    assert db.write(batch).incremented == (8, 6), "each call is a new write"
+    db.delete("a", condition=Condition.version("a", version))
+    with pytest.raises(ConditionFailed) as failed:
+        db.delete("a", condition=Condition.version("a", version))
+    assert failed.value.current == Current(0, None, None)
+
+
+def test_a_key_expires(db: Client) -> None:
+    written = db.put("long", "1", ttl=timedelta(hours=1))
+    entry = db.get("long")
+    assert entry and entry.expires_at
+    assert timedelta(minutes=58) < entry.expires_at - written.commit_time <= timedelta(hours=1)
+    db.put("short", "1", ttl=0.0001)
+    until(lambda: db.get("short") is None)
+
+
+def test_the_largest_keys_and_values_work(db: Client) -> None:
+    key, value = b"\xfe" * 65535, bytes(range(256)) * (1 << 16)
+    with db.watch() as changes:
+        db.put(key, value)
+        assert next(changes).operations == (Put(key, value, None),)
+    db.put(b"\xff", value)
+    assert [entry.value == value for entry in [*db.get_many([key]), *db.scan()]] == [True] * 3
+    db.put(key, b"\xfe" * 4096)
+    with pytest.raises(ConditionFailed):
+        db.put(key, "", condition=Condition.absent(key))
+    for write in [Write().put("a", value + b"1"), Write().put(key + b"1", ""), Write().put("a", value).put("b", value)]:
+        with pytest.raises(NeverRetry) as refused:
+            db.write(write)
+        assert refused.value.code == "LIMIT"
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "says"),
+    [
+        (lambda db: db.put("a", 5), TypeError, "value must be str or bytes"),
+        (lambda db: db.put("a", "1", ttl=0), ValueError, "ttl"),
+        (lambda db: db.put("a", "1", ttl=float("nan")), ValueError, "ttl"),
+        (lambda db: db.put("a", "1", ttl="60s"), TypeError, "seconds"),
+        (lambda db: db.put("a", "1", ack="all"), ValueError, "archived"),
+        (lambda db: db.put("a", "1", condition=False), TypeError, "Condition"),
+        (lambda db: db.put("a", "1", condition=Condition.version("a", 0)), ValueError, "version"),
+        (lambda db: db.put("a", "1", timeout=7200), ValueError, "3600"),
+        (lambda db: db.increment("text"), NeverRetry, "not a whole number"),
+        (lambda db: db.increment("a", 1.5), TypeError, "int"),
+        (lambda db: db.increment("a", 1 << 63), ValueError, "less than"),
+        (lambda db: db.delete_prefix(""), ValueError, "delete_range"),
+        (lambda db: db.write(Write()), NeverRetry, "no operation"),
+        (lambda db: db.get_many("text"), TypeError, "list"),
+        (lambda db: db.scan(limit=0), ValueError, "limit"),
+        (lambda db: Client("db1"), ValueError, "HOST:PORT"),
+        (lambda db: Client([]), ValueError, "no endpoint"),
+        (lambda db: Client("db1:7400", token="secret"), ValueError, "needs TLS"),
+    ],
+)
+def test_bad_input_changes_nothing(db: Client, call: Callable[[Client], object], error: Any, says: str) -> None:
+    db.put("text", "x")
+    with pytest.raises(error, match=says):
+        call(db)
+    assert keys(db) == [b"text"]
+
+
+def test_a_scan_returns_its_range(db: Client) -> None:
+    for key in [b"a", b"k/1", b"k/2", b"k/\xff", b"k0", b"\xff\xff"]:
+        last = db.put(key, "v")
+    assert keys(db, "k/") == [b"k/1", b"k/2", b"k/\xff"]
+    assert keys(db, "k/", start="a", end="k/2") == [b"k/1"]
+    assert keys(db, "k/", start="k/2", end="z", reverse=True) == [b"k/\xff", b"k/2"]
+    assert keys(db, "k/", start="z") == []
+    assert keys(db, b"\xff") == [b"\xff\xff"]
+    assert [(entry.key, entry.value) for entry in db.scan(limit=1, keys_only=True)] == [(b"a", b"")]
+    assert db.scan("nothing").lsn >= last.lsn
+    db.delete_prefix("k/")
+    assert keys(db) == [b"a", b"k0", b"\xff\xff"]
+
+
+def test_a_scan_that_is_left_early_ends(db: Client) -> None:
+    for number in range(40):
+        db.put(f"k/{number:02}", bytes(1 << 20))
+    # A node allows 256 open scans, and would end them by itself after 60 s.
+    for _ in range(300):
+        assert next(db.scan("k/", timeout=30)).key == b"k/00"
+
+
+def test_a_watch_continues_a_scan(db: Client) -> None:
+    db.put("k/0", "0")
+    start = db.scan("k/").lsn
+    first = db.write(Write().put("k/1", "1", ttl=3600).put("other", "").delete("k/0"))
+    db.increment("k/n", 7)
+    db.delete_prefix("k/")
+    end = db.put("other", "").lsn
+    changes = db.watch("k/", after=start, until=end)
+    change = next(changes)
+    assert (change.lsn, change.commit_time, changes.lsn) == (first.lsn, first.commit_time, first.lsn)
+    put, delete = change.operations
+    assert isinstance(put, Put) and put.ttl and timedelta(minutes=58) < put.ttl <= timedelta(hours=1)
+    assert delete == Delete(b"k/0")
+    assert [change.operations for change in changes] == [(Put(b"k/n", b"7", None),), (DeleteRange(b"k/", b"k0"),)]
+    assert changes.lsn == end
+    assert list(db.watch(after=end, until=end)) == []
+
+
+def test_closing_ends_a_watch_of_another_thread(db: Client) -> None:
+    closed, abandoned = db.watch("quiet/"), db.watch("quiet/")
+    with ThreadPoolExecutor() as threads:
+        results = [threads.submit(list, changes) for changes in (closed, abandoned)]
+        db.put("other", "")
+        closed.close()
+        assert results[0].result(TIMEOUT) == []
+        db.close()
+        assert isinstance(results[1].exception(TIMEOUT), NeverRetry)
+    with pytest.raises(NeverRetry, match="closed"):
+        db.get("a")
+
+
+def test_an_async_program_uses_threads(db: Client) -> None:
+    async def count() -> list[int]:
+        return await asyncio.gather(*(asyncio.to_thread(db.increment, "n") for _ in range(50)))
+
+    assert sorted(asyncio.run(count())) == list(range(1, 51))

@@ -1,0 +1,104 @@
+"""TLS, tokens, and the variables of the command line."""
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from nodes import TIMEOUT, Cluster, Node, mainstay, until
+
+from mainstay_client import Client, NeverRetry, NotExecuted, Tls
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("tls")
+    for command in ["create-ca", "create-node node1", "create-client alice --admin", "create-client app"]:
+        mainstay("cert", *command.split(), directory=directory)
+    return directory / "certs"
+
+
+@pytest.fixture(scope="module")
+def node(certs: Path) -> Iterator[Node]:
+    cluster = Cluster(certs.parent, 1, "--tls-cert", certs / "node1.crt")
+    try:
+        yield cluster.start().nodes[0]
+    finally:
+        cluster.kill()
+
+
+@pytest.fixture(scope="module")
+def token(node: Node, certs: Path) -> str:
+    admin = ["--endpoints", node.endpoint, "--tls-cert", certs / "alice.crt", "--timeout", f"{TIMEOUT}s"]
+    mainstay("user", "create", "app", "--role", "read-write", "--prefix", "app/", *admin)
+    return mainstay("user", "token", "app", *admin)
+
+
+def may_write(db: Client, key: str) -> bool:
+    try:
+        db.put(key, "1")
+    except NeverRetry as error:
+        assert error.code == "PERMISSION_DENIED"
+        return False
+    return True
+
+
+def test_a_token_has_the_rights_of_its_user(node: Node, certs: Path, token: str, tmp_path: Path) -> None:
+    # As PowerShell saves it.
+    (tmp_path / "ca.crt").write_text((certs / "ca.crt").read_text(), "utf-16", newline="\r\n")
+    with Client(node.endpoint, tls=Tls(tmp_path / "ca.crt"), token=token) as db:
+        assert [may_write(db, "app/1"), may_write(db, "secret")] == [True, False]
+        assert [entry.key for entry in db.scan("app/")] == [b"app/1"]
+        assert token.strip() not in repr(db)
+    with Client(node.endpoint, tls=Tls(certs / "ca.crt"), token="wrong") as db, pytest.raises(NeverRetry) as error:
+        db.get("app/1")
+    assert error.value.code == "UNAUTHENTICATED"
+
+
+def test_the_variables_of_the_command_line_apply(
+    node: Node, certs: Path, token: str, shared: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(certs.parent))
+    secure = {"ENDPOINTS": f" {node.endpoint}, "}
+    for variables, is_admin in [
+        ({**secure, "TLS_CERT": "~/certs/alice.crt"}, True),
+        ({**secure, "TLS_CA": "~/certs/ca.crt", "TLS_CERT": "", "TOKEN": token}, False),
+        ({"ENDPOINTS": shared.endpoints, "TOKEN": token, "TOKEN_WITHOUT_TLS": "1"}, True),
+    ]:
+        with monkeypatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(f"MAINSTAY_{name}", value)
+            with Client() as db:
+                assert may_write(db, "secret") == is_admin
+
+
+def test_a_client_follows_its_certificate_files(node: Node, certs: Path, token: str, tmp_path: Path) -> None:
+    for ending in ("crt", "key"):
+        shutil.copy(certs / f"app.{ending}", tmp_path / f"own.{ending}")
+    with Client(node.endpoint, tls=Tls(certs / "ca.crt", tmp_path / "own.crt")) as db:
+        assert not may_write(db, "secret")
+        shutil.copy(certs / "alice.crt", tmp_path / "own.crt")
+        with pytest.raises(ValueError, match=r"own\.key"):
+            Tls(certs / "ca.crt", tmp_path / "own.crt")
+        shutil.copy(certs / "alice.key", tmp_path / "own.key")
+        until(lambda: may_write(db, "secret"))
+
+
+def test_wrong_settings_fail_at_once_and_say_what_to_change(
+    node: Node, certs: Path, shared: Cluster, tmp_path: Path
+) -> None:
+    mainstay("cert", "create-ca", directory=tmp_path)
+    plain, tls = shared.nodes[0], Tls(certs / "ca.crt")
+    for endpoint, settings, says in [
+        (node.endpoint, None, "requires TLS"),
+        (node.endpoint, Tls(tmp_path / "certs/ca.crt"), "another CA"),
+        (node.http, tls, "port for clients"),
+        (plain.endpoint, tls, "does not use TLS"),
+        (plain.http, None, "port for clients"),
+        (plain.peer, None, "port for clients"),
+    ]:
+        # The test would time out before the client.
+        with Client(endpoint, tls=settings, timeout=3600) as db, pytest.raises(NotExecuted, match=says):
+            db.put("a", "1")
+    with pytest.raises(ValueError, match="PEM"):
+        Tls(node.log)
