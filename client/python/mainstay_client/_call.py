@@ -115,10 +115,17 @@ class Stream(Generic[Response]):
 
     attempt: Attempt
     call: Any
+    is_interrupted: bool = False
 
     def next(self, deadline: float) -> Response | None:
         """Returns the next response, or `None` at the end."""
-        return self.attempt.wait(lambda: next(self.call, None), self.close, deadline)
+        if self.is_interrupted:
+            # After Ctrl-C, gRPC may hold a response that it would never return.
+            raise NotExecuted("the stream was interrupted", "BROKEN")
+        self.is_interrupted = True
+        response: Response | None = self.attempt.wait(lambda: next(self.call, None), self.close, deadline)
+        self.is_interrupted = False
+        return response
 
     def close(self) -> None:
         self.call.cancel()

@@ -50,6 +50,26 @@ def test_a_program_exits_without_closing_anything(db: Client, shared: Cluster) -
     run(shared, "-c", program)
 
 
+INTERRUPTED = """
+import signal
+from mainstay_client import Client
+
+db = Client()
+changes = db.watch()
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+try:
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    next(changes)
+except KeyboardInterrupt:
+    written = [db.put("a", "1").lsn for _ in range(3)]
+assert [next(changes).lsn for _ in written] == written
+"""
+
+
+def test_a_watch_continues_after_an_interrupt(db: Client, shared: Cluster) -> None:
+    run(shared, "-c", INTERRUPTED)
+
+
 @pytest.mark.parametrize("page", ["README.md", "client/python/README.md", "docs/guides/python.md"])
 def test_the_examples_of_a_page_run(db: Client, shared: Cluster, page: str) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import grpc
 import pytest
@@ -97,6 +98,25 @@ def test_a_broken_scan_resumes_in_its_state(
         assert len(found) <= len(keys)
         db.write(Write().delete_prefix("k/").put("k/20+", "new"))
     assert found == sorted(keys, reverse=reverse)[:limit]
+
+
+def test_a_call_leaves_a_silent_primary_whose_connection_stays_open(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3).start()
+    primary = cluster.primary()
+    ended = threading.Event()
+
+    def fall_silent(send: Send) -> bytes:
+        send()
+        primary.kill()
+        ended.wait()
+        raise Lost
+
+    with ExitStack() as stack:
+        proxies = {node: stack.enter_context(Proxy(node.endpoint)) for node in cluster.nodes}
+        stack.callback(ended.set)
+        proxies[primary].writes.append(fall_silent)
+        db = stack.enter_context(Client([proxy.endpoint for proxy in proxies.values()], timeout=TIMEOUT))
+        assert [db.increment("n"), db.increment("n")] == [1, 2]
 
 
 def test_a_client_works_through_one_replica(new_cluster: NewCluster) -> None:
