@@ -29,7 +29,14 @@ class Caller:
         self.route = route
         self.watchdog = Watchdog(route)
 
-    def at_primary(self, deadline: float, call: Callable[["Attempt"], Response], *, writes: bool = False) -> Response:
+    def at_primary(
+        self,
+        deadline: float,
+        call: Callable[["Attempt"], Response],
+        *,
+        writes: bool = False,
+        is_canceled: Callable[[], bool] = lambda: False,
+    ) -> Response:
         """Sends a call to the primary. Retries it until it succeeds, cannot succeed, or times out."""
         failed: Error | None = None
         unknown = 0
@@ -37,7 +44,7 @@ class Caller:
         term, longest, pause = (-1, -1), 0.0, 0.0
         while True:
             try:
-                primary = self.route.primary(deadline)
+                primary = self.route.primary(deadline, is_canceled)
             except Error as error:
                 raise combine(failed, error) from None
             if primary.term > term:

@@ -55,9 +55,9 @@ class Client:
     ) -> None:
         if tls is not None and not isinstance(tls, Tls):
             raise TypeError(f'tls must be a Tls such as Tls("ca.crt"), not {type(tls).__name__}')
-        self._endpoints = _endpoints(endpoints)
         self._timeout = to_seconds(timeout, "timeout", _TIMEOUT_MAX)
         self._tls = tls or from_environment()
+        self._endpoints = _endpoints(endpoints, has_tls=self._tls is not None)
         self._token = _token(token, token_without_tls, has_tls=self._tls is not None)
         self._is_closed = False
         self._states = [self._new_state()]
@@ -188,13 +188,15 @@ def _only_if(condition: Condition | None) -> Write:
     return Write() if condition is None else Write().condition(condition)
 
 
-def _endpoints(given: str | Iterable[str] | None) -> list[str]:
+def _endpoints(given: str | Iterable[str] | None, *, has_tls: bool) -> list[str]:
     if given is None:
         given = os.environ.get("MAINSTAY_ENDPOINTS", "127.0.0.1:7400")
     endpoints = []
     for text in given.split(",") if isinstance(given, str) else given:
         if not isinstance(text, str):
             raise TypeError(f'an endpoint must be a str such as "db1:7400", not {type(text).__name__}')
+        if text.strip().startswith("https://") and not has_tls:
+            raise ValueError(f"the endpoint {text!r} needs TLS; pass tls=Tls('ca.crt'), or set MAINSTAY_TLS_CA")
         if endpoint := parse_endpoint(text):
             endpoints.append(endpoint)
         elif text.strip():

@@ -6,9 +6,12 @@ node that can forward the question becomes the *relay*, and forwards the calls.
 """
 
 import math
+import os
 import random
 import threading
 import time
+import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import grpc
@@ -72,13 +75,17 @@ class Route:
         self._primary: Primary | None = None
         self._ask_until = self._tried_direct = -math.inf
         self._is_closed = False
+        # Number of threads that wait until no question is in progress.
+        self._stopping = 0
+        with _ROUTES_LOCK:
+            _ROUTES.add(self)
 
-    def primary(self, deadline: float) -> Primary:
+    def primary(self, deadline: float, is_canceled: Callable[[], bool]) -> Primary:
         """Returns the primary. Waits for one until the deadline, unless waiting cannot help."""
         begun = time.monotonic()
         with self._changed:
             while self._primary is None:
-                if self._is_closed:
+                if self._is_closed or is_canceled():
                     raise NeverRetry("the client is closed", "CLOSED")
                 if error := self._misconfigured(begun):
                     raise error
@@ -107,15 +114,26 @@ class Route:
                 self._set_primary(None)
 
     def close(self) -> None:
-        """Returns when no question is in progress, because older versions of gRPC cannot fork during a call."""
         with self._changed:
             self._is_closed = True
             self._set_primary(None)
             nodes = self._all()
         for known in nodes:
             known.node.close()
+        self.finish_questions()
+
+    def finish_questions(self) -> None:
+        """Waits for the threads that ask. They continue for a moment after the call that has needed them."""
         with self._changed:
-            self._changed.wait_for(lambda: not any(known.is_asked for known in nodes), 2 * _ASK_TIMEOUT)
+            self._stopping += 1
+            try:
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: not any(known.is_asked for known in self._all()), 2 * _ASK_TIMEOUT)
+            finally:
+                self._stopping -= 1
+
+    def _may_ask(self) -> bool:
+        return not self._is_closed and not self._stopping
 
     def _all(self) -> list[_Known]:
         return [*self._given.values(), *self._named.values()]
@@ -141,7 +159,7 @@ class Route:
     def _ask_all(self) -> None:
         self._ask_until = time.monotonic() + 2 * SILENCE
         for known in self._all():
-            if not known.is_asked and not self._is_closed:
+            if not known.is_asked and self._may_ask():
                 threading.Thread(target=self._keep_asking, args=(known,), name="mainstay-ask", daemon=True).start()
                 known.is_asked = True
 
@@ -162,13 +180,13 @@ class Route:
                 primary = self._primary
                 # The primary is the last to learn of its successor.
                 self._wait_for_other(primary, _PAUSE_MAX if primary and primary.node is known.node else pause)
-                if self._is_closed or time.monotonic() >= self._ask_until or known not in self._all():
+                if not self._may_ask() or time.monotonic() >= self._ask_until or known not in self._all():
                     known.is_asked = False
                     self._changed.notify_all()
                     return
 
     def _wait_for_other(self, primary: Primary | None, timeout: float) -> None:
-        self._changed.wait_for(lambda: self._primary is not primary or self._is_closed, timeout)
+        self._changed.wait_for(lambda: self._primary is not primary or not self._may_ask(), timeout)
 
     def _ask(self, known: _Known, *, forward: bool) -> None:
         node, begun = known.node, time.monotonic()
@@ -244,3 +262,23 @@ class Route:
             del self._named[next(iter(self._named))]
         self._named[endpoint] = _Known(Node(endpoint, self._tls))
         self._ask_all()
+
+
+_ROUTES: weakref.WeakSet[Route] = weakref.WeakSet()
+_ROUTES_LOCK = threading.RLock()
+
+
+def _before_fork() -> None:
+    """gRPC can crash if a process forks during a call. A program controls its own calls, but not the questions."""
+    _ROUTES_LOCK.acquire()
+    for route in list(_ROUTES):
+        route.finish_questions()
+
+
+def _after_fork_in_child() -> None:
+    _ROUTES.clear()
+    _ROUTES_LOCK.release()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_ROUTES_LOCK.release, after_in_child=_after_fork_in_child)

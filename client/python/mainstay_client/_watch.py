@@ -121,9 +121,17 @@ class Changes(Iterator[Change]):
         self._request.history = event.history or self._request.history
 
     def _connect(self) -> None:
-        deadline = time.monotonic() + self._timeout
+        try:
+            self._stream, start = self._caller.at_primary(
+                time.monotonic() + self._timeout,
+                lambda attempt: attempt.open(attempt.connection.watch, self._request),
+                is_canceled=lambda: self._is_closed,
+            )
+        except Error:
+            if self._is_closed:
+                return
+            raise
         # The first event has no operations. It reports the LSN before the start.
-        self._stream, start = self._caller.at_primary(deadline, lambda a: a.open(a.connection.watch, self._request))
         self._advance(start)
 
 

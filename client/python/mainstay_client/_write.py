@@ -142,7 +142,13 @@ class Writer:
             return attempt.send(attempt.connection.write, request)
 
         with self._session() as (request.session, request.sequence):
-            done = self._caller.at_primary(deadline, send, writes=True)
+            try:
+                done = self._caller.at_primary(deadline, send, writes=True)
+            except Indeterminate as error:
+                if error.code != "TIMEOUT" or ack not in ("replicated", "archived"):
+                    raise
+                note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
+                raise Indeterminate(f"{error}; {note}", error.code) from None
             if request.replicated and done.level == "local":
                 text = "the outcome is unknown: the primary is too old to wait for the replicas; upgrade it"
                 raise Indeterminate(text, "INDETERMINATE")

@@ -109,6 +109,28 @@ def test_errors_tell_not_executed_from_unknown(new_cluster: NewCluster) -> None:
         assert db.increment("n") == 2
 
 
+def test_closing_ends_a_watch_that_waits_for_a_primary(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(1).start()
+    with ThreadPoolExecutor() as threads, Client(cluster.endpoints, timeout=3600) as db:
+        changes = db.watch()
+        cluster.kill()
+        result = threads.submit(list, changes)
+        with pytest.raises(NotExecuted):
+            db.get("a", timeout=0.5)
+        changes.close()
+        assert result.result(TIMEOUT) == []
+
+
+def test_a_timeout_names_the_level_that_a_write_has_waited_for(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(3, "--mode", "async").start()
+    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
+        db.put("a", "1", ack="replicated")
+        for node in cluster.nodes:
+            node.pause()
+        with pytest.raises(Indeterminate, match="not replicated yet"):
+            db.put("a", "2", ack="replicated", timeout=0.5)
+
+
 def test_a_running_client_follows_a_restore(new_cluster: NewCluster) -> None:
     cluster = new_cluster(3).start()
     with Client(cluster.endpoints, timeout=TIMEOUT) as db, ThreadPoolExecutor() as threads:

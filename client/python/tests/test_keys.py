@@ -103,6 +103,7 @@ def test_the_largest_keys_and_values_work(db: Client) -> None:
         (lambda db: db.get_many("text"), TypeError, "list"),
         (lambda db: db.scan(limit=0), ValueError, "limit"),
         (lambda db: Client("db1"), ValueError, "HOST:PORT"),
+        (lambda db: Client("https://db1:7400"), ValueError, "needs TLS"),
         (lambda db: Client([]), ValueError, "no endpoint"),
         (lambda db: Client("db1:7400", token="secret"), ValueError, "needs TLS"),
     ],

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from conftest import NewCluster
 from nodes import ROOT, TIMEOUT, Cluster
 
 from mainstay_client import Client
@@ -43,6 +44,14 @@ print(Client().increment("n"))
 @pytest.mark.parametrize("before", ["", "db.put('a', '1')", "with Client() as first: first.put('a', '1')"])
 def test_forked_workers_have_their_own_sessions(db: Client, shared: Cluster, before: str, client: str) -> None:
     assert run(shared, "-c", WORKERS.format(before=before, client=client)) == "81\n"
+
+
+def test_a_program_forks_right_after_a_call(db: Client, shared: Cluster, new_cluster: NewCluster) -> None:
+    # The client still waits for the answer of this node when the call returns.
+    (silent,) = new_cluster(1).start().nodes
+    silent.pause()
+    before = f"db = Client('{shared.endpoints},{silent.endpoint}'); db.get('a')"
+    assert run(shared, "-c", WORKERS.format(before=before, client="Client()")) == "81\n"
 
 
 def test_a_program_exits_without_closing_anything(db: Client, shared: Cluster) -> None:
