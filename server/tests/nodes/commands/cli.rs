@@ -226,7 +226,8 @@ fn arguments_are_checked_before_anything_is_sent() {
     with(&["get", ""], 2, &["the key is empty"]);
     with(&["put", "a", "b", "--if-absent", "--if-version", "3"], 2, &["cannot be used with"]);
     with(&["put", "a", "b", "--ttl", "0s"], 2, &["greater than zero"]);
-    with(&["put", "a", "b", "--ttl", "10"], 2, &["500ms"]);
+    with(&["put", "a", "b", "--ttl", "10"], 2, &["such as 10s"]);
+    with(&["put", "a", "b", "--ttl", "soon"], 2, &["500ms"]);
     with(&["delete"], 2, &["<KEY|--prefix"]);
     with(&["delete", "--prefix", "a"], 2, &["--yes"]);
     with(&["delete", "--range", "b", "a", "--yes"], 2, &["not after"]);

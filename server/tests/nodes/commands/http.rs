@@ -98,7 +98,7 @@ async fn keys_can_be_read_and_written_with_curl() {
     let code = |method, path, headers: &[&str]| request(&primary, method, path, headers, "x");
     assert_eq!(code("PUT", path, &["if-none-match: *"]).0, 412);
     assert_eq!(code("PUT", path, &["if-match: \"1\""]).0, 412);
-    assert_eq!(code("PUT", path, &["if-match: 1"]).0, 400);
+    assert_eq!(code("PUT", path, &["if-match: one"]).0, 400);
     assert_eq!(code("PUT", "/v1/kv/x?tll=1s", &[]).0, 400);
     assert_eq!(code("PUT", "/v1/kv/%zz", &[]).0, 400);
     assert_eq!(code("PUT", path, &[&format!("if-match: {version}"), "origin: http://evil.example"]).0, 403);
