@@ -63,17 +63,7 @@ impl Driver {
             self.recall_commit();
         }
         self.is_open.store(true, Ordering::Release);
-        let this = Arc::clone(self);
-        let ticks = tokio::spawn(async move {
-            let mut interval = tokio::time::interval(TICK);
-            interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            loop {
-                interval.tick().await;
-                if let Err(Refused(why)) = this.step(Event::Tick) {
-                    this.set_trouble(Some(why));
-                }
-            }
-        });
+        let ticks = tokio::spawn(Arc::clone(self).tick());
         let _ticks = AbortOnDrop(ticks.abort_handle());
         let _testing = AbortOnDrop(tokio::spawn(Arc::clone(self).test_disk()).abort_handle());
         let _remembering = AbortOnDrop(tokio::spawn(Arc::clone(self).remember_commits()).abort_handle());
@@ -112,6 +102,22 @@ impl Driver {
                         () = tokio::time::sleep(10 * Times::SITE.timeout) => {}
                     }
                 }
+            }
+        }
+    }
+
+    /// Lets time pass for the core. A tick that is refused says why there is no primary, which is trouble only until there is one.
+    async fn tick(self: Arc<Self>) {
+        let mut interval = tokio::time::interval(TICK);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut reported = None;
+        loop {
+            interval.tick().await;
+            if let Err(Refused(why)) = self.step(Event::Tick) {
+                self.set_trouble(Some(why.clone()));
+                reported = Some(why);
+            } else if let Some(why) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
+                self.replace_trouble(Some(&why), None);
             }
         }
     }

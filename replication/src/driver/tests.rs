@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
-use crate::core::{Envelope, Message, Peer};
+use crate::core::{Claim, Envelope, Message, Peer};
 use crate::rule::Part;
 
 const DIR: &str = "/data";
@@ -305,4 +305,27 @@ async fn a_vote_that_cannot_be_stored_is_not_given() {
     node.fs.set_capacity(1 << 30);
     vote(&mut node, Epoch(6)).await;
     assert_eq!((node.driver.promise().epoch, node.driver.promise().disk), (Epoch(6), disk));
+}
+
+/// A new stream from the primary also ends the trouble. But that stream can be older than the first heartbeat.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reason_why_a_node_does_not_lead_is_no_trouble_once_it_hears_a_primary() {
+    let (node, _) = only_primary().await;
+    let role = node.driver.role();
+    node.driver.set_claim(Claim::Denied("why".into()));
+    until("the trouble", || role.borrow().trouble.as_deref() == Some("why")).await;
+    let message = Message::Heartbeat {
+        epoch: Epoch(9),
+        sent: Duration::ZERO,
+        configuration: None,
+        sync_age: Duration::ZERO,
+        progress: Default::default(),
+    };
+    let (from_addr, client_addr, zone) = ("host-2".into(), String::new(), String::new());
+    let heartbeat = Envelope { from: OTHER, from_addr, client_addr, zone, to: None, message };
+    until("the end of the trouble", || {
+        node.driver.receive(heartbeat.clone(), Sender::default());
+        role.borrow().trouble.is_none()
+    })
+    .await;
 }
