@@ -66,6 +66,8 @@ def test_only_the_first_read_after_an_unknown_outcome_waits_for_it(remote: Clien
     proxy.writes.append(stall)
     with pytest.raises(Indeterminate):
         remote.put("a", "1", timeout=0.5)
+    # On a busy machine, the write may not even have reached the proxy.
+    proxy.writes.clear()
     timed_out.set()
     remote.get("a")
     with pytest.raises(NeverRetry):
