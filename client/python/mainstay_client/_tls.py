@@ -13,7 +13,8 @@ NODE_NAME = "node.mainstay.internal"
 
 _INTERVAL = 1.0
 _FILE_BYTES_MAX = 1 << 20
-# All that counts in PEM is ASCII. Without the other bytes, files in UTF-16 and with byte order marks work, too.
+# All that counts in PEM is ASCII. Without the other bytes, a byte order mark does no harm, and the CA's file can be in
+# UTF-16. The client's certificate and key cannot, because `ssl` reads their files to check them.
 _NOT_ASCII = bytes([0, *range(0x80, 0x100)])
 
 File = str | os.PathLike[str]
