@@ -226,7 +226,10 @@ async fn a_new_standby_that_may_only_read_reports_each_step_and_continues_after_
     assert_eq!(standby.run(&["get", "b", "--stale"]).stdout, b"1");
     assert!(!port.requests()[before..].iter().any(|r| early.contains(&r.object())), "it reads the log again");
     // Each attempt at the restore says that it has no pin, and the last one that it has no restore point.
-    assert!(standby.log().matches("WARN").count() <= 4, "{}", standby.log());
+    // The usage of the disk depends on the machine.
+    let log = standby.log();
+    let warnings = log.lines().filter(|line| line.contains("WARN") && !line.contains("event=\"disk_filling\""));
+    assert!(warnings.count() <= 4, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
