@@ -92,3 +92,13 @@ async fn data_directories_of_c9acc92e_open_with_all_records() {
 fn a_repository_of_c9acc92e_is_restored_to_its_last_record() {
     check_repository("c9acc92e");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directories_of_bc845af0_open_with_all_records() {
+    check_directories("bc845af0", &["ada"]).await;
+}
+
+#[test]
+fn a_repository_of_bc845af0_is_restored_to_its_last_record() {
+    check_repository("bc845af0");
+}

@@ -1,9 +1,11 @@
-//! The records of recoveries, the history of the report, and a `Db`, as c9acc92e has written them.
+//! The records of recoveries, the history of the report, and a `Db`, as releases have written them.
 //!
-//! The cluster of the sample began with a restore that lost three writes. The first minute of its history is in the repository.
+//! The cluster of c9acc92e began with a restore that lost three writes. The first minute of its history is in the repository.
 //! The second one, which has a drill, is only on its nodes. `unstarted` is a later restore that no node has opened.
 //!
 //! `db` has the same keys as the cluster, and `db-bucket` is its repository. Its program has crashed.
+//!
+//! The sample of bc845af0 has three owners with their records of exposure, and a `Db` with small segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +19,7 @@ use super::{at, restored};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
 
 const RELEASE: &str = "c9acc92e";
+const WITH_DB: [&str; 2] = [RELEASE, "bc845af0"];
 /// The time in which the cluster ran.
 const PERIOD: &str = "--since 2026-12-30T11:36Z --until 2026-12-30T11:40Z";
 
@@ -81,9 +84,24 @@ async fn a_restore_of_c9acc92e_gets_its_record_when_this_version_serves_it() {
 }
 
 #[test]
-fn a_db_of_c9acc92e_opens_and_continues_its_repository() {
+fn the_records_of_bc845af0_prove_what_they_proved_to_that_release() {
     let sample = Scratch::new();
-    let mut expected = unpack(&sample, RELEASE);
+    unpack(&sample, "bc845af0");
+    let period = "--since 2026-12-31T22:34:51Z --until 2026-12-31T22:35:12Z";
+    let command = format!("report {} {period} --repository {}", sample.join("report").display(), sample.bucket());
+    let report = json(&at(&TestNode::new(&sample, 1, &[]).client, &command), &[0]);
+    assert!(report["verdict"] == "met" && measured_seconds(&report) == 21, "{report:#}");
+    assert_eq!([&report["rpo"]["worst_ms"], &report["failovers"][0]["rto_ms"]], [144, 177]);
+}
+
+#[test]
+fn a_db_of_a_release_opens_and_continues_its_repository() {
+    WITH_DB.into_iter().for_each(continue_db);
+}
+
+fn continue_db(release: &str) {
+    let sample = Scratch::new();
+    let mut expected = unpack(&sample, release);
     let url = format!("file://{}", sample.join("db-bucket").display());
     let check_restore = |expected: &BTreeMap<_, _>| {
         let out = restored(&url, &["--to-latest"]);
@@ -106,9 +124,13 @@ fn a_db_of_c9acc92e_opens_and_continues_its_repository() {
 }
 
 #[test]
-fn a_node_serves_a_db_of_c9acc92e() {
+fn a_node_serves_a_db_of_a_release() {
+    WITH_DB.into_iter().for_each(serve_db);
+}
+
+fn serve_db(release: &str) {
     let sample = Scratch::new();
-    let expected = unpack(&sample, RELEASE);
+    let expected = unpack(&sample, release);
     let mut node = TestNode::new(&sample, 1, &[]);
     node.data = sample.join("db");
     node.start();

@@ -163,6 +163,12 @@ async fn a_rolling_upgrade_from_c9acc92e_keeps_the_stored_settings_and_the_copy_
     upgrade_with_backups(super::binary("c9acc92e")).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of release bc845af0"]
+async fn a_rolling_upgrade_from_bc845af0_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
+    upgrade_with_backups(super::binary("bc845af0")).await;
+}
+
 /// Only the first start of each node has settings for backups. After that, each version uses those that the other has stored.
 async fn upgrade_with_backups(released: PathBuf) {
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
