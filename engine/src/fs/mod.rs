@@ -44,6 +44,13 @@ pub trait File: Send + Sync + Debug {
     /// An error of the operating system.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
+    /// Fills `buf` from `offset` if the operating system has all these bytes in memory. Returns false if it would have to
+    /// wait for the disk, if it cannot tell, and after an error, which [`File::read_at`] then reports.
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
+        let _ = (buf, offset);
+        false
+    }
+
     /// Writes all of `buf` at `offset` and extends the file if needed. The data is durable after [`File::sync_data`].
     /// After an error, any part of it may have been written.
     ///

@@ -128,6 +128,10 @@ impl File for OsFile {
         self.0.read_at(buf, offset)
     }
 
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
+        crate::system::read_cached_at(&self.0, buf, offset)
+    }
+
     fn write_all_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_all_at(buf, offset)
     }
@@ -280,6 +284,17 @@ mod tests {
         let second = fs.dir(&dir).unwrap();
         assert_ne!(first.id, second.id);
         assert_eq!(first.id, fs.dir(&away).unwrap().id);
+    }
+
+    #[test]
+    fn a_read_from_the_page_cache_is_whole_or_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let file = OsFs::new().open(&root.path().join("file"), OpenMode::CreateNew).unwrap();
+        file.write_all_at(b"abcdef", 0).unwrap();
+        let mut buf = [0; 4];
+        // Not every file system can tell what is cached.
+        assert!(!file.read_cached_at(&mut buf, 1) || buf == *b"bcde");
+        assert!(!file.read_cached_at(&mut buf, 3), "the file is too short");
     }
 
     #[test]

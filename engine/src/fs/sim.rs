@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{DIRECT_BYTES, File, Fs, LockGuard, OpenMode, Window};
 
@@ -24,10 +24,13 @@ mod dice;
 mod disk;
 mod faults;
 mod names;
+mod stall;
 #[cfg(test)]
 mod tests;
 
 pub use faults::{FaultKind, OpClass, SimError, is_simulated_crash};
+use stall::Gate;
+pub use stall::Stall;
 
 use disk::Disk;
 use faults::{Call, bad_handle};
@@ -38,19 +41,10 @@ struct Shared(Arc<Machine>);
 
 struct Machine {
     disk: Mutex<Disk>,
-    stalls: Mutex<Stalls>,
-    /// Notified of every change of `stalls`.
-    stalled: Condvar,
+    syncs: Arc<Gate>,
+    reads: Arc<Gate>,
     /// See [`SimFs::set_room`].
     rooms: Mutex<BTreeMap<PathBuf, u64>>,
-}
-
-#[derive(Default)]
-struct Stalls {
-    /// Number of existing [`Stall`]s.
-    living: u32,
-    /// Number of syncs that wait.
-    hanging: u32,
 }
 
 impl Shared {
@@ -58,43 +52,8 @@ impl Shared {
         self.0.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn stalls(&self) -> MutexGuard<'_, Stalls> {
-        self.0.stalls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn rooms(&self) -> MutexGuard<'_, BTreeMap<PathBuf, u64>> {
         self.0.rooms.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Waits until no [`Stall`] exists, without holding the lock of the disk.
-    fn wait_for_stalls(&self) {
-        let mut stalls = self.stalls();
-        stalls.hanging += 1;
-        self.0.stalled.notify_all();
-        let mut stalls = self.wait_while(stalls, |s| s.living > 0);
-        stalls.hanging -= 1;
-    }
-
-    fn wait_while<'a>(&'a self, s: MutexGuard<'a, Stalls>, until: impl Fn(&Stalls) -> bool) -> MutexGuard<'a, Stalls> {
-        self.0.stalled.wait_while(s, |s| until(s)).unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// While this value exists, every new sync waits, as on a disk that hangs. Other calls continue.
-#[derive(Debug)]
-pub struct Stall(Shared);
-
-impl Stall {
-    /// Waits until this many syncs wait.
-    pub fn wait_for(&self, syncs: u32) {
-        drop(self.0.wait_while(self.0.stalls(), |s| s.hanging < syncs));
-    }
-}
-
-impl Drop for Stall {
-    fn drop(&mut self) {
-        self.0.stalls().living -= 1;
-        self.0.0.stalled.notify_all();
     }
 }
 
@@ -113,9 +72,8 @@ impl SimFs {
     #[must_use]
     pub fn new(seed: u64) -> Arc<Self> {
         let disk = Mutex::new(Disk::new(seed));
-        let stalls = Mutex::default();
-        let stalled = Condvar::new();
-        Arc::new(Self(Shared(Arc::new(Machine { disk, stalls, stalled, rooms: Mutex::default() }))))
+        let (syncs, reads) = Default::default();
+        Arc::new(Self(Shared(Arc::new(Machine { disk, syncs, reads, rooms: Mutex::default() }))))
     }
 
     /// Simulates a power failure and a restart. Unsynced changes survive at random, as the module documentation
@@ -167,8 +125,13 @@ impl SimFs {
     /// Makes syncs wait until the returned value is dropped. The syncs must run on other threads.
     #[must_use]
     pub fn stall_syncs(&self) -> Stall {
-        self.0.stalls().living += 1;
-        Stall(self.0.clone())
+        self.0.0.syncs.close()
+    }
+
+    /// The same for reads.
+    #[must_use]
+    pub fn stall_reads(&self) -> Stall {
+        self.0.0.reads.close()
     }
 
     /// Removes all planned faults. A crash does not remove them.
@@ -321,6 +284,7 @@ impl Handle {
 
 impl File for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.0.shared.0.reads.pass();
         self.0.disk(false)?.call_whole(OpClass::Read, |disk| disk.read(self.0.ino, buf, offset))
     }
 
@@ -337,7 +301,7 @@ impl File for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.shared.wait_for_stalls();
+        self.0.shared.0.syncs.pass();
         self.0.disk(false)?.call(OpClass::SyncData, |disk, fault| disk.sync_data(self.0.ino, fault))
     }
 
@@ -374,7 +338,7 @@ impl File for Direct {
         }
         self.0.write_all_at(buf, offset)?;
         let handle = &self.0.0;
-        handle.shared.wait_for_stalls();
+        handle.shared.0.syncs.pass();
         handle.disk(true)?.call(OpClass::SyncData, |disk, fault| disk.sync_range(handle.ino, offset, buf.len(), fault))
     }
 
@@ -456,7 +420,7 @@ impl Fs for SimFs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.wait_for_stalls();
+        self.0.0.syncs.pass();
         self.0.disk().call(OpClass::SyncDir, |disk, fault| disk.sync_dir(path, fault))
     }
 

@@ -1,11 +1,12 @@
 //! The calls and guarantees that only Linux has.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapMut};
 use rustix::fs::OFlags;
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::thread::futex::{self, Flags};
 use rustix::time::ClockId;
 
@@ -24,6 +25,11 @@ pub(crate) fn lower_priority(nice: i32) {
         // An error is harmless: the thread keeps its priority.
         let _ = rustix::process::nice(nice);
     }
+}
+
+/// Fills `buf` from the page cache, or returns false. Some file systems do not support this, and always fail.
+pub(crate) fn read_cached_at(file: &File, buf: &mut [u8], offset: u64) -> bool {
+    preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) == Ok(buf.len())
 }
 
 /// Makes all pages present and writable. This is ten times faster than page faults at the first writes.

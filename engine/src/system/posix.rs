@@ -1,5 +1,6 @@
 //! macOS and the BSDs, for which the engine relies only on POSIX. `linux.rs` describes the items.
 
+use std::fs::File;
 use std::io;
 use std::sync::{Condvar, Mutex, PoisonError};
 
@@ -16,6 +17,11 @@ pub(crate) const SYNCS_MAPPED_PAGES: bool = false;
 
 /// Does nothing, because the niceness would apply to the whole process.
 pub(crate) fn lower_priority(_: i32) {}
+
+/// POSIX cannot tell whether a read would wait.
+pub(crate) fn read_cached_at(_: &File, _: &mut [u8], _: u64) -> bool {
+    false
+}
 
 pub(crate) fn populate(_: &MmapMut) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())

@@ -35,6 +35,7 @@ mod extents;
 pub(crate) mod filter;
 pub(crate) mod format;
 pub(crate) mod held;
+mod in_memory;
 mod index;
 pub(crate) mod inspect;
 mod last_buffer;
@@ -54,6 +55,7 @@ pub(crate) mod verify;
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
+pub use in_memory::{NotInMemory, from_memory};
 pub(crate) use tally::GetCounts;
 pub use verify::verify_table;
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use crate::codec::{Cursor, Malformed};
 use crate::error::{Error, Result};
 use crate::fault::{Bug, planted};
-use crate::fs::{File, Fs, OpenMode, read_exact_at};
+use crate::fs::{File, Fs, OpenMode};
 use crate::lsn::{CommitTs, Lsn};
 use crate::suspects::Suspects;
 
@@ -28,7 +28,7 @@ use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
 use super::tally::{Event, GetCounts};
 use super::times::Times;
-use super::{Hit, RangeDelete, held};
+use super::{Hit, RangeDelete, held, in_memory};
 
 /// Permission to remove the files of a tree's obsolete tables. After the tree has ended, another tree may have files
 /// with the same names.
@@ -358,8 +358,8 @@ impl Table {
             counts.hits += 1;
             return Ok(block);
         }
-        counts.misses += 1;
         let block = self.read_block(at)?;
+        counts.misses += 1;
         self.cache.offer(self.number, at.offset, &block);
         Ok(block)
     }
@@ -544,7 +544,7 @@ impl RawTable<'_> {
     }
 
     fn read_into(&self, out: &mut [u8], at: Place) -> Result<()> {
-        let from_file = |out: &mut [u8]| read_exact_at(self.file, out, at.offset);
+        let from_file = |out: &mut [u8]| in_memory::read(self.file, out, at.offset);
         held::read(self.path, out, at.offset, from_file).map_err(|e| self.report(Error::io("read", self.path, e)))
     }
 

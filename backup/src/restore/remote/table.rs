@@ -83,6 +83,10 @@ impl File for RemoteTable {
         Ok(len)
     }
 
+    fn read_cached_at(&self, buf: &mut [u8], offset: u64) -> bool {
+        self.local.get().is_some_and(|file| file.read_cached_at(buf, offset))
+    }
+
     fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
         read_only()
     }
