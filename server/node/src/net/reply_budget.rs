@@ -104,7 +104,13 @@ impl ReplyBudget {
     /// Whether requests with a large answer must wait.
     #[must_use]
     pub fn are_too_many(&self) -> bool {
-        self.0.bytes.load(Relaxed) >= self.0.bytes_max
+        self.are_too_many_without(0)
+    }
+
+    /// The same for a request whose answer already holds this many bytes.
+    #[must_use]
+    pub fn are_too_many_without(&self, own: usize) -> bool {
+        self.0.bytes.load(Relaxed).saturating_sub(own) >= self.0.bytes_max
     }
 
     /// Waits until there is memory for another answer. The caller must not hold another large one meanwhile, and must read the

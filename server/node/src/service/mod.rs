@@ -13,6 +13,8 @@ mod role;
 pub(crate) mod stamps;
 mod state;
 pub mod system_keys;
+#[cfg(test)]
+pub(crate) mod testing;
 pub mod watch;
 mod write;
 
@@ -37,7 +39,7 @@ pub use lease::{
     LEASE_TTL_MAX, Lease, LeaseState, Owner as LeaseOwner, Revoked, detach as detach_from_lease, exists as lease_exists,
 };
 pub use mainstay_engine::batch::prefix_end;
-pub(crate) use read::not_arrived;
+pub(crate) use read::{DISK_READS_MAX, not_arrived};
 pub use read::{Entry, Range, ReadAt, SharedMemory};
 pub(crate) use role::RoleChecks;
 pub use system_keys::is_client_write;
@@ -77,6 +79,7 @@ pub struct Parts {
     range_deletes: Mutex<write::RangeDeletes>,
     leases: Arc<lease::Timers>,
     scans: Arc<Semaphore>,
+    disk_reads: Arc<Semaphore>,
     arrivals: Arrivals,
     answers: ReplyBudget,
     streams: ReplyBudget,
@@ -102,6 +105,7 @@ impl Service {
             range_deletes: Mutex::default(),
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             arrivals: Arrivals::new(memory_limit),
             answers: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.

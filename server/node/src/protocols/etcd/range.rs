@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_engine::Lsn;
+use mainstay_engine::table::from_memory;
 use mainstay_engine::tree::View;
 use mainstay_proto::etcd::{RangeRequest, RangeResponse};
 use parking_lot::Mutex;
@@ -182,8 +183,10 @@ impl Etcd {
         let (read, newest) = self.prepare(caller, request, delivery).await?;
         let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
         let small = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let mut result =
-            if is_long_page { Err(Error::ResponseTooLarge) } else { read.attempt(self, SMALL_KEYS, small) };
+        let mut result = match is_long_page {
+            true => Err(Error::ResponseTooLarge),
+            false => self.read_small(&read, move |etcd, read| read.attempt(etcd, SMALL_KEYS, small)).await,
+        };
         let in_turn = |places, bytes_max| {
             let read = read.clone();
             Box::pin(self.in_turn(places, move |etcd| read.attempt(etcd, usize::MAX, bytes_max)))
@@ -205,6 +208,20 @@ impl Etcd {
         Ok((RangeResponse { header: self.header(newest), ..response }, None))
     }
 
+    /// Runs a short read: on this thread, unless it has to wait for the disk.
+    pub(super) async fn read_small<I: Clone + Send + 'static, T: Send + 'static>(
+        &self,
+        input: &I,
+        read: impl Fn(&Self, &I) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let missed = match from_memory(|| read(self, input)) {
+            Ok(result) => return result,
+            Err(missed) => missed,
+        };
+        let (etcd, input) = (self.clone(), input.clone());
+        Box::pin(self.service().read_from_disk(missed, move || read(&etcd, &input))).await?
+    }
+
     /// Runs a long read on a thread of its own, as soon as there are a place and memory for its answer.
     pub(super) async fn in_turn<T: Send + 'static>(
         &self,
@@ -220,5 +237,51 @@ impl Etcd {
             Ok(read(&etcd))
         })
         .await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_proto::etcd::request_op::Request;
+    use mainstay_proto::etcd::response_op::Response;
+
+    use super::super::txn::unconditional;
+    use super::*;
+    use crate::access::{Accounts, Gate, Login};
+    use crate::admin::Node;
+    use crate::archive::Archive;
+    use crate::net::Channels;
+    use crate::protocols::forward::Forwarder;
+    use crate::service::testing::{HOT, TestService, cold, soon, until_held};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn ranges_and_transactions_wait_for_the_disk_together_and_hold_up_no_other() {
+        let TestService { service, driver, config, env, fs, .. } = &TestService::start().await;
+        let archive = Archive::new(config, Channels::to_client_ports(None, None)).unwrap();
+        let node = Node::new(config, Arc::clone(driver), service.clone(), archive, Default::default(), None, None);
+        let gate = Gate::new(Accounts::new(service.clone()), config, None, env.clone());
+        let caller = gate.authenticate(Login::None, None, "test");
+        let etcd =
+            Etcd::new(node.clone(), gate, Arc::new(Forwarder::new(node)), config.memory_limit, Default::default());
+        let count = |key: String, in_transaction: bool| {
+            let (etcd, caller, range) =
+                (etcd.clone(), caller.clone(), RangeRequest { key: key.into(), ..Default::default() });
+            tokio::spawn(async move {
+                if !in_transaction {
+                    return etcd.read_range(&caller, range).await.unwrap().count;
+                }
+                let mut done = etcd.execute(&caller, unconditional([Request::RequestRange(range)])).await.unwrap();
+                let Some(Response::ResponseRange(range)) = done.responses.remove(0).response else {
+                    panic!("no range")
+                };
+                range.count
+            })
+        };
+        let stall = fs.stall_reads();
+        let counts: Vec<_> = (1..=20).map(|n| count(cold(n), n % 2 == 0)).collect();
+        until_held(&stall, 20).await;
+        assert_eq!(soon("a range from memory", count(HOT.to_owned(), false)).await.unwrap(), 1);
+        drop(stall);
+        assert_eq!(futures::future::try_join_all(counts).await.unwrap(), [1; 20]);
     }
 }

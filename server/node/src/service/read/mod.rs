@@ -4,6 +4,7 @@
 //! uncommitted data \[I2\].
 
 mod acknowledged;
+mod disk;
 mod whole;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
-use mainstay_engine::table::parse_table_name;
+use mainstay_engine::table::{NotInMemory, from_memory, parse_table_name};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
@@ -26,6 +27,7 @@ use super::metadata::Portable;
 use super::{Class, Code, Failure, RoleChecks, Service, deadline, without_advice};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
+pub(crate) use disk::DISK_READS_MAX;
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -276,41 +278,68 @@ impl Service {
     pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadAt) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
         let (view, epoch) = self.view_for(at, only.as_deref()).await?;
-        self.check_whole(&view, at, keys)?;
+        Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
+    }
+
+    /// Reads several keys in a view. Waits for the disk and for memory if it has to.
+    pub(crate) async fn get_in(
+        &self,
+        view: &View,
+        at: ReadAt,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Entry>, Failure> {
         loop {
-            if let Some(found) = self.read(&view, keys, &mut SharedMemory::default())? {
-                return Ok((found, view.lsn(), epoch));
+            let found = match self.try_get_in(view, at, keys, &mut SharedMemory::default()) {
+                Ok(found) => found?,
+                Err(missed) => {
+                    let (service, view) = (self.clone(), view.clone());
+                    let keys: Vec<_> = keys.iter().map(|key| key.as_ref().to_vec()).collect();
+                    let read = move || service.read(&view, at, &keys, &mut SharedMemory::default());
+                    Box::pin(self.read_from_disk(missed, read)).await??
+                }
+            };
+            match found {
+                Some(found) => return Ok(found),
+                None => self.answers.until_few().await,
             }
-            self.answers.until_few().await;
         }
     }
 
-    /// Reads several keys in a view. The result contains only those that exist. Returns `None` if the answer is large, and
-    /// clients must first take others: see [`ReplyBudget::until_few`].
-    ///
-    /// # Errors
-    /// Reading the data failed, or the result would not fit into a message.
-    pub fn read(
+    /// The same without any wait. Returns `None` if the answer is large, and clients must first take others: see
+    /// [`ReplyBudget::until_few`].
+    pub(crate) fn try_get_in(
         &self,
         view: &View,
+        at: ReadAt,
+        keys: &[impl AsRef<[u8]>],
+        memory: &mut SharedMemory,
+    ) -> Result<Result<Option<Vec<Entry>>, Failure>, NotInMemory> {
+        from_memory(|| self.read(view, at, keys, memory))
+    }
+
+    fn read(
+        &self,
+        view: &View,
+        at: ReadAt,
         keys: &[impl AsRef<[u8]>],
         memory: &mut SharedMemory,
     ) -> Result<Option<Vec<Entry>>, Failure> {
+        self.check_whole(view, at, keys)?;
         let mut found = Vec::new();
         let mut bytes = 0;
         for key in keys {
             let key = key.as_ref();
             let read = |lsn, envelope: &[u8]| {
                 // Check this before copying the value: a request can name the same large value many times.
-                let is_first = bytes <= ReplyBudget::SMALL;
+                let own = if bytes > ReplyBudget::SMALL { bytes } else { 0 };
                 bytes += key.len() + envelope.len() + ENTRY_OVERHEAD;
                 if bytes > READ_BYTES_MAX {
                     let text =
                         format!("the values have more than {READ_BYTES_MAX} bytes together; read fewer keys at once");
                     return Err(Failure::new(Code::Limit, Class::NeverRetry, text));
                 }
-                // Only once, because the values of this answer count, too.
-                if is_first && bytes > ReplyBudget::SMALL && self.answers.are_too_many() {
+                // For each value, because many threads may build their answers at the same time.
+                if bytes > ReplyBudget::SMALL && self.answers.are_too_many_without(own) {
                     return Ok(None);
                 }
                 entry(&self.answers, memory, key, lsn, envelope, false).map(Some)

@@ -115,7 +115,10 @@ impl Etcd {
     async fn read_only(&self, view: View, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let response = match self.respond(&view, &txn, Budget { read: Some(SMALL_BYTES), answer }) {
+        let (input, budget) = ((view, txn), Budget { read: Some(SMALL_BYTES), answer });
+        let small = self.read_small(&input, move |etcd, (view, txn)| etcd.respond(view, txn, budget)).await;
+        let (view, txn) = input;
+        let response = match small {
             Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(view, txn)).await?,
             other => other?,
         };

@@ -1,0 +1,123 @@
+//! The service of a single node on a simulated disk, whose reads a test can hold back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_engine::batch::Batch;
+use mainstay_engine::fs::sim::{SimFs, Stall};
+use mainstay_engine::store::Workers;
+use mainstay_engine::watermark::Watermark;
+use mainstay_engine::{ClusterId, Env, Options};
+use mainstay_replication::core::{Envelope, Start};
+use mainstay_replication::driver::{
+    Ack, CheckpointPart, Driver, FromPrimary, Hello, RoleName, Sender, Settings, Transport, TransportError,
+};
+use mainstay_replication::rule::NodeId;
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{Demand, Failure, ReadAt, Service, Source, deadline};
+use crate::config::{Config, Layers};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A key in the memtable.
+pub(crate) const HOT: &str = "hot";
+/// Number of keys that are only on the disk, each in a block of its own.
+pub(crate) const COLD_KEYS: u64 = 100;
+
+pub(crate) fn cold(number: u64) -> String {
+    format!("cold/{number}")
+}
+
+/// Fails the test instead of waiting forever.
+pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+/// Waits until this many reads are held back.
+pub(crate) async fn until_held(stall: &Stall, reads: usize) {
+    // Not with a timer, which needs a worker that is not blocked.
+    let began = tokio::time::Instant::now();
+    while (stall.waiting() as usize) < reads {
+        assert!(began.elapsed() < TIMEOUT, "only {} of {reads} reads wait at the same time", stall.waiting());
+        tokio::task::yield_now().await;
+    }
+}
+
+#[derive(Debug)]
+struct NoPeers;
+
+type Messages<T> = mpsc::Receiver<Result<T, TransportError>>;
+
+#[async_trait::async_trait]
+impl Transport for NoPeers {
+    fn send(&self, _: &str, _: Envelope, _: Sender) {}
+
+    async fn replicate(&self, _: &str, _: Hello) -> Result<(mpsc::Sender<Ack>, Messages<FromPrimary>), TransportError> {
+        unreachable!("a single node follows no other")
+    }
+
+    async fn fetch_checkpoint(&self, _: &str, _: ClusterId) -> Result<Messages<CheckpointPart>, TransportError> {
+        unreachable!("a single node follows no other")
+    }
+
+    async fn is_refused(&self, _: &str, _: Duration) -> bool {
+        false
+    }
+}
+
+pub(crate) struct TestService {
+    pub(crate) service: Service,
+    pub(crate) driver: Arc<Driver>,
+    pub(crate) config: Config,
+    pub(crate) env: Env,
+    pub(crate) fs: Arc<SimFs>,
+    _stop: DropGuard,
+    _workers: Workers,
+}
+
+impl TestService {
+    /// Starts a primary that has the hot key and the cold ones.
+    pub(crate) async fn start() -> Self {
+        let (fs, config) = (SimFs::new(1), Config::without_data(&Layers::defaults()).unwrap());
+        let env = Env { fs: Arc::clone(&fs) as _, ..Env::real() };
+        let start = Start {
+            node: NodeId(1),
+            addr: "node:1".into(),
+            client_addr: "node:2".into(),
+            zone: String::new(),
+            contacts: Default::default(),
+            part: config.part,
+            join: false,
+            rejoin: false,
+            mode: config.mode,
+            min_in_sync: config.min_in_sync,
+            policy: Default::default(),
+            seed: 1,
+        };
+        let options = Options { segment_bytes: 1 << 20, block_bytes: 256, ..Options::with_memory_limit(16 << 20) };
+        let settings = Settings { start, dir: "/data".into(), directory: 0, moved: false, read_leases: true, options };
+        let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());
+        tokio::spawn(Arc::clone(&driver).run(stop.clone()));
+        drop(soon("a primary", driver.role().wait_for(|view| view.role == RoleName::Primary)).await.unwrap());
+        let _workers = driver.store().unwrap().start_workers().unwrap();
+        let service = Service::new(&config, Arc::clone(&driver), Watermark::default());
+        let this = Self { service, driver, config, env, fs, _stop: stop.drop_guard(), _workers };
+        this.put(Vec::from_iter((0..COLD_KEYS).map(cold))).await;
+        this.driver.store().unwrap().tree().flush_all().unwrap();
+        this.put(vec![HOT.to_owned()]).await;
+        // This loads the index and the filter of the table.
+        this.service.get(&[cold(0)], ReadAt::default()).await.unwrap();
+        this
+    }
+
+    async fn put(&self, keys: Vec<String>) {
+        let put = self.service.transact::<_, Failure>(
+            Demand::new(Source::Client, 1, deadline(None)),
+            |_, batch: &mut Batch| {
+                Ok(keys.iter().try_for_each(|key| batch.put(key.as_bytes(), &[7; 300]).map(drop))?)
+            },
+        );
+        put.await.unwrap();
+    }
+}
