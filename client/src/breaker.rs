@@ -18,7 +18,7 @@ pub struct Breaker {
     /// Number of failed calls among the last 20 that opens the circuit. A value above 20 disables the breaker.
     pub failures: u32,
     /// A call that takes at least this long counts as failed. The default is longer than a cluster needs to replace its
-    /// primary.
+    /// primary. Without [`Builder::breaker`](crate::Builder::breaker), it does not count while the node still answers.
     pub slow: Duration,
     /// Time after which an open circuit lets a single call through, to find out whether the node has recovered.
     pub pause: Duration,

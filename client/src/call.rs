@@ -241,7 +241,8 @@ impl Client {
             biased;
             answer = answer(end, sent) => Ok(answer),
             _ = self.route().primary(primary.term + 1) => Err(Error::replaced(&primary.addr, kind.writes())),
-            never = pass.trial.watch() => match never {},
+            // The wait for a newer primary keeps asking all nodes, which shows whether this one still answers.
+            never = self.nodes().watch(&mut pass.trial, || self.route().answers(&primary.addr)) => match never {},
         }
     }
 }

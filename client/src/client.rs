@@ -33,7 +33,7 @@ pub struct Builder {
     endpoints: Vec<String>,
     timeout: Duration,
     retry: Retry,
-    breaker: Breaker,
+    breaker: Option<Breaker>,
     limits: Limits,
     tls: Option<Tls>,
     token: Option<String>,
@@ -119,10 +119,11 @@ impl Builder {
         self
     }
 
-    /// Sets when the client stops calling a node that does not answer in time.
+    /// Sets when the client stops calling a node that does not answer in time. From then on, every call that exceeds
+    /// [`Breaker::slow`] counts as failed. By default, such a call counts only if the node has stopped answering altogether.
     #[must_use]
     pub const fn breaker(mut self, breaker: Breaker) -> Self {
-        self.breaker = breaker;
+        self.breaker = Some(breaker);
         self
     }
 
@@ -254,7 +255,7 @@ impl Client {
             endpoints: Vec::new(),
             timeout: Duration::from_secs(30),
             retry: Retry::default(),
-            breaker: Breaker::default(),
+            breaker: None,
             limits: Limits::default(),
             tls: None,
             token: None,

@@ -91,6 +91,8 @@ impl Limits {
 pub(crate) struct Nodes {
     limits: Limits,
     breaker: Breaker,
+    /// Whether slow calls count against a node that answers. Rejecting calls to the only primary would turn delays into errors.
+    is_strict: bool,
     nodes: Mutex<BTreeMap<String, Arc<NodeLimits>>>,
     /// One queue for each kind of call.
     queues: [Semaphore; 4],
@@ -137,15 +139,6 @@ impl Trial {
             _ => CallHealth::Answered,
         });
     }
-
-    /// Reports a call that takes too long, while it is still in progress. Never returns.
-    pub(crate) async fn watch(&mut self) -> std::convert::Infallible {
-        if let Some((_, _, _, breaker)) = &self.0 {
-            tokio::time::sleep(breaker.slow).await;
-            self.end(CallHealth::Failed);
-        }
-        std::future::pending().await
-    }
 }
 
 impl Drop for Trial {
@@ -191,9 +184,10 @@ impl Queue<'_> {
 }
 
 impl Nodes {
-    pub(crate) fn new(limits: Limits, breaker: Breaker) -> Self {
+    pub(crate) fn new(limits: Limits, breaker: Option<Breaker>) -> Self {
+        let (is_strict, breaker) = (breaker.is_some(), breaker.unwrap_or_default());
         let queues = std::array::from_fn(|_| Semaphore::new(limits.waiting.min(Semaphore::MAX_PERMITS)));
-        Self { limits, breaker, nodes: Mutex::default(), queues, rejected: Counter::default() }
+        Self { limits, breaker, is_strict, nodes: Mutex::default(), queues, rejected: Counter::default() }
     }
 
     fn node(&self, addr: &str) -> Arc<NodeLimits> {
@@ -274,7 +268,18 @@ impl Nodes {
     fn admit(&self, node: &Arc<NodeLimits>, kind: Kind, term: Term, now: Instant) -> Option<Trial> {
         let Some(i) = kind.circuit() else { return Some(Trial(None)) };
         let admission = node.circuits()[i].admit(term, now)?;
-        Some(Trial(Some((Arc::clone(node), i, admission, self.breaker))))
+        let slow = if self.is_strict { self.breaker.slow } else { Duration::MAX };
+        Some(Trial(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
+    }
+
+    /// Reports a call that takes too long, while it is still in progress. Never returns.
+    pub(crate) async fn watch(&self, trial: &mut Trial, node_answers: impl Fn() -> bool) -> std::convert::Infallible {
+        tokio::time::sleep(self.breaker.slow).await;
+        while !self.is_strict && node_answers() {
+            tokio::time::sleep(self.breaker.pause).await;
+        }
+        trial.end(CallHealth::Failed);
+        std::future::pending().await
     }
 
     pub(crate) fn stats(&self) -> Vec<NodeStats> {

@@ -175,6 +175,11 @@ impl Route {
         self.is_current(&known).then(|| known.clone())
     }
 
+    /// Whether a node has answered the last question for the primary.
+    pub(crate) fn answers(&self, addr: &str) -> bool {
+        self.nodes().get(addr).is_some_and(|node| node.answers)
+    }
+
     /// Waits for a primary whose term is at least `term`.
     pub(crate) async fn primary(self: &Arc<Self>, term: Term) -> Primary {
         let good = |p: &Primary| p.term >= term && self.is_current(p);

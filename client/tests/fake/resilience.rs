@@ -48,6 +48,19 @@ async fn writes_to_a_silent_primary_are_stopped_until_it_answers_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_successes_open_a_circuit_only_if_the_program_has_set_the_breaker() {
+    let slow = Breaker::default().slow;
+    let opened = async |builder: mainstay_client::Builder| {
+        let a = Fake::start("primary", 1, Act::Slow(slow.as_millis() as u64 + 500));
+        let c = builder.endpoints([&a.addr]).connect().unwrap();
+        futures::future::try_join_all((0..20).map(|_| c.put("k", "v"))).await.unwrap();
+        stats(&c, &a).opened
+    };
+    let strict = Client::builder().breaker(Breaker { slow, ..Breaker::default() });
+    assert_eq!(tokio::join!(opened(Client::builder()), opened(strict)), (0, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_circuit_does_not_delay_a_failover() {
     let a = Fake::start("primary", 1, Act::Hang);
     let b = Fake::start("replica", 1, Act::Serve);
