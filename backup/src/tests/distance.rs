@@ -219,3 +219,36 @@ async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
     assert_eq!(ends, [history.position(34), history.end()]);
     assert!(megabytes_per_second(66_000_000, start) > 100.0, "{:?}", start.elapsed());
 }
+
+/// Commits 100 records a second for ten seconds. Returns the number of objects, and the most records that were not archived.
+async fn archive_steadily(options: ArchiverOptions, is_awaited: bool) -> (u64, u64) {
+    let (store, log) = (FarStore::default(), MemoryLog::new(&History::new().epoch(1, 1001)));
+    let (committed, archived, hurry) = (Watermark::new(Lsn(1)), Watermark::default(), Arc::clone(&options.hurry));
+    let archiver = Archiver::new(store.repository(), WRITER, log, committed.clone(), archived.clone(), options);
+    let (handle, stop) = (archiver.handle(), tokio_util::sync::CancellationToken::new());
+    let running = tokio::spawn(archiver.run(stop.clone()));
+    archived.reached(Lsn(1)).await.unwrap();
+    let mut lag = 0;
+    for lsn in 2..=1001 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        committed.raise(Lsn(lsn));
+        if is_awaited {
+            hurry.notify_one();
+        }
+        lag = lag.max(lsn - archived.get().0);
+    }
+    stop.cancel();
+    running.await.unwrap().unwrap();
+    assert_eq!(archived.get(), Lsn(1001));
+    (handle.status().uploaded.1, lag)
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_writes_cause_one_object_in_each_interval_unless_it_is_full_or_awaited() {
+    let (objects, lag) = archive_steadily(ArchiverOptions::default(), false).await;
+    assert!(objects <= 13 && lag <= 120, "{objects} objects, and a lag of {lag} records");
+    let (objects, lag) = archive_steadily(ArchiverOptions { object_bytes: 2000, ..Default::default() }, false).await;
+    assert!(objects > 26 && lag <= 120, "{objects} small objects, and a lag of {lag} records");
+    let (_, lag) = archive_steadily(ArchiverOptions::default(), true).await;
+    assert!(lag <= 40, "a lag of {lag} awaited records");
+}

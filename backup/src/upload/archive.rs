@@ -21,6 +21,7 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position, TimelineId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
@@ -62,8 +63,8 @@ const LONG_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Options of an archiver.
 #[derive(Clone, Debug)]
 pub struct ArchiverOptions {
-    /// Minimum time between two rounds of uploads. Each round uploads everything committed. It is cut to
-    /// [`HEARTBEAT_INTERVAL`].
+    /// Minimum time between the starts of two rounds of uploads. Each round uploads what was committed when it began. It is
+    /// cut to [`HEARTBEAT_INTERVAL`].
     pub interval: Duration,
     /// Target size of the records in one object, in uncompressed bytes.
     pub object_bytes: usize,
@@ -153,8 +154,8 @@ pub enum ArchiverState {
 pub struct ArchiveStatus {
     /// What the archiver is doing.
     pub state: ArchiverState,
-    /// Commit timestamp of the oldest record that was found committed but not archived. `None` if the last round
-    /// archived everything.
+    /// Commit timestamp of the oldest record that was found committed but not archived. `None` after a round
+    /// that has succeeded.
     pub oldest_unarchived_ts: Option<CommitTs>,
     /// Commit timestamp of the last archived record, or zero if it is not known.
     pub archived_ts: CommitTs,
@@ -296,7 +297,8 @@ impl Archiver {
             let reached =
                 shutdown.run_until_cancelled(tokio::time::timeout(IDLE_CHECK, self.committed.reached(next))).await;
             let is_last = matches!(reached, None | Some(Ok(Err(_))));
-            match self.drain().await {
+            let mut paused_from = Instant::now();
+            match self.upload_round(if is_last { Lsn::MAX } else { self.committed.get() }).await {
                 Err(e) if !can_pass(&e) => return Err(e),
                 _ if is_last => return Ok(()),
                 Ok(()) => {
@@ -313,18 +315,27 @@ impl Archiver {
                     }
                     let passes_alone = e.is_transient() || matches!(e, Error::RepositoryGone(_));
                     pause = (pause.max(PAUSE_MIN) * 2).min(if passes_alone { PAUSE_MAX } else { LONG_PAUSE_MAX });
+                    paused_from = Instant::now();
                 }
             }
             tokio::select! {
                 biased;
-                _ = shutdown.run_until_cancelled(tokio::time::sleep(pause)) => {}
+                _ = shutdown.run_until_cancelled(tokio::time::sleep_until(paused_from + pause)) => {}
                 () = self.options.hurry.notified(), if reported.is_empty() => {}
             }
         }
     }
 
-    async fn drain(&mut self) -> Result<()> {
-        while let Step::Archived(_) = self.step().await? {}
+    /// Uploads the records up to `end`, and continues while the objects are full. Under steady writes, the archive never
+    /// catches up, and each further object would cost several requests for a few records.
+    async fn upload_round(&mut self, end: Lsn) -> Result<()> {
+        while let Step::Archived(header) = self.step().await? {
+            let has_backlog = self.running.as_ref().is_some_and(|running| running.pending.is_some());
+            if header.name.last >= end && !has_backlog {
+                self.handle.lock().oldest_unarchived_ts = None;
+                break;
+            }
+        }
         Ok(())
     }
 

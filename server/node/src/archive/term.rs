@@ -138,10 +138,11 @@ impl Archive {
         &self,
         driver: &Arc<Driver>,
         service: &Service,
-        source: Source,
+        mut source: Source,
         fence: Arc<Fence>,
         end: &CancellationToken,
     ) {
+        source.options.hurry = service.upload_now();
         let (Source { store, repository, writer, .. }, settings) = (source.clone(), self.settings());
         let upkeep = Upkeep {
             schedule: settings.schedule,

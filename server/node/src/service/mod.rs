@@ -22,11 +22,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use mainstay_engine::Lsn;
 use mainstay_engine::log::Slot;
-use mainstay_engine::watermark::Watermark;
+use mainstay_engine::watermark::{Closed, Watermark};
 use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::config::Config;
 use crate::metrics::{Metrics, Request};
@@ -74,6 +75,8 @@ impl std::ops::Deref for Service {
 pub struct Parts {
     driver: Arc<Driver>,
     archived: Watermark,
+    /// Ends the pause of the archiver when a request waits for it.
+    upload_now: Arc<Notify>,
     limits: Arc<write::Limits>,
     sessions: Arc<write::Sessions>,
     range_deletes: Mutex<write::RangeDeletes>,
@@ -100,6 +103,7 @@ impl Service {
         Self(Arc::new(Parts {
             driver,
             archived,
+            upload_now: Arc::default(),
             limits: Arc::new(write::Limits::new(config)),
             sessions: Arc::default(),
             range_deletes: Mutex::default(),
@@ -122,6 +126,19 @@ impl Service {
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// Is notified when a request waits for the archive.
+    pub(crate) fn upload_now(&self) -> Arc<Notify> {
+        Arc::clone(&self.upload_now)
+    }
+
+    /// Waits until a record is archived, and lets the archiver upload it at once.
+    async fn until_uploaded(&self, lsn: Lsn) -> Result<Lsn, Closed> {
+        if self.archived.get() < lsn {
+            self.upload_now.notify_one();
+        }
+        self.archived.reached(lsn).await
     }
 
     /// What reads and writes know about the links of the cluster.

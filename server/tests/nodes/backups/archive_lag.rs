@@ -59,3 +59,18 @@ async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
     std::fs::rename(scratch.join("away"), scratch.join("bucket")).unwrap();
     patient.put("last", "value").await.unwrap();
 }
+
+/// With a pause before each, these writes would take far longer than the timeout.
+#[tokio::test]
+async fn an_archived_write_does_not_wait_for_the_interval() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket(), "--archive-interval-ms", "25s"]);
+    node.start();
+    let client = Client::connect([&node.client]).unwrap();
+    let writes = async {
+        for _ in 0..20 {
+            client.write(archived("key")).await.unwrap();
+        }
+    };
+    tokio::time::timeout(PATIENCE, writes).await.unwrap();
+}

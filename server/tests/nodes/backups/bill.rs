@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mainstay_bucket::{Bucket, Request};
+use mainstay_bucket::{Behavior, Bucket, Request};
 
 use crate::support::web::get;
 use crate::support::{Cluster, Scratch, TestNode, until};
@@ -29,10 +29,12 @@ async fn monthly(is_busy: bool, failovers: usize) -> [f64; 2] {
     let mut standby = TestNode::new(&scratch, 4, &["--repository", &port.url(), "--standby"]);
     standby.start();
     until("the standby", async || get(&standby, "/readyz").0, |code| *code == 200).await;
+    // Writes must arrive during each upload, as they do with a real bucket.
+    bucket.set(Behavior { delay: Duration::from_millis(30), ..Behavior::default() });
     let client = cluster.client();
     let spent = || [&bucket, &port].map(|port| port.requests().iter().map(Request::price).sum::<f64>());
     let (before, earlier, started) = (spent(), bucket.requests().len(), Instant::now());
-    let mut ticks = tokio::time::interval(Duration::from_millis(200));
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
     while started.elapsed() < COUNTED {
         ticks.tick().await;
         if is_busy {

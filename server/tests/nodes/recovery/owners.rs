@@ -17,7 +17,7 @@ fn with_short_timers(mut node: TestNode) -> TestNode {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_between_a_restore_and_its_fence_are_reported_with_the_command_that_gets_them() {
     let scratch = Scratch::new();
-    // Only the limit on this interval lets the writes be archived in time, and keeps the restored node waiting.
+    // Only the limit on this interval keeps the restored node waiting.
     let args = ["--repository", &scratch.bucket(), "--archive-interval-ms", "3600000"];
     let [mut old, mut new] = [1, 2].map(|id| with_short_timers(TestNode::new(&scratch, id, &args)));
     old.start();

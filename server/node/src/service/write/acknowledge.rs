@@ -191,7 +191,7 @@ impl Service {
 
     /// Waits until a restore could return a record. That takes a base backup, too. Returns the end of the archive.
     async fn until_restorable(&self, lsn: Lsn) -> Result<Lsn, Closed> {
-        let end = self.archived.reached(lsn).await?;
+        let end = self.until_uploaded(lsn).await?;
         self.limits.has_base.subscribe().wait_for(|has_base| *has_base).await.map_err(|_| Closed)?;
         Ok(end)
     }

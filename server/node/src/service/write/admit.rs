@@ -293,7 +293,7 @@ impl Service {
                 return Ok(());
             }
             let progress = tokio::select! {
-                progress = timeout_at(end, self.archived.reached(archived.next())) => progress,
+                progress = timeout_at(end, self.until_uploaded(archived.next())) => progress,
                 () = self.driver.until_role_ends(epoch) => {
                     return Err(Failure::new(Code::NotPrimary, Class::NotExecuted, "this node is no longer the primary"));
                 }
