@@ -285,6 +285,9 @@ pub(crate) struct Faults {
     pub(crate) blind_list: bool,
     /// Log objects that a listing does not contain yet.
     pub(crate) stale_list: u64,
+    /// Listings of the log behave like those of a directory that is being written. Each ends two records later than the one before,
+    /// and lacks the record before its last. This needs one object for each record.
+    pub(crate) racing_list: bool,
     /// Delay before each name of a listing, in seconds.
     pub(crate) slow_list: u64,
     /// The store disappears just before the next put. See [`FaultStore::mount`].
@@ -300,6 +303,8 @@ pub(crate) struct FaultStore {
     /// Number of names in all listings.
     pub(crate) listed: Arc<AtomicUsize>,
     faults: Mutex<Faults>,
+    /// Number of listings with [`Faults::racing_list`].
+    races: AtomicUsize,
     /// When each object was written.
     written: Arc<Mutex<BTreeMap<ObjectPath, Duration>>>,
     /// How far the store's clock was advanced. It starts one second after 1970.
@@ -321,6 +326,7 @@ impl FaultStore {
             mount_point: InMemory::new(),
             is_mounted: AtomicBool::new(true),
             listed: Arc::default(),
+            races: AtomicUsize::new(0),
             faults: Mutex::new(Faults::default()),
             written: Arc::default(),
             clock: Mutex::default(),
@@ -391,6 +397,15 @@ impl FaultStore {
         let names = names.filter(move |name| {
             let is_log = name.as_ref().is_ok_and(|meta| meta.location.as_ref().starts_with("wal/"));
             std::future::ready(!is_log || dice.below(100) >= f.stale_list)
+        });
+        let end = f.racing_list.then(|| 2 * self.races.fetch_add(1, Ordering::Relaxed) as u64 + 4);
+        let names = names.filter(move |name| {
+            std::future::ready(
+                match end.and_then(|end| Some((end, ObjectName::parse(name.as_ref().ok()?.location.as_ref())?))) {
+                    Some((end, ObjectName::Wal(name))) => name.last.0 <= end && name.last.0 != end - 1,
+                    _ => true,
+                },
+            )
         });
         let slow = names.then(move |mut name| {
             listed.fetch_add(1, Ordering::Relaxed);

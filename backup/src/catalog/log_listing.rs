@@ -62,7 +62,7 @@ impl LogListing<'_> {
     pub(super) async fn run(self) -> Result<Found> {
         let mut found = Found::default();
         let is_long = |listed: &[Listed]| {
-            listed.len() == PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
+            listed.len() >= PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
         };
         let is_enough = |listed: &[Listed]| is_long(listed) || self.is_enough(&found, listed);
         let start = self.access.list_log(self.epoch, self.first, is_enough).await?;

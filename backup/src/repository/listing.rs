@@ -1,6 +1,7 @@
 //! Lists the objects of a repository.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -135,10 +136,38 @@ impl Access {
         from: Lsn,
         is_enough: impl Fn(&mut Vec<Listed>) -> bool,
     ) -> Result<(Vec<Listed>, UnknownNames)> {
+        let (mut found, unknown) = self.list_log_once(epoch, from..=Lsn::MAX, is_enough).await?;
+        self.list_gaps_again(epoch, from, &mut found).await?;
+        Ok((found, unknown))
+    }
+
+    /// Adds the objects that a listing has missed in an epoch, from `from` on. A gap counts only if a second listing confirms it.
+    ///
+    /// A listing is not atomic. That of a directory can miss a new object, and still contain the next one. But objects are created in
+    /// order, so those in a gap exist when the second listing begins. Later ones are left out, because they could have new gaps.
+    pub(crate) async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<Listed>) -> Result<()> {
+        if let Some(gaps) = span_of_gaps(found, epoch.epoch, from.max(epoch.start_lsn)) {
+            found.extend(self.list_log_once(epoch, gaps, |_| false).await?.0);
+            found.sort_unstable();
+            found.dedup_by_key(|listed| listed.name);
+        }
+        Ok(())
+    }
+
+    async fn list_log_once(
+        &self,
+        epoch: &EpochDoc,
+        records: RangeInclusive<Lsn>,
+        is_enough: impl Fn(&mut Vec<Listed>) -> bool,
+    ) -> Result<(Vec<Listed>, UnknownNames)> {
+        let (from, to) = records.into_inner();
         let in_order = self.lists_log_in_order(epoch);
         let before =
             in_order.then(|| ObjectName::Wal(WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev())));
-        let select = |listed: &Listed| Some(matches!(listed.name, ObjectName::Wal(name) if name.last >= from));
+        let select = |listed: &Listed| match listed.name {
+            ObjectName::Wal(name) => (name.first <= to).then_some(name.last >= from),
+            _ => Some(false),
+        };
         self.list_until(Listing::Wal(epoch.timeline, epoch.epoch), before, in_order, select, is_enough).await
     }
 
@@ -222,6 +251,24 @@ impl Access {
         let epochs = listed.common_prefixes.iter().filter_map(|directory| hex_bytes(directory.filename()?));
         Ok(epochs.map(|bytes| Epoch(u64::from_be_bytes(bytes))).collect())
     }
+}
+
+/// Returns the first and the last record that are missing between `from` and the last listed object of an epoch.
+fn span_of_gaps(found: &[Listed], epoch: Epoch, from: Lsn) -> Option<RangeInclusive<Lsn>> {
+    let records = |listed: &Listed| match listed.name {
+        ObjectName::Wal(name) if name.epoch == epoch => Some((name.first, name.last)),
+        _ => None,
+    };
+    let mut objects: Vec<_> = found.iter().filter_map(records).collect();
+    objects.sort_unstable();
+    let (mut next, mut span) = (from, None::<RangeInclusive<Lsn>>);
+    for (first, last) in objects {
+        if first > next {
+            span = Some(span.map_or(next, |span| *span.start())..=first.prev());
+        }
+        next = next.max(last.next());
+    }
+    span
 }
 
 /// Removes all log objects but the `max` ones with the lowest last records.

@@ -168,3 +168,17 @@ async fn an_accepted_gap_is_named_but_an_object_lost_beside_it_is_missing() {
     let all = verified(&store, 1.0).await;
     assert_eq!((all.findings.len(), all.accepted_gaps), (1, vec![]));
 }
+
+#[tokio::test]
+async fn a_gap_counts_only_if_a_second_listing_confirms_it() {
+    let (store, history) = (FaultStore::new(1), History::new().epoch(1, 400));
+    archive_all(&store, &history, primary(1), 1).await;
+    base(&repository(&store), &history, 1, primary(1)).await;
+    store.set(Faults { racing_list: true, ..Faults::default() });
+    assert_eq!(found(&store).await, [""; 0]);
+    let planned = plan(&repository(&store), Target::Latest, None).await.unwrap();
+    assert!(planned.problems.is_empty() && planned.landing_lsn < Lsn(400), "{planned}");
+    remove(&store, &names(&store, "wal").await[2]).await;
+    assert_eq!(found(&store).await.len(), 1);
+    plan(&repository(&store), Target::Latest, None).await.unwrap_err();
+}

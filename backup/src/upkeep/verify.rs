@@ -221,7 +221,10 @@ impl Verifier {
             self.report_missing(&ObjectName::Timeline(*timeline));
         }
         for timeline in named.into_iter().chain(timelines.keys().copied()).collect::<BTreeSet<_>>() {
-            let (listed, unknown) = self.access.list(Listing::Log(timeline)).await?;
+            let (mut listed, unknown) = self.access.list(Listing::Log(timeline)).await?;
+            for epoch in archives.entry(timeline).or_default().epochs.values() {
+                self.access.list_gaps_again(epoch, epoch.start_lsn, &mut listed).await?;
+            }
             self.report_unknown(&unknown);
             for l in listed.iter().filter(|l| !is_possible_size(l.bytes)) {
                 self.report(l.name, format!("is damaged: no log object has {} bytes", l.bytes));
