@@ -16,6 +16,7 @@ use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::copy_variables;
 use mainstay_backup::supervisor::Audits;
 use mainstay_backup::supervisor::known_repository::Place;
+use mainstay_backup::timers::scaled;
 use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{Target, plan};
 use mainstay_engine::store::Store;
@@ -38,6 +39,8 @@ const KEY: &[u8] = &[SystemKey::TestRestore as u8];
 const COPY_KEY: &[u8] = &[SystemKey::TestRestore as u8, b'c'];
 /// Time between the start of a primary and the first test, if none is due earlier.
 const FIRST_DELAY: Duration = Duration::from_secs(600);
+/// Pause after a failed test, whose cause may have passed. It doubles with each further failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum amount of data that a test downloads.
 const BYTES_MAX: u64 = 4 << 30;
 /// A restore needs at most this many times the downloaded size on the disk.
@@ -67,9 +70,23 @@ pub struct Tested {
     repository: String,
     #[serde(default)]
     timeline: String,
+    /// Number of tests in a row that had failed before this one.
+    #[serde(default)]
+    earlier_failures: u32,
 }
 
 impl Tested {
+    /// Number of tests in a row that have failed, with this one.
+    const fn failures(&self) -> u32 {
+        if self.error.is_empty() { 0 } else { self.earlier_failures.saturating_add(1) }
+    }
+
+    /// Returns the time until the next test of the same repository, at most.
+    fn pause(&self, interval: Duration) -> Duration {
+        let retry = |doublings| scaled(RETRY_PAUSE).saturating_mul(2_u32.saturating_pow(doublings)).min(interval);
+        self.failures().checked_sub(1).map_or(interval, retry)
+    }
+
     /// The objects that an audit should read completely.
     fn suspects(&self) -> Vec<ObjectName> {
         self.objects.iter().filter_map(|name| ObjectName::parse(name)).collect()
@@ -150,11 +167,14 @@ impl Archive {
         let interval = self.inner.test_interval / tests.len() as u32;
         while !interval.is_zero() {
             let repaired = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_repaired())));
+            let repeated = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_pause_ends())));
             let next = tokio::select! {
+                biased;
                 () = until_due(&store, tests.iter().filter_map(TestRestore::last_us).max(), interval) => {
                     tests.iter().filter(|test| test.end() > Lsn::ZERO).min_by_key(|test| test.last_us())
                 }
                 (test, ..) = repaired => Some(test),
+                (test, ..) = repeated => Some(test),
             };
             match next.filter(|_| self.bases().newest().is_some()) {
                 Some(test) => test.run().await,
@@ -193,6 +213,16 @@ impl TestRestore {
         self.copying.as_ref().map_or(self.archive.archived().get(), |copying| copying.end())
     }
 
+    /// Waits until the last test is to be repeated, even if it is the turn of the other repository.
+    async fn until_pause_ends(&self) -> &Self {
+        let Some(last) = self.result().lock().clone() else { return std::future::pending().await };
+        until_due(&self.store, Some(last.at_us), last.pause(self.archive.inner.test_interval)).await;
+        while self.end() == Lsn::ZERO {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        self
+    }
+
     /// Waits until the repository is repaired after a test has failed.
     async fn until_repaired(&self) -> &Self {
         loop {
@@ -218,7 +248,9 @@ impl TestRestore {
         let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
         let (repository, timeline) =
             (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
-        let tested = Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline };
+        let earlier_failures = self.result().lock().as_ref().map_or(0, Tested::failures);
+        let tested =
+            Tested { at_us: clock.wall().0, ms, percent, error, objects, repository, timeline, earlier_failures };
         if let Err(e) = write_json(&self.store, self.epoch, self.key(), &tested).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
         }
@@ -348,6 +380,16 @@ mod tests {
         assert!(!tested.is_about(&tested.repository, TimelineId(8)));
         let of_older_release: Tested = serde_json::from_str(r#"{"at_us":1,"ms":2,"percent":100,"error":""}"#).unwrap();
         assert!(!of_older_release.is_about(&tested.repository, timeline));
+    }
+
+    #[test]
+    fn a_failed_test_is_repeated_after_a_minute_and_then_less_and_less_often() {
+        let minutes = |error: &str, earlier_failures| {
+            let tested = Tested { error: error.to_owned(), earlier_failures, ..Tested::default() };
+            tested.pause(Duration::from_secs(86_400)).as_secs() / 60
+        };
+        assert_eq!([0, 1, 2, 10, 11, u32::MAX].map(|n| minutes("a gap", n)), [1, 2, 4, 1024, 1440, 1440]);
+        assert_eq!(minutes("", 3), 1440);
     }
 
     #[test]
