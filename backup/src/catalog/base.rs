@@ -42,6 +42,9 @@ pub struct BaseInfo {
     pub uploaded_bytes: u64,
     /// Creation time in microseconds since the Unix epoch.
     pub created_us: u64,
+    /// The node that has taken it.
+    #[serde(skip)]
+    pub node: u64,
 }
 
 impl From<&BaseDoc> for BaseInfo {
@@ -56,6 +59,7 @@ impl From<&BaseDoc> for BaseInfo {
             tables: d.tables.len() as u64,
             uploaded_bytes: 0,
             created_us: d.created_us,
+            node: d.node,
         }
     }
 }

@@ -133,6 +133,7 @@ mod tests {
     /// A base backup with all records up to `lsn`, which were committed after `ts` hours.
     fn base(lsn: u64, ts: u64, created: u64) -> BaseInfo {
         BaseInfo {
+            node: 1,
             id: Default::default(),
             timeline: TimelineId(1),
             epoch: mainstay_engine::Epoch(1),

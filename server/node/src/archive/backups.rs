@@ -16,7 +16,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn, Options};
 use mainstay_proto::v1::CreateBackupRequest;
 use mainstay_replication::driver::{Driver, SCRATCH_DIR};
-use mainstay_replication::rule::Member;
+use mainstay_replication::rule::{Member, NodeId};
 use mainstay_status::format::size::bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -26,6 +26,8 @@ use crate::events::{Kind, emit};
 
 /// A replica with a larger lag does not take base backups.
 const LAG_RECORDS_MAX: u64 = 10_000;
+/// Up to this size, base backups move from the primary to a replica. The first one of a new cluster is that small.
+const SMALL_BASE_BYTES: u64 = 64 << 20;
 /// Maximum time without a message from a replica that takes a base backup.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time between two measurements of the speed of a restore.
@@ -37,8 +39,20 @@ const MEASURE_MEMORY: u64 = 64 << 20;
 /// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
 const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Returns the client address of the replica that has the most data, or `None` if none is connected and nearly current.
-fn current_replica(driver: &Driver, committed: Lsn) -> Option<String> {
+/// Chooses the node for the next base backup. `replicas` are the current ones with their applied LSNs. `last` is the node and the
+/// size of the last backup.
+///
+/// Each node has its own tables, so a backup on another node uploads everything again. That is worse than some load on the primary.
+fn choose_node(primary: NodeId, replicas: &[(NodeId, Lsn)], last: Option<(NodeId, u64)>) -> NodeId {
+    match last {
+        Some((node, bytes)) if node == primary && bytes > SMALL_BASE_BYTES => primary,
+        Some((node, _)) if replicas.iter().any(|(replica, _)| *replica == node) => node,
+        _ => replicas.iter().max_by_key(|(_, applied)| applied).map_or(primary, |(node, _)| *node),
+    }
+}
+
+/// Returns the client address of the replica that should take the base backup after `last`, or `None` if this node should.
+fn replica_for_base(driver: &Driver, committed: Lsn, last: Option<&BaseInfo>) -> Option<String> {
     let known = driver.peers();
     let configuration = driver.cluster().configuration.clone();
     let applied = |m: &Member| {
@@ -46,8 +60,9 @@ fn current_replica(driver: &Driver, committed: Lsn) -> Option<String> {
         (records_between(peer.applied.0, committed.0) <= LAG_RECORDS_MAX).then_some(peer.applied)
     };
     let members = configuration?.rule.members;
-    let (_, newest) = members.iter().filter_map(|m| Some((applied(m)?, m))).max_by_key(|(applied, _)| *applied)?;
-    Some(newest.client_addr.clone())
+    let replicas: Vec<_> = members.iter().filter_map(|m| Some((m.node, applied(m)?))).collect();
+    let chosen = choose_node(driver.me(), &replicas, last.map(|base| (NodeId(base.node), base.bytes)));
+    members.iter().find(|m| m.node == chosen && chosen != driver.me()).map(|m| m.client_addr.clone())
 }
 
 impl Archive {
@@ -163,7 +178,7 @@ impl Host for Primary<'_> {
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
         Box::pin(async move {
-            let addr = current_replica(self.driver, self.store.committed().get())?;
+            let addr = replica_for_base(self.driver, self.store.committed().get(), self.archive.bases().newest())?;
             self.term.supervisor.audit().await;
             if self.term.supervisor.audits().needs_base() {
                 // Only this node knows what has to be replaced.
@@ -206,5 +221,20 @@ pub(super) fn report_prune(pruned: Result<Pruned, Error>, fails: &mut bool) {
             emit(Kind::PruneFailed, format!("cannot delete old backups, and will try again: {e}"))
         }
         Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_node_that_took_the_last_base_backup_takes_the_next_one() {
+        let replicas = [(NodeId(2), Lsn(90)), (NodeId(3), Lsn(100))];
+        let after = |node, bytes| choose_node(NodeId(1), &replicas, Some((NodeId(node), bytes))).0;
+        assert_eq!([1, 2, 3].map(|node| after(node, 5 << 30)), [1, 2, 3]);
+        assert_eq!(after(4, 5 << 30), 3, "that node is down or behind");
+        assert_eq!([1, 2].map(|node| after(node, 1000)), [3, 2], "a small one leaves the primary");
+        assert_eq!(choose_node(NodeId(1), &[], Some((NodeId(2), 5 << 30))), NodeId(1));
     }
 }
