@@ -17,14 +17,21 @@ use crate::catalog::Piece;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
-use crate::evidence::speed::{SAMPLE_BYTES, SAMPLE_OBJECTS, Speed};
+use crate::evidence::speed::{ROUND_TRIPS, SAMPLE_BYTES, SAMPLE_OBJECTS, Speed};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::probe::latency;
 use crate::repository::table_copy::download_table;
-use crate::restore::plan::{Target, plan};
+use crate::restore::plan::{Estimate, RestorePlan, Target, plan};
+
+/// Maximum size of the tables, and of the log, that [`predict`] restores. Caches make a disk seem too fast for much less.
+const TRIAL_BYTES_MAX: u64 = 512 << 20;
+/// On a slow line, it restores only what arrives in about this many seconds.
+const TRIAL_SECONDS: f64 = 3.0;
+/// Each sample uses at most this fraction of the free disk space.
+const TRIAL_SPACE_PART: u64 = 16;
 
 /// Returns the row of at most [`SAMPLE_OBJECTS`] with the most bytes.
 fn densest(pieces: &[Piece]) -> &[Piece] {
@@ -37,15 +44,56 @@ fn densest(pieces: &[Piece]) -> &[Piece] {
     pieces.get(best.1..pieces.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
 }
 
-/// Takes elements until their size reaches [`SAMPLE_BYTES`].
-fn sample<T: Copy>(all: impl Iterator<Item = T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
+/// Takes elements until their size reaches `enough`.
+fn sample<T: Copy>(all: impl Iterator<Item = T>, enough: u64, bytes: impl Fn(&T) -> u64) -> Vec<T> {
     let mut size = 0u64;
     let next = |t: &T| {
-        let is_wanted = size < SAMPLE_BYTES;
+        let is_wanted = size < enough;
         size = size.saturating_add(bytes(t));
         is_wanted
     };
     all.take_while(next).collect()
+}
+
+/// Chooses tables at random. The same ones would be in a cache the next time, unlike most of a backup.
+fn sample_tables(env: &Env, plan: &RestorePlan, enough: u64) -> Vec<TableRef> {
+    let mut tables = plan.base.tables.clone();
+    tables.sort_by_cached_key(|_| env.rng.next_u64());
+    sample(tables.into_iter(), enough, |t| t.bytes)
+}
+
+/// Predicts the seconds of the download and those of the whole restore, by restoring a part of a plan into the directory `dir`.
+/// `reading` says how long the repository needs. This adds the hashes, the writes to the disk, and the replay.
+///
+/// # Errors
+/// Those of a restore.
+pub fn predict<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    reading: Estimate,
+    dir: &'a Path,
+) -> BoxFuture<'a, Result<(f64, f64)>> {
+    Box::pin(async move {
+        let (access, env) = (repository.access().await?, repository.env());
+        let free = env.fs.free_bytes(dir).unwrap_or(u64::MAX) / TRIAL_SPACE_PART;
+        let enough = ((reading.download_rate * TRIAL_SECONDS) as u64).min(TRIAL_BYTES_MAX).min(free).max(1);
+        // The wait for the first responses does not grow with the size.
+        let scale = |time: Duration, done: u64, all: u64| {
+            time.saturating_sub(reading.latency).as_secs_f64() * all as f64 / done.max(1) as f64
+        };
+        let start = (reading.latency * ROUND_TRIPS).as_secs_f64();
+
+        let chosen = sample_tables(env, plan, enough);
+        let time = download(&access, env, &chosen, dir).await?;
+        let tables = start + scale(time, chosen.iter().map(|t| t.bytes).sum(), plan.bytes_of(|_| true));
+
+        let size = |pieces: &[Piece]| pieces.iter().map(|p| p.bytes).sum();
+        let pieces = sample(densest(&plan.pieces).iter().copied(), enough, |p| p.bytes);
+        let (done, started) = (size(&pieces), env.clock.monotonic());
+        replay(&access, env, pieces, &dir.join("log"), &Options::default()).await?;
+        let log = scale(env.clock.monotonic().saturating_sub(started), done, size(&plan.pieces));
+        Ok((tables.max(reading.seconds), (tables + log).max(reading.seconds)))
+    })
 }
 
 /// Restores a small part of the newest backup of `timeline` into the new directory `dir`. The caller removes it.
@@ -63,7 +111,7 @@ pub fn measure<'a>(
         let access = repository.access().await?;
         let env = repository.env().clone();
         let latency = latency(&access, &env).await?;
-        let chosen = sample(plan.base.tables.iter().copied(), |t| t.bytes);
+        let chosen = sample_tables(&env, &plan, SAMPLE_BYTES);
         let table_bytes = chosen.iter().map(|t| t.bytes).sum();
         // The first downloads use few connections. A long restore spends little time so.
         if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
@@ -71,7 +119,7 @@ pub fn measure<'a>(
         }
         let tables = download(&access, &env, &chosen, dir).await?;
 
-        let pieces = sample(densest(&plan.pieces).iter().copied(), |p| p.bytes);
+        let pieces = sample(densest(&plan.pieces).iter().copied(), SAMPLE_BYTES, |p| p.bytes);
         let (objects, log_bytes) = (pieces.len() as u64, pieces.iter().map(|p| p.bytes).sum());
         let started = env.clock.monotonic();
         replay(&access, &env, pieces, &dir.join("log"), engine).await?;

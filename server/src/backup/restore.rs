@@ -1,6 +1,7 @@
 //! `mainstay restore`: restore a data directory from a repository. The plan goes to stderr, except
 //! in a dry run: a closed stdout must not stop a restore halfway.
 
+mod dry_run;
 mod keys;
 
 use std::path::{Path, PathBuf};
@@ -108,7 +109,7 @@ pub struct RestoreArgs {
     instant: bool,
     #[command(flatten)]
     rate: RateArgs,
-    /// Show the plan; restore nothing
+    /// Show the plan, and predict its time from a sample; restore nothing
     #[arg(long)]
     dry_run: bool,
     /// Write nothing to the repository, not even a pin; for `drill run restore`
@@ -194,10 +195,8 @@ fn is_not_archived(planned: &anyhow::Result<RestorePlan>) -> bool {
 #[derive(Serialize)]
 struct RestoreReport<'a> {
     plan: &'a RestorePlan,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    estimated_download_seconds: Option<f64>,
     #[serde(flatten)]
-    restored: Option<Summary>,
+    restored: Summary,
     /// By how much the cluster's time was ahead of the repository's at the end of the archive. Only with `--read-only`.
     #[serde(skip_serializing_if = "Option::is_none")]
     time_offset_us: Option<i64>,
@@ -271,27 +270,6 @@ async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> a
     }
 }
 
-/// Prints the plan and its predicted time. Returns the plan, which changes if an object is unusable.
-async fn dry_run(format: Format, repository: &Repository, plan: RestorePlan) -> anyhow::Result<RestorePlan> {
-    let (plan, estimate) = plan.rehearse(repository).await?;
-    let outcome = RestoreReport {
-        plan: &plan,
-        estimated_download_seconds: Some(estimate.seconds),
-        restored: None,
-        time_offset_us: None,
-    };
-    output::print(format, &outcome, || {
-        let time = size::millis((estimate.seconds * 1000.0) as u64);
-        let rate = size::bytes(estimate.download_rate as u64);
-        let latency = estimate.latency.as_millis();
-        format!(
-            "{plan}\n  estimate  about {time} to download, at the {rate}/s and {latency} ms a request that were measured now\n\
-             nothing was restored (dry run)"
-        )
-    })?;
-    Ok(plan)
-}
-
 async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &CancellationToken) -> anyhow::Result<Exit> {
     let (started, began_us) = (clock(), time::now_us());
     let repository = args.rate.limit(args.repository.open()?).with_patience(stop.clone(), |error, left| {
@@ -305,7 +283,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
         if args.to_time.is_some() {
             warn_about_time(&repository, &planned, args.timeline).await;
         }
-        if args.dry_run { dry_run(global.output, &repository, planned?).await } else { planned }
+        if args.dry_run { dry_run::run(global.output, &args, &repository, planned?).await } else { planned }
     };
     let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
     let exit = |plan: &RestorePlan| if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };
@@ -346,11 +324,7 @@ async fn restore(global: &Global, args: RestoreArgs, data: &Path, stop: &Cancell
     let time_offset_us =
         if args.read_only { time_offset(&repository, plan.cluster, plan.timeline).await? } else { None };
     let text = text(&restored, args.new_cluster);
-    output::print(
-        global.output,
-        &RestoreReport { plan: &plan, estimated_download_seconds: None, restored: Some(restored), time_offset_us },
-        || text,
-    )?;
+    output::print(global.output, &RestoreReport { plan: &plan, restored, time_offset_us }, || text)?;
     Ok(exit)
 }
 

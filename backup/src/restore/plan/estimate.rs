@@ -46,7 +46,7 @@ impl RestorePlan {
     }
 
     /// Downloads up to 80 MiB of the largest objects, as many at once as a restore does, and predicts how long all downloads
-    /// will take. Replaying the log is not included.
+    /// will take. [`predict`](crate::restore::speed::predict) adds the disk and the replay.
     ///
     /// # Errors
     /// An error of the store.

@@ -306,3 +306,21 @@ async fn a_restore_stops_at_a_signal_and_releases_its_pin() {
         std::fs::remove_dir_all(&data).unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_dry_run_predicts_the_whole_restore_and_leaves_nothing_behind() {
+    let (scratch, target) = (Scratch::new(), Scratch::new());
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    node.start();
+    node.archived("early").await;
+    node.archived("late").await;
+    for data in [target.path().to_owned(), target.join("new/data")] {
+        let data = data.to_str().unwrap();
+        let planned = json(&["restore", "--repository", &bucket, "--data", data, "--to-latest", "--dry-run"], &[0]);
+        let [download, all] =
+            ["estimated_download_seconds", "estimated_seconds"].map(|name| planned[name].as_f64().unwrap());
+        assert!(0.0 < download && download <= all, "{planned:#}");
+        assert_eq!(std::fs::read_dir(target.path()).unwrap().count(), 0);
+    }
+}
