@@ -26,7 +26,7 @@ use super::parts::is_conditional;
 use crate::names::ObjectName;
 
 /// Number of bytes between two syncs.
-const SYNC_BYTES: usize = 1 << 20;
+const SYNC_BYTES: usize = mainstay_engine::fs::SYNC_BYTES as usize;
 
 /// The start of the message of an error that shows that a file system has no hard links.
 pub(super) const NO_HARD_LINKS: &str = "cannot create a hard link";

@@ -24,6 +24,9 @@ pub use blocks::Blocks;
 /// Alignment in bytes of writes through [`Fs::open_direct`]. Common disks have no larger blocks.
 pub const DIRECT_BYTES: usize = 4096;
 
+/// Number of bytes after which the writer of a large file syncs it. One large sync would delay those of the log on that disk.
+pub const SYNC_BYTES: u64 = 1 << 20;
+
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::codec::Malformed;
 use crate::error::{Error, Result};
-use crate::fs::{File, Fs, OpenMode};
+use crate::fs::{File, Fs, OpenMode, SYNC_BYTES};
 use crate::lsn::{CommitTs, Lsn};
 use crate::value::Value;
 
@@ -58,6 +58,8 @@ pub(crate) struct TableBuilder {
     last_lsn: Lsn,
     buffer: Vec<u8>,
     written: u64,
+    /// Length of the file at its last sync. After a failure, no later sync counts \[I3\].
+    synced: std::io::Result<u64>,
     hasher: blake3::Hasher,
     properties: Properties,
     finished: bool,
@@ -83,6 +85,7 @@ impl TableBuilder {
             last_lsn: Lsn::ZERO,
             buffer: Vec::new(),
             written: 0,
+            synced: Ok(0),
             hasher: blake3::Hasher::new(),
             properties: Properties { origin, ..Properties::default() },
             finished: false,
@@ -203,6 +206,9 @@ impl TableBuilder {
         self.hasher.update(&self.buffer);
         self.written += self.buffer.len() as u64;
         reuse(&mut self.buffer);
+        if self.synced.as_ref().is_ok_and(|synced| self.written - synced >= SYNC_BYTES) {
+            self.synced = self.file.sync_data().map(|()| self.written);
+        }
         Ok(())
     }
 
@@ -230,7 +236,8 @@ impl TableBuilder {
         let properties = self.put(BlockKind::Properties, &self.properties.encode())?;
         self.buffer.extend_from_slice(&Footer { id: self.id, properties }.encode());
         self.write_out()?;
-        self.file.sync_data().map_err(|e| BuildError::Sync(self.path.clone(), e))?;
+        let earlier = std::mem::replace(&mut self.synced, Ok(self.written));
+        earlier.and_then(|_| self.file.sync_data()).map_err(|e| BuildError::Sync(self.path.clone(), e))?;
         self.finished = true;
         Ok(TableFile {
             id: self.id,
@@ -254,5 +261,31 @@ impl Drop for TableBuilder {
 impl From<Malformed> for BuildError {
     fn from(m: Malformed) -> Self {
         Self::Failed(m.into())
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod tests {
+    use super::*;
+    use crate::fs::sim::{OpClass, SimFs};
+
+    /// Writes a table that needs three syncs before its last one.
+    fn build(sim: &Arc<SimFs>) -> std::result::Result<TableFile, BuildError> {
+        let fs = Arc::clone(sim) as Arc<dyn Fs>;
+        let mut table = TableBuilder::create(&fs, Path::new("/"), 1, 4096, Origin::default()).unwrap();
+        let mut noise = vec![0; SYNC_BYTES as usize / 2];
+        blake3::Hasher::new().finalize_xof().fill(&mut noise);
+        (0..7).for_each(|n| table.add(EntryRef { key: &[1, n], lsn: Lsn(1), value: Some(&noise) }).unwrap());
+        table.finish(&[], &Times::default(), CommitTs(1))
+    }
+
+    #[test]
+    fn a_table_is_synced_little_by_little_and_no_failure_is_forgotten() {
+        let (good, bad) = (SimFs::new(1), SimFs::new(1));
+        build(&good).unwrap();
+        assert_eq!(good.class_count(OpClass::SyncData), 4);
+        bad.fail_next_sync();
+        assert!(matches!(build(&bad), Err(BuildError::Sync(..))));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_engine::fs::OpenMode;
+use mainstay_engine::fs::{OpenMode, SYNC_BYTES};
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::{Identity, Store, final_if_sync};
 use mainstay_engine::{ClusterId, Env, Error, Lsn, Position, Result};
@@ -19,7 +19,8 @@ use super::staged_transfer::{INCOMING, StagedTransfer, remove_dir};
 use super::transport::{CheckpointPart, EPOCHS_MAX, TransportError};
 use super::{Driver, RETRY, SCRATCH_DIR, lost};
 
-const PART_BYTES: usize = 1 << 20;
+/// Size of the parts of a table. The thread that sends them also sends the records, which wait while it copies a part.
+const PART_BYTES: usize = 64 << 10;
 /// Silence after which a transfer is given up.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -288,7 +289,11 @@ impl Incoming {
         }
         self.file.write_all_at(data, self.written).map_err(|e| Error::io("write", &self.path, e))?;
         self.hash.update(data);
+        let before = self.written;
         self.written += data.len() as u64;
+        if self.written / SYNC_BYTES > before / SYNC_BYTES {
+            self.file.sync_data().map_err(|e| Error::failed_sync(&self.path, e))?;
+        }
         Ok(())
     }
 

@@ -101,6 +101,8 @@ impl Peer for PeerApi {
             async move {
                 if let Ok(CheckpointPart::Data(data)) = &part {
                     pace.wait(data.len() as u64).await;
+                    // Otherwise, the records and acknowledgements on this thread would wait until megabytes were sent.
+                    tokio::task::yield_now().await;
                 }
                 part.map(wire::from_checkpoint_part).map_err(Status::internal)
             }
