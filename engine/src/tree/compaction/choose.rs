@@ -13,6 +13,9 @@ use super::shape::{Candidate, Shape, Targets};
 
 /// Maximum number of tables of level 0 in one merge.
 const LEVEL0_MAX: usize = 16;
+/// A level that exceeds its target by more than this factor goes before level 0, however many tables wait there. Each merge of
+/// level 0 rewrites the whole base level. If that kept growing, a backlog would get ever more expensive, and might never end.
+const LEVEL0_SCORE_MAX: f64 = 2.0;
 /// A table above the deepest level is merged early if at least 1/2 of its entries are deletes.
 const DELETES_DIVISOR: u64 = 2;
 /// Number of small history tables that trigger a merge.
@@ -138,7 +141,7 @@ fn scores(shape: &Shape, rules: &Rules, targets: &Targets) -> Vec<(f64, usize)> 
     let mut out = Vec::new();
     let waiting = shape.level(0).len();
     if waiting > 0 && waiting >= rules.level0_tables {
-        out.push((waiting as f64 / rules.level0_tables.max(1) as f64, 0));
+        out.push(((waiting as f64 / rules.level0_tables.max(1) as f64).min(LEVEL0_SCORE_MAX), 0));
     }
     for (level, size) in shape.sizes().into_iter().enumerate().take(LEVELS - 1).skip(1) {
         let target = targets.level(level);

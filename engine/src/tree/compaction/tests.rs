@@ -62,6 +62,17 @@ fn a_merge_of_level_0_includes_all_tables_between_its_keys() {
 }
 
 #[test]
+fn a_backlog_in_level_0_does_not_let_the_base_level_grow_without_limit() {
+    let target_of = |base_bytes| {
+        let mut s = shape((100..200).rev().map(|id| table(id, 1, 9, 10)).collect(), vec![table(1, 1, 9, 5000)]);
+        s.levels[LEVELS - 2] = vec![table(2, 1, 9, base_bytes)];
+        let Some(Plan::Merge(_, to)) = choose(&s, &rules()) else { panic!("no merge") };
+        to
+    };
+    assert_eq!([900, 1100, 9000].map(target_of), [LAST_LEVEL - 1, LAST_LEVEL, LAST_LEVEL]);
+}
+
+#[test]
 fn a_damaged_table_only_blocks_merges_that_need_it() {
     let last = vec![table(11, 1, 2, 10), table(12, 50, 60, 10)];
     let s = shape(vec![table(2, 51, 52, 10), table(1, 1, 1, 10)], last);
