@@ -34,7 +34,7 @@ impl Store {
         self.reclaim(true)
     }
 
-    /// Unless the store is idle, this only continues what has begun, or does what is urgent.
+    /// Unless the store is idle, this only continues the rewrites that were chosen, or does what is urgent.
     pub(super) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
         match self.tree.sweep_step(is_idle, self.space.room(false) != Room::Enough)? {
             Swept::Nothing => return Ok(Progress::Idle),

@@ -17,6 +17,11 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(64);
 const BUFFERED_TIME_MAX: Duration = Duration::from_millis(5);
 /// A store without a flush for this long counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// Such a store may still serve many reads. So after a sweep has sampled a table, it pauses this many times as long.
+const SAMPLING_PAUSE_FACTOR: u32 = 9;
+/// Merges that are not due also wait until less than this fraction of a memtable is written in [`IDLE_AFTER`]. Otherwise, steady
+/// writes would cause one after each flush.
+const FEW_WRITES_PART: u64 = 16;
 
 impl Store {
     /// Starts the background threads of a node. Dropping the result stops and joins them.
@@ -35,6 +40,7 @@ impl Store {
             spawn("applier", &self.wake_apply, apply_step, None)?,
             spawn("flush", &self.wake_flush, housekeeping_step, Some(PAUSE))?,
         ];
+        self.tree.retired.set_enabled(true);
         threads.extend(self.spawn_compaction()?);
         threads.extend(self.spawn_checks()?);
         Ok(Workers { _threads: threads })
@@ -73,14 +79,7 @@ impl Store {
     /// The compaction thread and its helpers for large merges.
     fn spawn_compaction(self: &Arc<Self>) -> Result<Vec<WorkerThread>> {
         let failed = |e| Error::io("start a thread for", &self.dir, e);
-        let now = self.env.clock.monotonic();
-        let worker = Compaction {
-            store: Arc::clone(self),
-            flushes: 0,
-            idle_since: now,
-            not_before: now,
-            refused: Default::default(),
-        };
+        let worker = Compaction::new(self);
         let thread = WorkerThread::spawn_in_background("compaction", self.wake_compaction.clone(), worker);
         let mut threads = vec![thread.map_err(failed)?];
         for (n, wake) in self.wake_helpers.iter().enumerate() {
@@ -118,11 +117,24 @@ impl Store {
     }
 }
 
+/// A count, and when it has last changed.
+#[derive(Clone, Copy)]
+struct Activity(u64, Duration);
+
+impl Activity {
+    fn is_idle(&mut self, count: u64, now: Duration) -> bool {
+        if count != self.0 {
+            *self = Self(count, now);
+        }
+        now.saturating_sub(self.1) >= IDLE_AFTER
+    }
+}
+
 /// Runs the compactions that are due, and optional ones when the store is idle.
 struct Compaction {
     store: Arc<Store>,
-    flushes: u64,
-    idle_since: Duration,
+    flushes: Activity,
+    writes: Activity,
     /// When the bytes merged so far are paid off at the configured rate.
     not_before: Duration,
     /// Length and end of the pause after a merge failed because too many files were open. The pause grows, because
@@ -131,6 +143,12 @@ struct Compaction {
 }
 
 impl Compaction {
+    fn new(store: &Arc<Store>) -> Self {
+        let now = store.env.clock.monotonic();
+        let none = Activity(0, now);
+        Self { store: Arc::clone(store), flushes: none, writes: none, not_before: now, refused: Default::default() }
+    }
+
     fn compact(&mut self) -> Result<Progress> {
         // The rate limit does not apply while writers are delayed by compaction.
         let rate = self.store.tree.compaction_rate().filter(|_| self.store.tree.slow().is_none());
@@ -160,15 +178,17 @@ impl Compaction {
             return Ok(progress);
         }
         let now = self.store.env.clock.monotonic();
-        let flushes = self.store.tree.flushes();
-        if flushes != self.flushes {
-            (self.flushes, self.idle_since) = (flushes, now);
-        }
-        if now.saturating_sub(self.idle_since) < IDLE_AFTER {
+        let (tree, few_bytes) = (&self.store.tree, self.store.tree.flush_bytes() / FEW_WRITES_PART);
+        let has_few_writes = self.writes.is_idle(tree.unflushed_bytes() / few_bytes.max(1), now);
+        if !self.flushes.is_idle(tree.flushes(), now) {
             return Ok(Progress::Sleep(PAUSE));
         }
         if self.store.reclaim(true)? == Progress::Worked {
-            return Ok(Progress::Worked);
+            let took = self.store.env.clock.monotonic().saturating_sub(now);
+            return Ok(Progress::Sleep(took.saturating_mul(SAMPLING_PAUSE_FACTOR).min(PAUSE)));
+        }
+        if !has_few_writes {
+            return Ok(Progress::Sleep(PAUSE));
         }
         Ok(match self.store.tree.settle_step()? {
             Progress::Idle => Progress::Sleep(PAUSE),
@@ -177,8 +197,15 @@ impl Compaction {
     }
 }
 
+impl Drop for Compaction {
+    fn drop(&mut self) {
+        self.store.tree.retired.set_enabled(false);
+    }
+}
+
 impl Worker for Compaction {
     fn step(&mut self) -> Progress {
+        self.store.tree.retired.release();
         let (pause, until) = self.refused;
         let now = self.store.env.clock.monotonic();
         if now < until {
@@ -315,13 +342,17 @@ mod tests {
     use crate::{ClusterId, CommitTs, Env, Options, TimelineId};
 
     fn store() -> (Arc<SimFs>, SimFatal, Arc<SimClock>, Arc<Store>) {
+        store_with(&Options::tiny())
+    }
+
+    fn store_with(options: &Options) -> (Arc<SimFs>, SimFatal, Arc<SimClock>, Arc<Store>) {
         let fs = SimFs::new(1);
         let dir = Path::new("/data");
         fs.prepare_dir(dir).unwrap();
         let clock = SimClock::new(CommitTs(1_000_000));
         let (env, fatal) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), 1);
         let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
-        let store = Arc::new(Store::create(env, dir, &Options::tiny(), identity).unwrap());
+        let store = Arc::new(Store::create(env, dir, options, identity).unwrap());
         (fs, fatal, clock, store)
     }
 
@@ -367,14 +398,7 @@ mod tests {
     fn flushes_and_merges_without_file_handles_are_repeated_after_a_pause() {
         let (fs, fatal, clock, store) = store();
         let mut flush = flush_worker(&store);
-        let now = store.env.clock.monotonic();
-        let mut merge = Compaction {
-            store: Arc::clone(&store),
-            flushes: 0,
-            idle_since: now,
-            not_before: now,
-            refused: Default::default(),
-        };
+        let mut merge = Compaction::new(&store);
         run(&mut flush);
         freeze_one(&store, 0);
         fs.set_open_files_max(fs.open_files());
@@ -406,6 +430,45 @@ mod tests {
         let stats = store.stats();
         assert!(stats.tree.compactions > 0 && stats.open_files.trouble().is_none(), "{stats:?}");
         assert_eq!(fatal.messages(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn the_compaction_thread_of_a_node_removes_the_tables_that_a_reader_has_used_last() {
+        let (fs, _, _, store) = store();
+        let (mut flush, mut merge) = (flush_worker(&store), Compaction::new(&store));
+        store.tree.retired.set_enabled(true);
+        for n in 0..6 {
+            freeze_one(&store, n);
+            run(&mut flush);
+        }
+        let view = store.view();
+        run(&mut merge);
+        let files = fs.files();
+        drop(view);
+        assert_eq!(fs.files(), files);
+        run(&mut merge);
+        assert!(fs.files().len() < files.len() && store.tree.obsolete_tables() == 0);
+    }
+
+    #[test]
+    fn a_merge_that_is_not_due_waits_until_the_writes_end() {
+        let (_, _, clock, store) =
+            store_with(&Options { segment_bytes: 4 << 20, ..Options::with_memory_limit(64 << 20) });
+        let mut merge = Compaction::new(&store);
+        for n in 0..2 {
+            store.tree.compact_all().unwrap();
+            freeze_one(&store, n);
+            run(&mut flush_worker(&store));
+        }
+        let before = store.stats().tree.compactions;
+        for n in 0..4 {
+            store.write(Batch::new().put(&[n], &vec![n; 400_000]).unwrap(), &[], Durability::Written).unwrap();
+            while run(&mut merge) != Progress::Sleep(PAUSE) {}
+            clock.advance(IDLE_AFTER);
+            assert_eq!(store.stats().tree.compactions, before);
+        }
+        while run(&mut merge) != Progress::Sleep(PAUSE) {}
+        assert!(store.stats().tree.compactions > before);
     }
 
     /// Reads wait for everything that is committed.

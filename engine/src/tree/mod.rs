@@ -48,6 +48,7 @@ mod published;
 mod range_index;
 mod read_only;
 mod repair;
+mod retired;
 mod scrub;
 mod stats;
 mod stop;
@@ -116,6 +117,7 @@ pub struct Tree {
     merge_file: FileWait,
     pool: ChunkPool,
     removal: Arc<FileRemoval>,
+    pub(crate) retired: retired::Retired,
 }
 
 impl Drop for Tree {
@@ -250,6 +252,7 @@ impl Tree {
             flushing: Mutex::new(()),
             compacting: Mutex::default(),
             sweeper,
+            retired: retired::Retired::default(),
             horizon: floor::Horizon::default(),
             damaged: Damage::default(),
             suspects,
@@ -361,6 +364,11 @@ impl Tree {
     /// Returns the size of all memtables in bytes.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.published.with(|v| v.memtables().map(|m| m.bytes() as u64).sum())
+    }
+
+    /// Returns the size at which a memtable is flushed, in bytes.
+    pub(crate) const fn flush_bytes(&self) -> u64 {
+        self.options.memtable_bytes as u64
     }
 
     /// Returns the size of the main tables in bytes.

@@ -361,3 +361,15 @@ fn reads_of_the_past_are_right_or_rejected() {
         world.check("at the end");
     }
 }
+
+#[test]
+fn a_sweep_that_finds_nothing_reads_a_small_part_of_the_tables() {
+    let mut world = World::new(1);
+    (0..3000).for_each(|n| world.put(key(n), 200, None).unwrap());
+    world.clock.advance(WINDOW * 2);
+    world.write(&Batch::new()).unwrap();
+    let before = world.fs.transferred().0;
+    world.work();
+    let (read, all) = (world.fs.transferred().0 - before, world.table_bytes());
+    assert!((all / 20..all / 3).contains(&read), "it has read {read} of {all} bytes");
+}

@@ -28,11 +28,6 @@ fn store(options: &Options) -> (Arc<Store>, Arc<SimClock>) {
     (Arc::new(Store::create(env, Path::new("/data"), options, identity).unwrap()), clock)
 }
 
-fn compaction(store: &Arc<Store>) -> Compaction {
-    let now = store.env.clock.monotonic();
-    Compaction { store: Arc::clone(store), flushes: 0, idle_since: now, not_before: now, refused: Default::default() }
-}
-
 /// Adds a table to level 0, with random keys out of 400.
 fn flush_some(store: &Store, rng: &SeededRng) {
     for _ in 0..30 {
@@ -48,7 +43,7 @@ fn merges_respect_their_rate_and_flushes_are_not_limited() {
     let options = Options { compaction_bytes_per_second: RATE, ..one_flush_at_a_time() };
     let (store, clock) = store(&options);
     let rng = SeededRng::new(1);
-    let mut worker = compaction(&store);
+    let mut worker = Compaction::new(&store);
     let mut helper = MergeHelper { store: Arc::clone(&store) };
     // Start and size of each step that merged something.
     let mut merged = Vec::new();
@@ -108,7 +103,7 @@ fn the_rate_is_ignored_while_writers_are_delayed() {
     let options = Options { compaction_bytes_per_second: 1, ..one_flush_at_a_time() };
     let (store, clock) = store(&options);
     let rng = SeededRng::new(2);
-    let mut worker = compaction(&store);
+    let mut worker = Compaction::new(&store);
     for _ in 0..12 {
         flush_some(&store, &rng);
     }

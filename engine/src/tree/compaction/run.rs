@@ -369,7 +369,7 @@ impl Tree {
                     if let Some(count) = dropped.get_mut(why as usize) {
                         *count += table.properties().entries;
                     }
-                    table.mark_obsolete();
+                    self.retired.add(&table);
                 }
                 self.counters.dropped(&dropped);
                 self.counters.deleted_unread.fetch_add(1, Ordering::Relaxed);
@@ -474,7 +474,7 @@ impl Tree {
         let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
         let removed = job.inputs.iter().map(|t| t.id()).collect();
         self.install(&Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
-        job.inputs.iter().for_each(|t| t.mark_obsolete());
+        job.inputs.iter().for_each(|t| self.retired.add(t));
         let c = &self.counters;
         c.compactions.fetch_add(1, Ordering::Relaxed);
         for part in parts {

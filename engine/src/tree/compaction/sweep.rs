@@ -14,9 +14,6 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
-use crate::table::Bounds;
-use crate::table::cache::Caching;
-use crate::table::cursor::TableCursor;
 use crate::table::reader::Table;
 use crate::tree::version::Version;
 use crate::tree::{Tree, lock};
@@ -123,7 +120,7 @@ impl Tree {
         Lsn(self.sweeper.dropped.load(Ordering::Relaxed))
     }
 
-    /// Does a step of a sweep. One begins only if the tree is idle, the disk space is short, or history is given up.
+    /// Does a step of a sweep. One begins and samples only if the tree is idle, the disk space is short, or history is given up.
     /// [`Tree::compact_step`] runs the rewrites that this starts.
     ///
     /// # Errors
@@ -137,6 +134,10 @@ impl Tree {
         }
         let drops = self.given_up_history();
         let must_drop = drops > self.dropped_history();
+        let can_wait = |sweep: &Sweep| sweep.stage == Stage::Sampling && !sweep.subject.is_urgent;
+        if !(is_idle || is_short || must_drop) && state.sweep.as_ref().is_some_and(can_wait) {
+            return Ok(Swept::Nothing);
+        }
         match state.sweep.take().filter(|sweep| !must_drop || sweep.drops == drops) {
             // After an error, a later sweep starts from the beginning.
             Some(sweep) => self.continue_sweep(&mut state, sweep),
@@ -283,20 +284,12 @@ impl Tree {
         let rule = Rule::new(Arc::clone(&version.ranges), floor, below(version, level, &[table.id()]));
         let mut rule = rule.with_above(Some(Arc::new(version.above(table.id()))));
         let (mut all, mut useless) = (0_u64, 0_u64);
-        let mut start = Vec::new();
-        for (end, _) in table.sample_keys(SAMPLES)? {
-            // A zero byte makes the next higher key. The rule must not see a key twice.
-            let end = [end.as_slice(), &[0]].concat();
-            let bounds = Bounds::new(std::mem::replace(&mut start, end.clone()), end);
-            let mut cursor = TableCursor::new(Arc::clone(table), bounds, false, Caching::Bypass);
-            let enough = all + self.options.block_bytes as u64;
-            while all < enough && cursor.advance()? {
-                let Some(entry) = cursor.entry() else { break };
-                let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
-                all += bytes;
-                useless += if matches!(rule.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
-            }
-        }
+        table.sample_entries(SAMPLES, |entry| {
+            let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
+            all += bytes;
+            useless += if matches!(rule.judge(entry)?, Fate::Drop(_)) { bytes } else { 0 };
+            Ok(())
+        })?;
         let share = u128::from(table.bytes()) * u128::from(useless) / u128::from(all.max(1));
         Ok(u64::try_from(share).unwrap_or_default())
     }
