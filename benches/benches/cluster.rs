@@ -5,6 +5,9 @@
 //!
 //! With `--against`, the part `peers` compares this build of the server with another one instead of etcd. The part `counts` prints
 //! the allocations and system calls for an operation under the same loads, which vary much less than times.
+//!
+//! Two parts run only if they are named. `day [--gib N] [--keep DIR]` runs a mixed load on real data, through a backup and failures.
+//! With `--keep`, the next run reuses the imported data. `cold-gets` reads from a slow disk.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
@@ -17,6 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use hdrhistogram::Histogram;
 use mainstay_benches::compare::Comparison;
+use mainstay_benches::day::{Day, cold_gets};
 use mainstay_benches::{Nodes, binary, counts, figure, load};
 use mainstay_client::{Client, Condition, Scan, Write};
 
@@ -36,20 +40,31 @@ fn main() -> anyhow::Result<()> {
     let mut plan =
         Plan { seconds: Duration::from_secs(5), keys: 50_000, rounds: 3, json: None, binary: binary()?, part: None };
     let (mut against, mut turns) = (None, 11);
+    let (mut gib, mut keep) = (1.0, None);
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "--quick" => (plan.seconds, plan.keys, plan.rounds, turns) = (Duration::from_secs(2), 10_000, 1, 1),
             "--against" => against = Some(args.next().context("--against needs a binary")?.into()),
             "--json" => plan.json = Some(args.next().context("--json needs a file")?.into()),
-            "peers" | "counts" | "modes" | "hot-key" => plan.part = Some(arg),
+            "--gib" => gib = args.next().and_then(|n| n.parse().ok()).context("--gib needs a number")?,
+            "--keep" => keep = Some(args.next().context("--keep needs a directory")?.into()),
+            "peers" | "counts" | "modes" | "hot-key" | "day" | "cold-gets" => plan.part = Some(arg),
             // Cargo passes this to every benchmark.
             "--bench" => {}
             other => anyhow::bail!(
-                "unknown argument {other}; use peers, counts, modes, hot-key, --quick, --json or --against"
+                "unknown argument {other}; use peers, counts, modes, hot-key, day, cold-gets, --quick, --json, --against, --gib or --keep"
             ),
         }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    match plan.part.as_deref() {
+        Some("day") => {
+            let day = Day { binary: plan.binary, gib, phase: plan.seconds * 12, keep, json: plan.json };
+            return runtime.block_on(day.run());
+        }
+        Some("cold-gets") => return runtime.block_on(cold_gets::run(&plan.binary, plan.json.as_deref())),
+        _ => {}
+    }
     let runs = |part| plan.part.as_deref().is_none_or(|only| only == part);
     let comparison = Comparison { binary: plan.binary.clone(), against, rounds: turns, json: plan.json.clone() };
     if counts::is_counted() {

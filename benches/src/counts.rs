@@ -1,7 +1,7 @@
 //! Counts the allocations and system calls of processes. Counting slows them down, so no time is measured meanwhile.
 
 use std::io::{Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
@@ -15,16 +15,21 @@ pub fn is_counted() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }
 
+/// Compiles a source file of this crate into a library for `LD_PRELOAD` in `dir`.
+pub(crate) fn compile(name: &str, dir: &Path) -> anyhow::Result<PathBuf> {
+    let (source, library) = (format!("{}/src/{name}", env!("CARGO_MANIFEST_DIR")), dir.join("preload.so"));
+    let compiled = Command::new("cc").args(["-O2", "-shared", "-fPIC", &source, "-o"]).arg(&library).status();
+    ensure!(compiled.context("starting cc")?.success(), "{source} does not compile");
+    Ok(library)
+}
+
 /// Runs a command so that its allocations, and those of its children, are counted.
 ///
 /// # Errors
 /// There is no C compiler, or the command fails.
 pub fn run_counted(command: &mut Command) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let library = dir.path().join("counts.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/counts.c");
-    let compiled = Command::new("cc").args(["-O2", "-shared", "-fPIC", source, "-o"]).arg(&library).status();
-    ensure!(compiled.context("starting cc")?.success(), "{source} does not compile");
+    let library = compile("counts.c", dir.path())?;
     ensure!(command.env("LD_PRELOAD", &library).env(VARIABLE, dir.path()).status()?.success(), "counting has failed");
     Ok(())
 }

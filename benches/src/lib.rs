@@ -2,6 +2,7 @@
 
 pub mod compare;
 pub mod counts;
+pub mod day;
 pub mod load;
 pub mod peers;
 pub mod usage;
@@ -137,7 +138,7 @@ impl Nodes {
                 args.extend(["--etcd-listen", addr]);
             }
             let data = nodes.dir.path().join(&id);
-            nodes.launch(binary, &data, client, &args)?;
+            nodes.launch(Command::new(binary), &data, client, &args)?;
         }
         Ok(nodes)
     }
@@ -149,13 +150,12 @@ impl Nodes {
     pub fn alone(binary: &Path, data: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let mut nodes = Self::none()?;
         let peer = free_addr()?;
-        nodes.launch(binary, data, &free_addr()?, &[&["--peer-listen", &peer], args].concat())?;
+        nodes.launch(Command::new(binary), data, &free_addr()?, &[&["--peer-listen", &peer], args].concat())?;
         Ok(nodes)
     }
 
     /// Starts a node and waits until it is ready.
-    fn launch(&mut self, binary: &Path, data: &Path, client: &str, args: &[&str]) -> anyhow::Result<()> {
-        let mut command = Command::new(binary);
+    fn launch(&mut self, mut command: Command, data: &Path, client: &str, args: &[&str]) -> anyhow::Result<()> {
         command.args(["server", "--listen", client, "--data"]).arg(data).args(args);
         command.envs(BUCKET_CREDENTIALS);
         let ready = self.spawn(&mut command).context("starting a node")?.blocking_ready(READY_TIMEOUT);
@@ -186,8 +186,13 @@ impl Nodes {
 /// # Errors
 /// The process has ended.
 pub fn most_memory(pid: u32) -> anyhow::Result<u64> {
+    memory(pid, "VmHWM:")
+}
+
+/// Returns a size from the status of a process, in bytes.
+fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:")).context("the process has ended")?;
+    let line = status.lines().find_map(|l| l.strip_prefix(field)).context("the process has ended")?;
     let kib: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kib << 10)
 }
@@ -206,6 +211,18 @@ pub fn figure(
 ) -> anyhow::Result<()> {
     let compared = ratio.map_or_else(String::new, |r| format!("  {r:.2} times the best other system"));
     println!("{system:<22} {workload:<26} {value:>12.1} {unit}{compared}");
+    save_figure(file, workload, system, value, unit, ratio)
+}
+
+/// The same without printing it.
+fn save_figure(
+    file: Option<&Path>,
+    workload: &str,
+    system: &str,
+    value: f64,
+    unit: &str,
+    ratio: Option<f64>,
+) -> anyhow::Result<()> {
     if let Some(path) = file {
         let line = serde_json::json!({
             "bench": "cluster", "workload": workload, "system": system, "value": value, "unit": unit,

@@ -1,0 +1,39 @@
+//! Measures the gets of one client from a node whose disk takes 1 ms for each read.
+
+use std::path::Path;
+use std::process::Command;
+
+use mainstay_client::Client;
+
+use super::{System, data, mainstay};
+use crate::load::{Rate, repeat};
+use crate::peers::Store;
+use crate::{Nodes, counts, figure, free_addr};
+
+/// Size of the data. It is 16 times the memory of the node.
+const GIB: f64 = 0.5;
+const MEMORY: &str = "storage.memory_limit=32MiB";
+const GETS: u64 = 20_000;
+
+/// Prints the rate of the gets.
+///
+/// # Errors
+/// This is not Linux with glibc and a C compiler, or a call fails.
+pub async fn run(binary: &Path, json: Option<&Path>) -> anyhow::Result<()> {
+    let (dir, keys) = (tempfile::tempdir()?, data::keys_in(GIB));
+    let data = dir.path().join("data");
+    let node = Nodes::alone(binary, &data, &[])?;
+    let client = Client::connect(&node.endpoints)?;
+    data::import(keys, |pairs| mainstay::Cluster::put_all(&client, pairs)).await?;
+    drop(node);
+
+    let (mut node, mut command) = (Nodes::none()?, Command::new(binary));
+    command.env("LD_PRELOAD", counts::compile("day/slow_disk.c", dir.path())?);
+    node.launch(command, &data, &free_addr()?, &["--peer-listen", &free_addr()?, "--set", MEMORY])?;
+    let client = Client::connect(&node.endpoints)?;
+    let get = move |client: Client, _| async move { Store::get(&client, data::key(fastrand::u64(..keys))).await };
+    // The first gets load the indexes.
+    repeat(&client, GETS / 10, get).await?;
+    let rate = Rate::of(&node, GETS, repeat(&client, GETS, get)).await?;
+    figure(json, "cold-gets", "one node", rate.per_second, "op/s", None)
+}

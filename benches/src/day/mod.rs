@@ -1,0 +1,161 @@
+//! A day in the life of three nodes with real data: a light, mixed load at a fixed rate, beside what operators do and what goes wrong.
+//!
+//! The load never pauses between the phases, and a request belongs to the phase in which it was due. In the end, a restore must
+//! have every key.
+
+#![expect(clippy::disallowed_methods, reason = "a benchmark uses real time, threads and files")]
+
+pub mod cold_gets;
+mod data;
+mod etcd;
+mod load;
+mod mainstay;
+mod members;
+mod report;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+
+use crate::peers::Store;
+use data::{Expected, Pairs};
+use load::Load;
+use members::Members;
+use report::Phase;
+
+/// etcd takes part up to this size. It recommends no more than 8 GiB for its file, which is much larger than the data.
+const ETCD_GIB_MAX: f64 = 1.0;
+/// Maximum time of a phase.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// A cluster of three nodes.
+trait System: Sized {
+    const NAME: &str;
+    type Client: Store;
+
+    /// Starts the nodes with the data in `dir`, if it has any.
+    async fn start(binary: &Path, dir: &Path) -> anyhow::Result<Self>;
+    fn members(&self) -> &Members;
+    /// Returns a client with a connection of its own, which retries through a failover.
+    async fn client(&self) -> anyhow::Result<Self::Client>;
+    async fn put_all(client: &Self::Client, pairs: Pairs) -> anyhow::Result<()>;
+    async fn primary(&self) -> anyhow::Result<usize>;
+    /// Whether a node has a key, and takes part in the cluster.
+    async fn has(&self, node: usize, key: &str) -> bool;
+    async fn back_up(&self) -> anyhow::Result<()>;
+    /// Prepares the cluster for the return of a node with an empty disk.
+    async fn replace(&self, node: usize) -> anyhow::Result<()>;
+    /// Restores into a new directory.
+    async fn restore(&self, to: &Path) -> anyhow::Result<()>;
+    /// Checks the keys in a restored directory.
+    async fn verify(&self, restored: &Path, expected: Expected) -> anyhow::Result<()>;
+}
+
+/// The settings of the benchmark.
+#[derive(Clone, Debug)]
+pub struct Day {
+    /// The server.
+    pub binary: PathBuf,
+    /// Size of the values on each node.
+    pub gib: f64,
+    /// Length of the phases in which only the load runs.
+    pub phase: Duration,
+    /// The directory in which Mainstay's data stays for the next run.
+    pub keep: Option<PathBuf>,
+    /// The file that the figures are appended to.
+    pub json: Option<PathBuf>,
+}
+
+impl Day {
+    /// Runs the day with Mainstay, and with etcd if it is installed and the data is small enough.
+    ///
+    /// # Errors
+    /// A phase or a call to Mainstay fails, or the restore lacks a key.
+    pub async fn run(&self) -> anyhow::Result<()> {
+        ensure!((0.001..1e4).contains(&self.gib), "--gib needs a number from 0.001 to 10000");
+        // The usual temporary directory may be in memory.
+        let exe = std::env::current_exe()?;
+        let scratch = || anyhow::Ok(tempfile::tempdir_in(exe.parent().context("no target directory")?)?);
+        let failed = match &self.keep {
+            Some(keep) => {
+                self.with::<mainstay::Cluster>(&std::path::absolute(keep)?.join(format!("{}-gib", self.gib))).await?
+            }
+            None => self.with::<mainstay::Cluster>(scratch()?.path()).await?,
+        };
+        if self.gib <= ETCD_GIB_MAX && etcd::is_installed().await {
+            self.with::<etcd::Cluster>(scratch()?.path()).await?;
+        } else {
+            println!("left out etcd, which needs etcd and etcdctl 3.5 in PATH, and at most {ETCD_GIB_MAX} GiB");
+        }
+        ensure!(failed == 0, "{failed} calls to Mainstay have failed");
+        Ok(())
+    }
+
+    /// Returns the number of failed calls.
+    async fn with<S: System>(&self, dir: &Path) -> anyhow::Result<usize> {
+        let (keys, imported, restored) = (data::keys_in(self.gib), dir.join("imported"), dir.join("restored"));
+        std::fs::create_dir_all(dir)?;
+        members::remove(&restored).await?;
+        let system = S::start(&self.binary, dir).await?;
+        let (client, members) = (system.client().await?, system.members());
+        let first = if imported.exists() {
+            "after a restart"
+        } else {
+            Phase::run("import", members, data::import(keys, |pairs| S::put_all(&client, pairs))).await?;
+            std::fs::write(imported, "")?;
+            "after the import"
+        };
+        let load = Load::start(system.client().await?, system.client().await?, keys, dir).await?;
+        let rest = async |time| {
+            tokio::time::sleep(time).await;
+            anyhow::Ok(())
+        };
+        let crash = async {
+            let node = system.primary().await?;
+            members.kill(node);
+            rest(self.phase / 6).await?;
+            rejoin(&system, &client, node).await?;
+            rest(self.phase / 6).await
+        };
+        let new_disk = async {
+            let node = (system.primary().await? + 1) % members::COUNT;
+            members.kill(node);
+            // Deleting gigabytes would load the disk of the other nodes, so that waits until the end.
+            let lost = tempfile::tempdir_in(dir)?;
+            std::fs::rename(members.data(node), lost.path().join("data"))?;
+            system.replace(node).await?;
+            rejoin(&system, &client, node).await.map(|()| lost)
+        };
+        let mut _lost = None;
+        let mut phases = vec![
+            Phase::run(first, members, rest(self.phase)).await?,
+            Phase::run("steady", members, rest(self.phase * 2)).await?,
+            Phase::run("base backup", members, system.back_up()).await?,
+            Phase::run("primary crash", members, crash).await?,
+            Phase::run("new disk", members, async { new_disk.await.map(|lost| _lost = Some(lost)) }).await?,
+        ];
+        let expected = Expected { imported: keys, acknowledged: load.acknowledged() };
+        phases.push(Phase::run("restore", members, system.restore(&restored)).await?);
+        let samples = load.stop().await;
+        (0..members::COUNT).for_each(|node| members.kill(node));
+        let failed = report::print(self, S::NAME, &phases, &samples)?;
+        system.verify(&restored, expected).await?;
+        members::remove(&restored).await?;
+        Ok(failed)
+    }
+}
+
+/// Starts a node, and waits until a new write reaches it within a second.
+async fn rejoin<S: System>(system: &S, client: &S::Client, node: usize) -> anyhow::Result<()> {
+    system.members().start(node)?;
+    loop {
+        let key = format!("marker/{}", fastrand::u64(..));
+        client.put(key.clone().into_bytes(), b"1".to_vec()).await?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if system.has(node, &key).await {
+            return Ok(());
+        }
+        system.members().check(node)?;
+    }
+}
