@@ -34,7 +34,7 @@ pub(super) fn run(name: &str, args: &[&str], lines: &mut BTreeSet<String>) {
 const METRICS: &str = "metrics.txt";
 
 /// Commands and their arguments. `{…}` is replaced by a path or an address.
-const COMMANDS: [(&str, &str); 42] = [
+const COMMANDS: [(&str, &str); 43] = [
     ("put", "k 1"),
     ("put", "k 2 --if-absent"),
     ("put", "counter 1"),
@@ -77,6 +77,7 @@ const COMMANDS: [(&str, &str); 42] = [
     ("drill list", ""),
     ("cert create-ca", "--dir {certs}"),
     ("cert create-client", "somebody --dir {certs}"),
+    ("cert renew", "somebody --dir {certs}"),
 ];
 
 /// The requests for documents over HTTP.
