@@ -16,6 +16,7 @@ use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::documents::{TableId, TableRef};
 use crate::restore::follow::STANDBY;
+use crate::restore::speed::TRIAL_PREFIX;
 
 /// File that identifies a directory as the working directory of a restore. It names what the replay started from.
 const MARKER: &str = RESTORING;
@@ -173,7 +174,9 @@ fn data_in(fs: &dyn Fs, dir: &Path) -> Result<Vec<String>> {
 /// Returns a name that does not belong to an unfinished restore.
 fn foreign(names: &[String]) -> Option<&String> {
     let is_marked = names.iter().any(|n| n == MARKER);
-    names.iter().find(|n| *n != MARKER_TMP && !(is_marked && UNFINISHED.contains(&n.as_str())))
+    let is_own =
+        |name: &str| name == MARKER_TMP || name.starts_with(TRIAL_PREFIX) || is_marked && UNFINISHED.contains(&name);
+    names.iter().find(|name| !is_own(name))
 }
 
 fn lock_existing(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn LockGuard>> {

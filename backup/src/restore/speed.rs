@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::restore::Builder;
+use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Options, Position, TimelineId};
 
 use crate::blocking::blocking;
@@ -26,6 +27,8 @@ use crate::repository::probe::latency;
 use crate::repository::table_copy::download_table;
 use crate::restore::plan::{Estimate, RestorePlan, Target, plan};
 
+/// The start of the name of a directory for [`predict`]. A restore removes one that a killed process has left in its way.
+pub const TRIAL_PREFIX: &str = "mainstay-dry-run-";
 /// Maximum size of the tables, and of the log, that [`predict`] restores. Caches make a disk seem too fast for much less.
 const TRIAL_BYTES_MAX: u64 = 512 << 20;
 /// On a slow line, it restores only what arrives in about this many seconds.
@@ -90,10 +93,23 @@ pub fn predict<'a>(
         let size = |pieces: &[Piece]| pieces.iter().map(|p| p.bytes).sum();
         let pieces = sample(densest(&plan.pieces).iter().copied(), enough, |p| p.bytes);
         let (done, started) = (size(&pieces), env.clock.monotonic());
-        replay(&access, env, pieces, &dir.join("log"), &Options::default()).await?;
+        let store = replay(&access, env, pieces, &dir.join("log"), &Options::default()).await?;
         let log = scale(env.clock.monotonic().saturating_sub(started), done, size(&plan.pieces));
-        Ok((tables.max(reading.seconds), (tables + log).max(reading.seconds)))
+        let end = finish(env, store, dir, Identity { cluster: plan.cluster, timeline: plan.timeline }).await?;
+        Ok((tables.max(reading.seconds), (tables + log).max(reading.seconds) + end.as_secs_f64()))
     })
+}
+
+/// Returns the time for the last flush and the new log, which is the same for any size.
+async fn finish(env: &Env, store: Option<Builder>, dir: &Path, identity: Identity) -> Result<Duration> {
+    let (env, dir) = (env.clone(), dir.join("empty"));
+    blocking(move || {
+        let started = env.clock.monotonic();
+        let store = store.map_or_else(|| Builder::create(env.clone(), &dir, &Options::default(), None), Ok)?;
+        store.finish_seed(identity)?;
+        Ok(env.clock.monotonic().saturating_sub(started))
+    })
+    .await
 }
 
 /// Restores a small part of the newest backup of `timeline` into the new directory `dir`. The caller removes it.
@@ -145,7 +161,13 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
 }
 
 /// Downloads log objects and replays them into a new engine in `dir`.
-async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engine: &Options) -> Result<()> {
+async fn replay(
+    access: &Access,
+    env: &Env,
+    pieces: Vec<Piece>,
+    dir: &Path,
+    engine: &Options,
+) -> Result<Option<Builder>> {
     let mut objects = fetch_ahead(access.clone(), pieces);
     let mut replayed = None;
     while let Some((_, object)) = objects.try_next().await? {
@@ -173,5 +195,5 @@ async fn replay(access: &Access, env: &Env, pieces: Vec<Piece>, dir: &Path, engi
         };
         replayed = Some(blocking(replay).await?);
     }
-    Ok(())
+    Ok(replayed)
 }

@@ -259,8 +259,11 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> anyhow::Result<Ex
 
 async fn until_interrupted(global: &Global, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
     let stop = CancellationToken::new();
-    let next =
-        if args.prefix.is_some() { "run the same command again" } else { "run the same command again to continue it" };
+    let next = if args.prefix.is_some() || args.dry_run {
+        "run the same command again"
+    } else {
+        "run the same command again to continue it"
+    };
     match interruptible(&stop, Box::pin(restore(global, args, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
         Some((Err(_), true)) | None => {

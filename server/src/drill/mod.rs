@@ -122,7 +122,7 @@ pub struct DrillArgs {
     #[arg(help_heading = SCRATCH)]
     #[arg(long, value_name = "URL")]
     scratch_repository: Option<String>,
-    /// Maximum time before a committed record is archived
+    /// Time between two uploads of the committed records
     #[arg(help_heading = SCRATCH)]
     #[arg(long, default_value_t = 1000, value_parser = archive_interval, value_name = "MS")]
     archive_interval_ms: u64,

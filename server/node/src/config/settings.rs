@@ -161,7 +161,7 @@ settings! {
     /// timeline that a standby follows, if two clusters continue the same data; default: the newest
     "archive.timeline", flag("timeline", "TIMELINE")
         => config.timeline: Option<TimelineId> = optional(parsed_by(parse_timeline));
-    /// maximum time before a committed record is archived: milliseconds, or a duration such as 2s; more than 25s counts as 25s
+    /// time between two uploads of the committed records: milliseconds, or a duration such as 2s; more than 25s counts as 25s
     "archive.interval_ms" = "1000", flag("archive-interval-ms", "MS")
         => config.archive_interval_ms: u64 = millis(10..=3_600_000);
     /// time between two test restores of the newest backup: seconds, or a duration such as 12h; 0 turns them off

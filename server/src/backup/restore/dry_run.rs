@@ -28,7 +28,7 @@ struct Scratch(PathBuf);
 impl Scratch {
     fn near(data: &Path) -> anyhow::Result<Self> {
         let parent = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-        let dir = parent.join(format!("mainstay-dry-run-{:016x}", Env::real().rng.next_u64()));
+        let dir = parent.join(format!("{}{:016x}", speed::TRIAL_PREFIX, Env::real().rng.next_u64()));
         let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
         created.with_context(|| format!("cannot write to {}", parent.display()))?;
         Ok(Self(dir))
@@ -80,6 +80,7 @@ pub(super) async fn run(
         let download = time(report.estimated_download_seconds);
         let estimate = match report.estimated_seconds.map(time) {
             Some(all) => format!("about {all}, of which {download} to download and write"),
+            None if args.instant => format!("about {download} until the running node has downloaded everything"),
             None => format!("about {download} to download"),
         };
         let (rate, latency) = (size::bytes(reading.download_rate as u64), reading.latency.as_millis());

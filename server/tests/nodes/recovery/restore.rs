@@ -323,4 +323,8 @@ async fn a_dry_run_predicts_the_whole_restore_and_leaves_nothing_behind() {
         assert!(0.0 < download && download <= all, "{planned:#}");
         assert_eq!(std::fs::read_dir(target.path()).unwrap().count(), 0);
     }
+    let of_killed_run = target.join("mainstay-dry-run-1");
+    std::fs::create_dir_all(of_killed_run.join("tables")).unwrap();
+    succeed(&["restore", "--repository", &bucket, "--data", target.path().to_str().unwrap(), "--to-latest"]);
+    assert!(!of_killed_run.exists());
 }
