@@ -10,7 +10,7 @@ use mainstay_proto::etcd::kv_client::KvClient;
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use serde_json::Value;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::System;
 use super::data::{Expected, Pairs};
@@ -19,6 +19,8 @@ use crate::peers::{Etcd, Store};
 
 /// Time for a call with its retries, as in Mainstay's client.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of calls in progress. Mainstay's client allows as many reads and writes together.
+const CALLS_MAX: usize = 2048;
 
 pub(super) async fn is_installed() -> bool {
     let version = output(tokio::process::Command::new("etcd").arg("--version")).await;
@@ -33,12 +35,14 @@ async fn etcdctl(args: &[&str]) -> anyhow::Result<Vec<u8>> {
 #[derive(Clone)]
 pub(super) struct Client {
     urls: Arc<[String]>,
+    calls: Arc<Semaphore>,
     primary: Arc<Mutex<Arc<Etcd>>>,
 }
 
 impl Client {
     async fn call<F: Future<Output = anyhow::Result<()>>>(&self, call: impl Fn(Etcd) -> F) -> anyhow::Result<()> {
         let attempts = async {
+            let _permit = self.calls.acquire().await?;
             loop {
                 let tried = Arc::clone(&*self.primary.lock().await);
                 if call(Etcd::clone(&tried)).await.is_ok() {
@@ -99,7 +103,11 @@ impl System for Cluster {
 
     async fn client(&self) -> anyhow::Result<Client> {
         let primary = Arc::new(Etcd::connect(&Etcd::primary(&self.urls).await?)?);
-        Ok(Client { urls: self.urls.clone().into(), primary: Arc::new(Mutex::new(primary)) })
+        Ok(Client {
+            urls: self.urls.clone().into(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            primary: Arc::new(Mutex::new(primary)),
+        })
     }
 
     async fn put_all(client: &Client, pairs: Pairs) -> anyhow::Result<()> {

@@ -127,35 +127,40 @@ impl Day {
             system.replace(node).await?;
             rejoin(&system, &client, node).await.map(|()| lost)
         };
-        let mut _lost = None;
-        let mut phases = vec![
-            Phase::run(first, members, rest(self.phase)).await?,
-            Phase::run("steady", members, rest(self.phase * 2)).await?,
-            Phase::run("base backup", members, system.back_up()).await?,
-            Phase::run("primary crash", members, crash).await?,
-            Phase::run("new disk", members, async { new_disk.await.map(|lost| _lost = Some(lost)) }).await?,
-        ];
-        let expected = Expected { imported: keys, acknowledged: load.acknowledged() };
-        phases.push(Phase::run("restore", members, system.restore(&restored)).await?);
+        let (mut phases, mut _lost) = (Vec::new(), None);
+        let all = async {
+            phases.push(Phase::run(first, members, rest(self.phase)).await?);
+            phases.push(Phase::run("steady", members, rest(self.phase * 2)).await?);
+            phases.push(Phase::run("base backup", members, system.back_up()).await?);
+            phases.push(Phase::run("primary crash", members, crash).await?);
+            phases
+                .push(Phase::run("new disk", members, async { new_disk.await.map(|lost| _lost = Some(lost)) }).await?);
+            let expected = Expected { imported: keys, acknowledged: load.acknowledged() };
+            phases.push(Phase::run("restore", members, system.restore(&restored)).await?);
+            anyhow::Ok(expected)
+        };
+        // If a phase fails, the figures of the earlier ones are still printed.
+        let expected = all.await;
         let samples = load.stop().await;
         (0..members::COUNT).for_each(|node| members.kill(node));
         let failed = report::print(self, S::NAME, &phases, &samples)?;
-        system.verify(&restored, expected).await?;
+        system.verify(&restored, expected?).await?;
         members::remove(&restored).await?;
         Ok(failed)
     }
 }
 
-/// Starts a node, and waits until a new write reaches it within a second.
+/// Starts a node, and waits until it has a new write. Then waits for a second one, so that it also has those of the meantime.
 async fn rejoin<S: System>(system: &S, client: &S::Client, node: usize) -> anyhow::Result<()> {
     system.members().start(node)?;
-    loop {
-        let key = format!("marker/{}", fastrand::u64(..));
-        client.put(key.clone().into_bytes(), b"1".to_vec()).await?;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        if system.has(node, &key).await {
-            return Ok(());
+    for _ in 0..2 {
+        let (key, mut is_written) = (format!("marker/{}", fastrand::u64(..)), false);
+        while !(is_written && system.has(node, &key).await) {
+            system.members().check(node)?;
+            // An overloaded cluster fails this call, too. The load counts such errors.
+            is_written = is_written || client.put(key.clone().into_bytes(), b"1".to_vec()).await.is_ok();
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        system.members().check(node)?;
     }
+    Ok(())
 }
