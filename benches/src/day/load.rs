@@ -15,7 +15,7 @@ use crate::peers::Store;
 
 /// Time between two puts of the shared client, and between two of its gets.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// The same for the puts of the light client, and for the plain syncs. It is no multiple of the other, so they do not coincide.
+/// The same for the puts of the light client, and for the plain syncs. The odd length keeps them out of step with the others.
 const LIGHT_INTERVAL: Duration = Duration::from_micros(20_137);
 
 /// What is timed.
