@@ -1,12 +1,12 @@
 //! The backups of an embedded database, as its program sees them.
 
-#![allow(clippy::disallowed_methods, reason = "the tests move real directories")]
+#![allow(clippy::disallowed_methods, reason = "the tests move real directories, and wait for real threads")]
 
 mod opening;
 mod owners;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::value::Value;
@@ -16,6 +16,7 @@ use crate::embedded::Builder;
 use crate::{Backups, Key, Repository, RestoreOptions, Target, plan, restore};
 
 const PATIENCE: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Place(tempfile::TempDir);
 
@@ -88,10 +89,18 @@ fn churn(db: &Db, kib: usize) {
     db.store().log().release(db.store().tree().flushed().lsn).unwrap();
 }
 
+/// Repeats an attempt until it succeeds. The limit is a time, because the backups notice some changes only by a timer.
+fn until(backups: &Backups, attempt: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !attempt() {
+        assert!(began.elapsed() < PATIENCE, "{:?}", backups.status());
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// Waits until the backups report a problem with this text.
 fn until_problem(backups: &Backups, says: &str) {
-    let is_said = || backups.flush(Duration::from_millis(20)).is_err_and(|e| e.to_string().contains(says));
-    assert!((0..6000).any(|_| is_said()), "{:?}", backups.status());
+    until(backups, || backups.flush(POLL_INTERVAL).is_err_and(|e| e.to_string().contains(says)));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use mainstay_bucket::{Answer, Bucket};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::{Db, Env, Options};
 
-use super::{PATIENCE, Place, churn, keys, until_problem};
+use super::{PATIENCE, POLL_INTERVAL, Place, churn, keys, until, until_problem};
 use crate::embedded::Builder;
 use crate::tests::in_bucket;
 use crate::{Backups, Error, Result};
@@ -88,7 +88,7 @@ impl Run {
 
     fn until_fenced(&self) {
         let is_fenced = || matches!(self.db.put("lost", ""), Err(mainstay_engine::Error::Fenced(_)));
-        assert!((0..6000).any(|_| is_fenced() || self.backups.flush(Duration::from_millis(20)).is_ok() && is_fenced()));
+        until(&self.backups, || is_fenced() || self.backups.flush(POLL_INTERVAL).is_ok() && is_fenced());
     }
 }
 
@@ -284,10 +284,10 @@ fn it_accepts_writes_again_if_the_other_writer_gives_up() {
             .then(|| Answer::refusal(403, "AccessDenied", "cut"))
     });
     assert!(site.open_by(port, "new", true).is_err());
-    assert!((0..6000).any(|_| {
+    until(&old.backups, || {
         let is_written = old.db.put("again", "").is_ok();
-        old.backups.flush(Duration::from_millis(20)).is_ok() && is_written
-    }));
+        old.backups.flush(POLL_INTERVAL).is_ok() && is_written
+    });
     old.backups.close(old.db).unwrap();
     assert_eq!(site.run("new", "new"), ["again", "new", "old"]);
 }
