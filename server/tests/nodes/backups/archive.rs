@@ -128,7 +128,8 @@ async fn with_much_to_archive(cluster: &mut Cluster, bucket: &Bucket) -> (Client
     for endpoint in &endpoints {
         written.flushed(&all, endpoint).await;
     }
-    (all, written, end, lead)
+    // On a busy machine, these writes can cause a failover.
+    (all, written, end, cluster.primary().await.node_id)
 }
 
 /// Stops all nodes, which archives all committed writes. Then restores the newest state and compares it.
