@@ -296,17 +296,18 @@ async fn a_node_reads_few_requests_of_a_client_that_takes_no_replies() {
     let client = Client::connect([&node.client]).unwrap();
     client.put("large", vec![7; 1 << 20]).await.unwrap();
     let mut pipeline = Pipeline::open(&node.client).await;
-    // The node executes the reads of a message in order, and the large replies hold up all others.
-    let reads = (0..4096).map(|i| get(if i < 90 { b"large" } else { b"other" }));
+    // The node executes the reads of a message in order, and the large replies hold up all others. Some large ones fit into
+    // the buffers of the connection, and then no longer count. So the small reads alone reach the limit.
+    let reads = (0..90 + 4096).map(|i| get(if i < 90 { b"large" } else { b"other" }));
     pipeline.send(1, 0, [put(b"first", b"v")]).await;
     pipeline.send(2, 0, reads).await;
-    pipeline.send(4098, 0, [put(b"too many", b"v")]).await;
+    pipeline.send(2 + 90 + 4096, 0, [put(b"too many", b"v")]).await;
     until("the first write", || async { client.get("first").await.unwrap() }, Option::is_some).await;
     for _ in 0..50 {
         client.put("k", "v").await.unwrap();
     }
     assert_eq!(client.get("too many").await.unwrap(), None);
-    pipeline.take(4098).await;
+    pipeline.take(2 + 90 + 4096).await;
     assert!(client.get("too many").await.unwrap().is_some());
 }
 

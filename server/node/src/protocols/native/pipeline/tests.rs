@@ -93,3 +93,23 @@ async fn gets_wait_for_the_disk_together_while_the_other_requests_are_answered()
     drop(client.requests);
     soon("the end of the stream", task).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_is_read_only_while_fewer_requests_than_the_limit_lack_their_reply() {
+    let node = TestService::start().await;
+    let (mut client, task) = Client::connect(&node);
+    let mut task = pin!(tokio::task::unconstrained(task));
+    let mut is_all_read = |client: &Client| {
+        (0..16).for_each(|_| assert!(task.as_mut().now_or_never().is_none()));
+        client.requests.capacity() == client.requests.max_capacity()
+    };
+    // The first replies fill the stream.
+    for number in 1..=(MESSAGES_MAX + REQUESTS_MAX) as u64 {
+        client.send([get(number, HOT)]);
+        assert!(is_all_read(&client), "request {number}");
+    }
+    client.send([put()]);
+    assert!(!is_all_read(&client));
+    client.take(1).await;
+    assert!(is_all_read(&client));
+}
