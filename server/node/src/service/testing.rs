@@ -80,6 +80,8 @@ impl TestService {
     /// Starts a primary that has the hot key and the cold ones.
     pub(crate) async fn start() -> Self {
         let (fs, config) = (SimFs::new(1), Config::without_data(&Layers::defaults()).unwrap());
+        // When the log switches to direct writes, it reads its last block. A test must not hold back that read.
+        fs.set_direct(false);
         let env = Env { fs: Arc::clone(&fs) as _, ..Env::real() };
         let start = Start {
             node: NodeId(1),
