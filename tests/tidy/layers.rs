@@ -1,7 +1,7 @@
 //! Checks that the modules of the node and of the backups use each other in one direction only.
 
 /// The modules of `server/node/src`. Each one may only use those after it.
-const NODE: [&str; 17] = [
+const NODE: [&str; 18] = [
     "node",
     "console",
     "protocols",
@@ -18,6 +18,7 @@ const NODE: [&str; 17] = [
     "limits",
     "events",
     "codes",
+    "periodic",
     "system",
 ];
 

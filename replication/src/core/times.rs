@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::Core;
+use super::{Core, Role};
 use crate::configuration::Configuration;
 use crate::policy::Distance;
 
@@ -53,5 +53,30 @@ impl Core {
     #[must_use]
     pub fn times(&self) -> Times {
         Times::of(self.configuration())
+    }
+
+    /// The time before which this node needs no [tick](super::Event::Tick). Any event can change it.
+    ///
+    /// Ticks pause only while all heartbeats and replies arrive on time, and nothing is in progress. So they have resumed long before
+    /// a timeout ends.
+    #[must_use]
+    pub fn quiet_until(&self) -> Duration {
+        let read_lease = self.times().read_lease;
+        let late_at = |heard: Option<Duration>| heard.map_or(Duration::ZERO, |at| at + read_lease);
+        match (&self.role, self.configuration()) {
+            (Role::Following, _) if self.deferred_vote.is_none() => late_at(self.primary_heard_at),
+            // With `max_lag`, each tick proves that the next record is younger.
+            (Role::Primary(state), Some(configuration))
+                if configuration.confirmed
+                    && !state.is_handing_over()
+                    && !self.acknowledges_early()
+                    && self.facts.sync_age < read_lease =>
+            {
+                let others = configuration.everybody().filter(|m| m.disk != self.me.disk);
+                let heard = others.map(|m| state.peers.get(&m.disk).and_then(|peer| peer.heard));
+                heard.map(late_at).fold(state.heartbeat_at, Duration::min)
+            }
+            _ => Duration::ZERO,
+        }
     }
 }

@@ -93,6 +93,8 @@ struct Inner {
     durable: Lsn,
     /// Since when something waits to be synced, without progress.
     waits_since: Option<Duration>,
+    /// The end of the current pause of the ticks.
+    quiet_until: Duration,
 }
 
 /// One node's part in replication.
@@ -102,6 +104,8 @@ pub struct Driver {
     settings: Settings,
     transport: Arc<dyn Transport>,
     inner: Mutex<Inner>,
+    /// Ends a pause of the ticks early.
+    needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
     /// Since when the disk has not finished a test.
@@ -174,12 +178,19 @@ impl Driver {
         settings.start.part = file.promise.part().unwrap_or(settings.start.part);
         let core = Core::new(settings.start.clone(), file.promise.clone(), env.clock.monotonic());
         let starts = file.starts;
-        let inner =
-            Inner { core, signs: Signs::new(env.clock.monotonic()), file, durable: Lsn::ZERO, waits_since: None };
+        let inner = Inner {
+            core,
+            signs: Signs::new(env.clock.monotonic()),
+            file,
+            durable: Lsn::ZERO,
+            waits_since: None,
+            quiet_until: Duration::ZERO,
+        };
         let driver = Self {
             env,
             transport,
             inner: Mutex::new(inner),
+            needs_tick: tokio::sync::Notify::new(),
             starts,
             disk_tested_since: Mutex::default(),
             store: OnceLock::new(),

@@ -10,11 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::fitness::until_damaged;
 use super::staged_transfer::StagedTransfer;
-use super::{AbortOnDrop, Driver, SCRATCH_DIR, blocking};
+use super::{AbortOnDrop, Driver, Inner, SCRATCH_DIR, blocking};
 use crate::core::{Event, Refused, Times};
 use crate::rule::Part;
 
-/// Interval of the core's clock ticks.
+/// Interval of the core's clock ticks, while it needs them.
 const TICK: Duration = Duration::from_millis(10);
 
 /// Why [`Driver::run`] ended.
@@ -108,17 +108,33 @@ impl Driver {
 
     /// Lets time pass for the core. A tick that is refused says why there is no primary, which is trouble only until there is one.
     async fn tick(self: Arc<Self>) {
-        let mut interval = tokio::time::interval(TICK);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut reported = None;
         loop {
-            interval.tick().await;
             if let Err(Refused(why)) = self.step(Event::Tick) {
                 self.set_trouble(Some(why.clone()));
                 reported = Some(why);
             } else if let Some(why) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
                 self.replace_trouble(Some(&why), None);
             }
+            self.pause_ticks().await;
+        }
+    }
+
+    /// Waits until the core needs the next tick.
+    async fn pause_ticks(&self) {
+        let until = {
+            let mut inner = self.inner();
+            inner.quiet_until = inner.core.quiet_until();
+            inner.quiet_until
+        };
+        let _ = tokio::time::timeout(until.saturating_sub(self.now()).max(TICK), self.needs_tick.notified()).await;
+    }
+
+    /// Ends that wait if the core now needs a tick earlier.
+    pub(super) fn resume_ticks(&self, inner: &mut Inner) {
+        if inner.core.quiet_until() < inner.quiet_until {
+            inner.quiet_until = Duration::ZERO;
+            self.needs_tick.notify_one();
         }
     }
 

@@ -326,12 +326,15 @@ async fn until_news(
     (committed, sent_commit): (&Watermark, Lsn),
     mut quiet: Pin<&mut Sleep>,
 ) -> std::result::Result<(), Closed> {
-    quiet.as_mut().reset(Instant::now() + COMMIT_DELAY);
+    let (idle, expects_commit) = (2 * Times::SITE.heartbeat, sent_commit < sent);
+    quiet.as_mut().reset(Instant::now() + if expects_commit { COMMIT_DELAY } else { idle });
     let without_records = async {
         quiet.await;
-        tokio::select! {
-            Ok(_) = committed.reached(sent_commit.next()) => {}
-            () = tokio::time::sleep(2 * Times::SITE.heartbeat - COMMIT_DELAY) => {}
+        if expects_commit {
+            tokio::select! {
+                Ok(_) = committed.reached(sent_commit.next()) => {}
+                () = tokio::time::sleep(idle - COMMIT_DELAY) => {}
+            }
         }
     };
     tokio::select! {

@@ -99,6 +99,7 @@ impl Driver {
         self.publish_acknowledged(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
+            self.resume_ticks(&mut inner);
         }
         refused
     }

@@ -16,6 +16,7 @@ pub mod metrics;
 pub mod net;
 pub mod node;
 pub mod peers;
+mod periodic;
 pub mod protocols;
 pub mod service;
 mod system;

@@ -332,9 +332,9 @@ impl World {
     }
 
     fn tick(&mut self, i: usize, life: u64) {
-        let now = self.now;
+        let (now, own_time) = (self.now, self.clock(i));
         let Some(process) = self.process(i, life) else { return };
-        if process.inbox.is_empty() {
+        if process.inbox.is_empty() && own_time >= process.core.quiet_until() {
             process.inbox.push_back(Input::Event(Event::Tick));
         }
         let silence = now.saturating_sub(process.pulled);

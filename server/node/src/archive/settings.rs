@@ -330,7 +330,7 @@ impl Archive {
             drop(storing);
             self.inform(driver, service);
             tokio::select! {
-                _ = tokio::time::timeout(INTERVAL, role.changed()) => {}
+                _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), role.changed()) => {}
                 _ = ownership.changed() => {}
             }
         }

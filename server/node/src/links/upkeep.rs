@@ -66,12 +66,17 @@ impl Links {
     /// so that a link needs no comparison after a failover. Never ends.
     pub async fn watch_links(&self) {
         let mut witness = Witness::default();
+        let mut read_at = None;
         loop {
             witness.look(self);
-            if let Ok(store) = self.driver.require_store() {
+            if let Ok(store) = self.driver.require_store()
+                // The first link needs a write.
+                && (read_at != Some(store.applied().get()) || self.known.borrow().state.is_some())
+            {
                 let view = store.view();
                 let lsn = view.lsn();
                 if let Ok(mut known) = blocking(move || Ok(StoredLinks::read(&view)?)).await {
+                    read_at = Some(lsn);
                     // A clone of another cluster must not read in its name.
                     if known.state.as_ref().is_some_and(|state| !stored::is_of(state, store.identity())) {
                         known.links.clear();
@@ -84,7 +89,7 @@ impl Links {
                     }
                 }
             }
-            let _ = tokio::time::timeout(INTERVAL, self.changed.notified()).await;
+            let _ = tokio::time::timeout_at(crate::periodic::next(INTERVAL), self.changed.notified()).await;
         }
     }
 

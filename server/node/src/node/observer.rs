@@ -100,7 +100,7 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         tokio::select! {
             // A new role is reported at once.
             _ = role.changed() => {}
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = crate::periodic::wait(INTERVAL) => {}
             () = end.cancelled() => return,
         }
         let status = node.report().await;

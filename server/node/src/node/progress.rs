@@ -41,7 +41,7 @@ pub(super) async fn report(activity: impl Fn() -> Option<String>) -> Infallible 
         } else if now.is_none() && logged.is_none() {
             log_at = Instant::now() + LOG_INTERVAL;
         }
-        tokio::time::sleep(INTERVAL).await;
+        crate::periodic::wait(INTERVAL).await;
     }
 }
 
