@@ -6713,6 +6713,32 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "Deliver"));
             self.inner.unary(req, path, codec).await
         }
+        /// Delivers any number of such messages, at a lower cost. The response has no messages: its headers say that the stream is open.
+        /// Nodes before 0.7.0 do not have this call.
+        pub async fn deliver_all(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::Letter>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Delivered>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/DeliverAll",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "DeliverAll"));
+            self.inner.streaming(req, path, codec).await
+        }
         /// Returns the ID of this node and the cluster that its data belongs to.
         pub async fn identify(
             &mut self,
@@ -6805,6 +6831,18 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::Letter>,
         ) -> std::result::Result<tonic::Response<super::Delivered>, tonic::Status>;
+        /// Server streaming response type for the DeliverAll method.
+        type DeliverAllStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Delivered, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Delivers any number of such messages, at a lower cost. The response has no messages: its headers say that the stream is open.
+        /// Nodes before 0.7.0 do not have this call.
+        async fn deliver_all(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::Letter>>,
+        ) -> std::result::Result<tonic::Response<Self::DeliverAllStream>, tonic::Status>;
         /// Returns the ID of this node and the cluster that its data belongs to.
         async fn identify(
             &self,
@@ -6956,6 +6994,50 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Peer/DeliverAll" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeliverAllSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::StreamingService<super::Letter>
+                    for DeliverAllSvc<T> {
+                        type Response = super::Delivered;
+                        type ResponseStream = T::DeliverAllStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::Letter>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::deliver_all(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeliverAllSvc(inner);
+                        let codec = crate::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

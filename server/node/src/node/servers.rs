@@ -165,7 +165,8 @@ impl Servers {
     }
 
     pub(super) fn peers(&self, listener: Listener) -> Serving {
-        let peer = PeerServer::new(PeerApi(Arc::clone(&self.driver), Pace::new(self.transfer_limit)))
+        let pace = Pace::new(self.transfer_limit);
+        let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), pace, end: self.end.clone() })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own())?;

@@ -6,7 +6,10 @@ use std::sync::LazyLock;
 
 use mainstay_engine::Env;
 
+mod letter_streams;
 mod serve;
+#[cfg(test)]
+mod tests;
 mod transport;
 mod wire;
 

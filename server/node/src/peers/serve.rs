@@ -11,13 +11,21 @@ use mainstay_replication::driver::{CheckpointPart, Driver, RoleName};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::wire;
 
-/// Implements `mainstay.v1.Peer`. All transfers of the data together keep the pace.
+/// Implements `mainstay.v1.Peer`.
 #[derive(Clone, Debug)]
-pub struct PeerApi(pub Arc<Driver>, pub Pace);
+pub struct PeerApi {
+    /// Receives the messages.
+    pub driver: Arc<Driver>,
+    /// The limit for all transfers of the data together.
+    pub pace: Pace,
+    /// Canceled when the node stops.
+    pub end: CancellationToken,
+}
 
 type BoxStream<T> = std::pin::Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
@@ -27,26 +35,45 @@ fn malformed(e: impl ToString) -> Status {
 
 #[tonic::async_trait]
 impl Peer for PeerApi {
+    type DeliverAllStream = BoxStream<v1::Delivered>;
     type ReplicateStream = BoxStream<v1::PrimaryMessage>;
     type FetchCheckpointStream = BoxStream<v1::CheckpointChunk>;
 
     async fn deliver(&self, request: Request<v1::Letter>) -> Result<Response<v1::Delivered>, Status> {
         let (letter, sender) = wire::letter(request.into_inner()).map_err(malformed)?;
-        self.0.receive(letter, sender);
+        self.driver.receive(letter, sender);
         Ok(Response::new(v1::Delivered {}))
     }
 
+    async fn deliver_all(
+        &self,
+        request: Request<Streaming<v1::Letter>>,
+    ) -> Result<Response<Self::DeliverAllStream>, Status> {
+        let driver = Arc::clone(&self.driver);
+        let errors = request.into_inner().filter_map(move |letter| {
+            match letter.map(wire::letter) {
+                Ok(Ok((letter, sender))) => driver.receive(letter, sender),
+                // A newer node may have more kinds of messages.
+                Ok(Err(error)) => tracing::debug!(%error, "ignored a message from a node"),
+                Err(status) => return Some(Err(status)),
+            }
+            None
+        });
+        // The port waits for its open calls before the node can stop.
+        Ok(Response::new(Box::pin(futures::StreamExt::take_until(errors, self.end.clone().cancelled_owned()))))
+    }
+
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::Identity>, Status> {
-        let identity = self.0.store().map(|s| s.identity());
-        let configuration = self.0.cluster().configuration.clone();
-        let is_primary = self.0.role().borrow().role == RoleName::Primary;
+        let identity = self.driver.store().map(|s| s.identity());
+        let configuration = self.driver.cluster().configuration.clone();
+        let is_primary = self.driver.role().borrow().role == RoleName::Primary;
         Ok(Response::new(v1::Identity {
-            node_id: self.0.me().0,
+            node_id: self.driver.me().0,
             cluster_id: identity.map_or_else(Default::default, |i| wire::cluster_bytes(i.cluster).into()),
             process: *super::PROCESS,
             timeline: identity.map_or(0, |i| i.timeline.0),
             disks: configuration.iter().flat_map(|c| c.everybody()).map(|m| m.disk.0).collect(),
-            leads: is_primary && self.0.was_followed_within(2 * Times::SITE.read_lease),
+            leads: is_primary && self.driver.was_followed_within(2 * Times::SITE.read_lease),
         }))
     }
 
@@ -82,7 +109,7 @@ impl Peer for PeerApi {
                 }
             }
         });
-        let messages = self.0.serve_replica(hello, rx).await;
+        let messages = self.driver.serve_replica(hello, rx).await;
         let down = ReceiverStream::new(messages).map(|m| Ok(wire::from_primary(m)));
         // Tell the replica why the stream ends, so that it opens a new connection if this one has changed a message.
         let end = std::iter::from_fn(move || failure.try_recv().ok().map(Err));
@@ -94,8 +121,8 @@ impl Peer for PeerApi {
         request: Request<v1::FetchCheckpointRequest>,
     ) -> Result<Response<Self::FetchCheckpointStream>, Status> {
         let cluster = wire::cluster(&request.into_inner().cluster_id).map_err(malformed)?;
-        let parts = self.0.serve_checkpoint(cluster).await.map_err(Status::failed_precondition)?;
-        let pace = self.1.clone();
+        let parts = self.driver.serve_checkpoint(cluster).await.map_err(Status::failed_precondition)?;
+        let pace = self.pace.clone();
         let stream = ReceiverStream::new(parts).then(move |part| {
             let pace = pace.clone();
             async move {

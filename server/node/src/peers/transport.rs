@@ -9,7 +9,7 @@ use mainstay_client::tls_failure;
 use mainstay_engine::{ClusterId, TimelineId};
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_client::PeerClient;
-use mainstay_replication::core::{Envelope, Times};
+use mainstay_replication::core::Envelope;
 use mainstay_replication::driver::{Ack, CheckpointPart, FromPrimary, Hello, Sender, Transport, TransportError};
 use mainstay_replication::rule::{DiskId, NodeId};
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::letter_streams::{LetterStreams, SEND_TIMEOUT};
 use super::wire;
 use crate::net::{AddressError, Channels, MESSAGE_BYTES_MAX, Tls};
 
@@ -65,11 +66,28 @@ pub enum Unidentified {
 /// Connections to the other nodes.
 #[derive(Debug)]
 pub struct GrpcTransport {
-    channels: Arc<Channels>,
+    connections: Arc<Connections>,
     tls: Option<Arc<Tls>>,
     /// The runtime that receives transfers of the data.
     for_transfers: Handle,
     insecure: Arc<InsecureNodes>,
+}
+
+#[derive(Debug)]
+struct Connections {
+    channels: Channels,
+    streams: Arc<LetterStreams>,
+}
+
+impl Connections {
+    /// Gives up a connection if one of its messages has changed on the way.
+    fn check(&self, addr: &str, status: &tonic::Status) {
+        if status.code() == Code::DataLoss {
+            tracing::error!(addr, "a message between two nodes has changed on its way; opening a new connection");
+            self.channels.give_up(addr);
+            self.streams.close(addr);
+        }
+    }
 }
 
 /// Why there is no secure connection to an address, to log each reason only once.
@@ -96,7 +114,7 @@ impl GrpcTransport {
     #[must_use]
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
         Self {
-            channels: Arc::new(Channels::new(tls.clone())),
+            connections: Arc::new(Connections { channels: Channels::new(tls.clone()), streams: Arc::default() }),
             tls,
             for_transfers: Handle::current(),
             insecure: Arc::default(),
@@ -134,25 +152,17 @@ impl GrpcTransport {
 
     fn client(&self, addr: &str) -> Result<PeerClient<Channel>, TransportError> {
         let malformed = |e: AddressError| TransportError { addr: addr.to_owned(), what: e.to_string() };
-        Ok(PeerClient::new(self.channels.get(addr).map_err(malformed)?)
+        Ok(PeerClient::new(self.connections.channels.get(addr).map_err(malformed)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 }
 
-/// Gives up a connection if one of its messages has changed on the way.
-fn check_connection(channels: &Channels, addr: &str, status: &tonic::Status) {
-    if status.code() == Code::DataLoss {
-        tracing::error!(addr, "a message between two nodes has changed on its way; opening a new connection");
-        channels.give_up(addr);
-    }
-}
-
-fn failed(channels: &Arc<Channels>, addr: &str) -> impl Fn(tonic::Status) -> TransportError + use<> {
-    let channels = Arc::clone(channels);
+fn failed(connections: &Arc<Connections>, addr: &str) -> impl Fn(tonic::Status) -> TransportError + use<> {
+    let connections = Arc::clone(connections);
     let addr = addr.to_owned();
     move |s| {
-        check_connection(&channels, &addr, &s);
+        connections.check(&addr, &s);
         let cause = std::error::Error::source(&s).map(|e| format!(": {e}")).unwrap_or_default();
         TransportError { addr: addr.clone(), what: format!("{}{cause}", s.message()) }
     }
@@ -160,7 +170,7 @@ fn failed(channels: &Arc<Channels>, addr: &str) -> impl Fn(tonic::Status) -> Tra
 
 /// Decodes the messages of a stream and sends them to a bounded channel. Ends after the first error.
 fn pump<W, T, E>(
-    channels: &Arc<Channels>,
+    connections: &Arc<Connections>,
     addr: &str,
     mut stream: impl futures::Stream<Item = Result<W, tonic::Status>> + Send + Unpin + 'static,
     decode: impl Fn(W) -> Result<T, E> + Send + 'static,
@@ -171,7 +181,7 @@ where
     E: ToString,
 {
     let (tx, rx) = mpsc::channel(WINDOW);
-    let failed = failed(channels, addr);
+    let failed = failed(connections, addr);
     let addr = addr.to_owned();
     tokio::spawn(async move {
         loop {
@@ -198,20 +208,22 @@ where
 #[async_trait::async_trait]
 impl Transport for GrpcTransport {
     fn send(&self, addr: &str, letter: Envelope, sender: Sender) {
+        let Some(letter) = self.connections.streams.offer(addr, wire::from_letter(&letter, sender)) else { return };
+        let renewed = self.connections.channels.renewed();
         let Ok(mut client) = self.client(addr) else { return };
         let insecure = Arc::clone(&self.insecure);
-        let channels = Arc::clone(&self.channels);
+        let connections = Arc::clone(&self.connections);
         let addr = addr.to_owned();
         tokio::spawn(async move {
             // Do not retry: the next message has newer information.
-            let delivered =
-                tokio::time::timeout(2 * Times::SITE.read_lease, client.deliver(wire::from_letter(&letter, sender)))
-                    .await;
-            if let Ok(delivered) = delivered {
-                if let Err(status) = &delivered {
-                    check_connection(&channels, &addr, status);
-                }
-                insecure.log(addr, delivered.as_ref().map(drop));
+            let Ok(delivered) = tokio::time::timeout(SEND_TIMEOUT, client.deliver(letter)).await else { return };
+            insecure.log(addr.clone(), delivered.as_ref().map(drop));
+            let ended = match delivered {
+                Ok(_) => connections.streams.keep_open(&addr, client, renewed).await,
+                Err(status) => Err(status),
+            };
+            if let Err(status) = ended {
+                connections.check(&addr, &status);
             }
         });
     }
@@ -222,18 +234,18 @@ impl Transport for GrpcTransport {
         hello: Hello,
     ) -> Result<(mpsc::Sender<Ack>, mpsc::Receiver<Result<FromPrimary, TransportError>>), TransportError> {
         use v1::replica_message::Message;
-        let renewed = Box::pin(self.channels.renewed());
+        let renewed = Box::pin(self.connections.channels.renewed());
         let mut client = self.client(addr)?;
         let (tx, rx) = mpsc::channel::<Ack>(WINDOW);
         let hello = v1::ReplicaMessage { message: Some(Message::Hello(wire::from_hello(&hello))) };
         let acks =
             ReceiverStream::new(rx).map(|a| v1::ReplicaMessage { message: Some(Message::Ack(wire::from_ack(&a))) });
         let up = tokio_stream::once(hello).chain(acks);
-        let down = client.replicate(up).await.map_err(failed(&self.channels, addr))?.into_inner();
+        let down = client.replicate(up).await.map_err(failed(&self.connections, addr))?.into_inner();
         // The replica connects again with new certificates. So it stops following a primary whose CA was removed, and `status`
         // shows at once if the two no longer accept each other.
         let down = futures::StreamExt::take_until(down, renewed);
-        Ok((tx, pump(&self.channels, addr, down, wire::primary_message)))
+        Ok((tx, pump(&self.connections, addr, down, wire::primary_message)))
     }
 
     async fn fetch_checkpoint(
@@ -246,8 +258,8 @@ impl Transport for GrpcTransport {
         let fetching = self.for_transfers.spawn(async move {
             // A connection belongs to the runtime that opens it.
             let own = Self::new(tls);
-            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own.channels, &to))?;
-            Ok(pump(&own.channels, &to, stream.into_inner(), wire::checkpoint_part))
+            let stream = own.client(&to)?.fetch_checkpoint(request).await.map_err(failed(&own.connections, &to))?;
+            Ok(pump(&own.connections, &to, stream.into_inner(), wire::checkpoint_part))
         });
         fetching.await.map_err(|e| TransportError { addr: addr.to_owned(), what: e.to_string() })?
     }
