@@ -18,7 +18,7 @@ use super::files::{Candidate, expected_salt, find, find_record, read_first, torn
 use super::gate::Gate;
 use super::segment::{self, Blank, FRAMES_AT, Found, Header, Segment};
 use super::sink::Sink;
-use super::sizes::Sizes;
+use super::sizes::{self, Sizes};
 use super::slots::Slots;
 use super::tail::Tail;
 use super::truncate::{self, INTENT, Intent};
@@ -441,7 +441,7 @@ impl<'a> LogScan<'a> {
             None => None,
         };
         if created {
-            let made = self.create(segment_bytes(options))?;
+            let made = self.create(sizes::limit_of(1, segment_bytes(options), &*self.env.fs, self.log_dir))?;
             self.scanned.push(made);
         }
         let recovered = Recovered {

@@ -1,10 +1,13 @@
 //! Chooses the size of the next segment.
 //!
-//! A node's segments all have the maximum size. Those of a database start small, and follow the rate and the size of its writes.
+//! A node's segments have the maximum size, except for the first two. Those of a database start small, and follow the rate and the size
+//! of its writes.
 //! Sizes are powers of two or the maximum, so that a steady load can reuse released segments.
 
+use std::path::Path;
 use std::time::Duration;
 
+use crate::fs::Fs;
 use crate::limits::{Options, SEGMENT_BYTES_MAX};
 
 /// A segment should take this long to fill.
@@ -15,6 +18,22 @@ const GROWTH_MAX: u64 = 4;
 const LOG_PART: u64 = 8;
 /// A segment takes at most this fraction of the free disk space.
 const DISK_PART: u64 = 8;
+
+/// A new log creates this many segments at once: one to write to, and the next one.
+const FIRST_SEGMENTS: u64 = 2;
+/// They have this fraction of the maximum size. That is what writes and deletes may still add when another program has filled the disk.
+const FIRST_PART: u64 = 8;
+const FIRST_BYTES_MIN: u64 = 3 << 20;
+/// They are small only if the disk has room for this many full segments. A log that has two full segments can reuse them without
+/// any free space, so it should get them while it can.
+const AMPLE_SEGMENTS: u64 = 40;
+
+/// Returns the size limit for the segment with number `seq` in `dir`. Small first segments make a start quick and cheap.
+pub(super) fn limit_of(seq: u64, max: u64, fs: &dyn Fs, dir: &Path) -> u64 {
+    let small = (max / FIRST_PART).next_multiple_of(FIRST_BYTES_MIN);
+    let is_ample = || fs.free_bytes(dir).is_ok_and(|free| free / AMPLE_SEGMENTS >= max);
+    if seq <= FIRST_SEGMENTS && small < max && is_ample() { small } else { max }
+}
 
 /// The segment that has just been filled.
 #[derive(Clone, Copy, Debug)]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::gate::{Gather, Lead};
 use super::segment::{self, Blank, FRAMES_AT, Segment};
 use super::sink::Piece;
-use super::sizes::{Filled, Sizes};
+use super::sizes::{self, Filled, Sizes};
 use super::{Progress, Shared, frame, lock};
 use crate::batch::LimitError;
 use crate::codec::Malformed;
@@ -524,7 +524,8 @@ impl Shared {
             space.set_segment_bytes(prepare.sizes.next());
         }
         let seq = prepare.next_seq;
-        let bytes = prepare.sizes.next().max(needed.next_multiple_of(FRAMES_AT)).min(self.segment_bytes_max);
+        let limit = sizes::limit_of(seq, self.segment_bytes_max, &*self.env.fs, &self.log_dir);
+        let bytes = prepare.sizes.next().min(limit).max(needed.next_multiple_of(FRAMES_AT)).min(self.segment_bytes_max);
         let path = segment::path(&self.log_dir, seq);
         // Left over from an attempt that could not delete its file.
         if self.env.fs.exists(&path).map_err(|e| Error::io("look for", &path, e))? {

@@ -63,10 +63,10 @@ fn one_key_fits_on_a_disk_of_four_mib() {
 
 #[test]
 fn little_is_read_after_a_clean_close() {
-    let disk = Disk::new(1024);
+    let disk = Disk::new(512);
     let store = Store::create(disk.env.clone(), Path::new("/data"), &Options::default(), Identity::random(&disk.env));
     drop(store.unwrap());
-    // The directory of a restore or of an older release has a segment of the full size.
+    // The directory of a node or of an older release may have a segment of the full size.
     assert!(disk.read_to_open() > 24 * MIB);
     for values in [0, 10, 100, 1000] {
         let db = disk.open();
@@ -100,7 +100,7 @@ fn writes_of_any_size_survive_a_crash_and_can_be_read_from_the_log() {
 fn short_runs_leave_tables_of_about_the_size_of_the_data() {
     for per_run in [128, 2048] {
         let disk = Disk::new(1024);
-        for run in 0..20 * 2048 / per_run.max(256) {
+        for run in 0..crate::rounds(4, 20) * 2048 / per_run.max(256) {
             let db = disk.open();
             for n in 0..per_run {
                 db.put(format!("{}", (run * per_run + n) * 7 % 2048), disk.value(4 << 10)).unwrap();

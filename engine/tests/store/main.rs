@@ -17,6 +17,7 @@ mod embedded;
 mod ended;
 mod exhaustive;
 mod faults;
+mod first_segments;
 mod full_disk;
 mod keyspaces;
 mod log_life;
@@ -41,4 +42,9 @@ mod world;
 /// Whether tests repeat as often as they can, as before a release.
 fn is_full() -> bool {
     std::env::var_os("MAINSTAY_TEST_FULL").is_some()
+}
+
+/// Chooses a number of rounds: that of `cargo test`, or that with the feature `slow-tests`.
+const fn rounds<T: Copy>(usual: T, slow: T) -> T {
+    if cfg!(feature = "slow-tests") { slow } else { usual }
 }

@@ -148,6 +148,7 @@ fn restore_and_compare(scratch: &Scratch, bucket: &Bucket, cluster: &mut Cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_archive_has_no_gap_after_all_nodes_were_killed() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let mut cluster = three(&scratch, &bucket);
@@ -162,6 +163,7 @@ async fn the_archive_has_no_gap_after_all_nodes_were_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_archive_has_no_gap_after_a_failover() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let mut cluster = three(&scratch, &bucket);
@@ -242,6 +244,7 @@ async fn oldest_log_lsn(client: &Client, endpoint: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn archiving_resumes_after_a_gap() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let (mut node, client, end) = alone(&scratch, &bucket, "1MiB").await;
@@ -324,7 +327,7 @@ async fn a_single_node_with_a_damaged_log_continues_its_archive_after_a_gap() {
     node.kill();
     let segment = node.data.join("log/0000000000000001.log");
     let mut bytes = std::fs::read(&segment).unwrap();
-    bytes[10 << 20] ^= 1;
+    bytes[2 << 20] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     resume_archive(&bucket);
     node.start();
