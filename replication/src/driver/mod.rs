@@ -142,6 +142,8 @@ pub struct Driver {
     wants_log: watch::Sender<bool>,
     /// Address of a node that sent a message for another disk, while this node belonged to no cluster.
     missed_by: watch::Sender<Option<String>>,
+    /// Whether a replica has asked for the log of another disk. A hello has no address.
+    is_missed: AtomicBool,
 }
 
 impl Driver {
@@ -213,6 +215,7 @@ impl Driver {
             format: Arc::default(),
             wants_log: watch::Sender::new(false),
             missed_by: watch::Sender::default(),
+            is_missed: AtomicBool::new(false),
             settings,
         };
         driver.publish(&driver.inner());

@@ -6,6 +6,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
@@ -123,6 +124,7 @@ impl Driver {
             let core = &self.inner().core;
             (core.me().disk, core.leads())
         };
+        self.is_missed.fetch_or(hello.to != disk, Ordering::Relaxed);
         let Some(store) = self.store().filter(|_| hello.to == disk && leads == Some(hello.epoch)) else {
             return Err(None);
         };

@@ -144,6 +144,15 @@ impl Driver {
         self.missed_by.borrow().clone()
     }
 
+    /// If a replica still takes this node for its primary, waits until [`Driver::missed_by`] names a node. Such a replica sends its
+    /// address only after its timeout.
+    pub async fn until_missed_by_is_known(&self) {
+        if self.is_missed.load(Ordering::Relaxed) {
+            let mut missed_by = self.missed_by.subscribe();
+            let _ = tokio::time::timeout(2 * Times::WORLD.timeout, missed_by.wait_for(Option::is_some)).await;
+        }
+    }
+
     /// What a primary knows about its replicas.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<NodeId, PeerProgress> {

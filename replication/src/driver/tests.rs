@@ -329,3 +329,30 @@ async fn the_reason_why_a_node_does_not_lead_is_no_trouble_once_it_hears_a_prima
     })
     .await;
 }
+
+/// The primary has restarted with an empty disk, too quickly for its replica to find the port closed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
+    let node = node(&[1, 2, 3]);
+    let is_known = async || tokio::time::timeout(Duration::ZERO, node.driver.until_missed_by_is_known()).await.is_ok();
+    assert!(is_known().await);
+    let old_disk = DiskId(77);
+    let hello = Hello {
+        protocol: PROTOCOL,
+        from: OTHER,
+        starts: 1,
+        to: old_disk,
+        epoch: Epoch(1),
+        cluster: ClusterId(1),
+        timeline: TimelineId(1),
+        last: Position::default(),
+        commit: Lsn::ZERO,
+    };
+    ended(node.driver.serve_replica(hello, mpsc::channel(1).1).await).await;
+    assert!(!is_known().await);
+    let (from_addr, client_addr, zone) = ("host-2".to_owned(), String::new(), String::new());
+    let probe = Envelope { from: OTHER, from_addr, client_addr, zone, to: Some(old_disk), message: Message::Probe };
+    node.driver.receive(probe, Sender::default());
+    assert!(is_known().await);
+    assert_eq!(node.driver.missed_by().as_deref(), Some("host-2"));
+}

@@ -77,6 +77,7 @@ impl<'a> NewCluster<'a> {
             tokio::time::timeout(LISTEN_TIME, is_owned(copy)).await.ok()?.ok()?.then_some(copy)
         };
         let (first, copy, ()) = tokio::join!(first, copy, listened);
+        self.driver.until_missed_by_is_known().await;
         let Some(why) = self.reason(first.or(copy)) else {
             self.driver.set_claim(Claim::Undisputed);
             return std::future::pending().await;
