@@ -64,8 +64,12 @@ impl Pems {
         roots.add_parsable_certificates(certificates(&self.ca)?);
         // Like gRPC, this uses the cryptography that the program has chosen.
         let chosen = crypto::CryptoProvider::get_default().cloned();
-        let config =
-            ClientConfig::builder_with_provider(chosen.unwrap_or_else(|| crypto::ring::default_provider().into()));
+        #[allow(
+            deprecated,
+            reason = "rustls prefers aws-lc, a large C library; a program can install that as its default"
+        )]
+        let provider = chosen.unwrap_or_else(|| crypto::ring::default_provider().into());
+        let config = ClientConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
         Ok(match self.identity {
             Some((own, key)) => {

@@ -44,6 +44,7 @@ pub(crate) fn environment() -> Vec<(String, String)> {
 /// Returns the client for a URL. If `own` has variables for its store, they replace all of the environment.
 pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
     // The clients panic without a provider. One that the program has installed stays.
+    #[allow(deprecated, reason = "rustls prefers aws-lc, a large C library; a program can install that as its default")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let environment = environment();
     let (store, warnings) = match url.scheme() {
@@ -170,7 +171,7 @@ fn s3(
 #[cfg(test)]
 pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> Arc<dyn ObjectStore> {
     let super::url::Place::Bucket(url) = super::url::parse(text).unwrap().place else { panic!("not a bucket") };
-    s3(builder, client_options(&[], "AWS_").0, &url, false).unwrap()
+    s3(builder, client_options(&[], "AWS_").0.with_no_system_certificates(true), &url, false).unwrap()
 }
 
 fn prefixed(store: impl ObjectStore, url: &BucketUrl) -> Arc<dyn ObjectStore> {

@@ -153,7 +153,8 @@ impl Primary<'_> {
         let mut progress = timeout(REPLICA_TIMEOUT, request).await??.into_inner();
         while let Some(message) = timeout(REPLICA_TIMEOUT, progress.message()).await?? {
             if !message.base_id.is_empty() {
-                let found = self.term.supervisor.audits().repository.base(message.base_id.parse()?).await;
+                let id = message.base_id.parse().map_err(anyhow::Error::msg)?;
+                let found = self.term.supervisor.audits().repository.base(id).await;
                 return found.context("this node does not find that backup; do both use the same repository?");
             }
         }
