@@ -17,8 +17,8 @@ use crate::support::{Scratch, TestNode, is_full, mainstay, read_jsonl, succeed, 
 
 const KEYS: [&str; 6] = ["a/1", "a/2", "a/3", "b/1", "b/2", "c"];
 const DAY_MS: u64 = 86_400_000;
-/// Such a value is gone before the next write.
-const AT_ONCE_MS: u64 = 1;
+/// Such a value is gone before the next write. It must outlast its own commit, or `undo` takes its expiry for a later change.
+const AT_ONCE_MS: u64 = 200;
 
 /// The value of each key, and its time to live in days or 0.
 type Data = BTreeMap<String, (String, u64)>;
@@ -258,7 +258,13 @@ async fn compare_with_a_map(is_linked: bool) {
     let seed = std::env::var("MAINSTAY_SEED").map_or(u64::from(is_linked), |seed| seed.parse().unwrap());
     println!("MAINSTAY_SEED={seed}");
     let (site, rng) = (&Site::start(is_linked), &SeededRng::new(seed));
-    for round in 0..if is_full() { 200 } else { 20 } {
+    for round in 0..if is_full() {
+        200
+    } else if cfg!(feature = "slow-tests") {
+        20
+    } else {
+        6
+    } {
         let mut story = Story { site, rng, prefix: format!("{round}/"), data: Data::new(), done: Vec::new() };
         for _ in 0..6 {
             story.write(2).await;
@@ -297,6 +303,7 @@ fn advice(out: &Output) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
     const USERS: usize = 10_001;
     let site = Site::start(true);

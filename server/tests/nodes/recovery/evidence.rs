@@ -174,14 +174,14 @@ async fn the_loss_is_counted_again_when_the_old_cluster_goes_on() {
     old.signal(Signal::STOP);
     succeed(&["cluster", "promote", "--accept-loss", "--yes", "--node", &new.client, "--endpoints", &new.client]);
     put(&new, "new");
-    let stored = async || report(&scratch, &url, &TestNode::new(&scratch, 9, &[]), &[])["recoveries"][0].take();
+    let stored = async || report(&scratch, &url, &TestNode::new(&scratch, 9, &[]), &[])["recoveries"][0].clone();
     let before = until("the recovery", stored, |r| r["is_archive_read"] == true).await;
     old.signal(Signal::CONT);
     for key in ["a", "b"] {
         succeed(&["put", key, "1", "--endpoints", &old.client]);
     }
     let counted =
-        async || json(&["cluster", "lost-writes", "--endpoints", &new.client], &[0, 3])["recoveries"][0].take();
+        async || json(&["cluster", "lost-writes", "--endpoints", &new.client], &[0, 3])["recoveries"][0].clone();
     until("the new count", counted, |r| r["lost_writes_at_least"] == 2).await;
     // A report counts by itself, because the successor may have stopped.
     new.stop();
