@@ -61,10 +61,14 @@ fn code_and_comment(line: &str) -> (String, &str) {
 }
 
 fn violations(name: &str, text: &str) -> Vec<String> {
+    let mut checked = std::collections::HashSet::new();
     let mut out = Vec::new();
     for (i, line) in text.lines().enumerate() {
         let (code, _) = code_and_comment(line);
         for identifier in code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|w| !w.is_empty()) {
+            if !checked.insert(identifier.to_owned()) {
+                continue;
+            }
             let said = format!("_{}_", snake(identifier));
             for (word, instead) in BANNED_NAMES {
                 // The messages of the etcd API have this word in their names.

@@ -27,6 +27,8 @@ pub(super) struct Content {
     pending: Vec<Change>,
     /// Whether each sector of `current` uses space on the disk. Holes do not.
     allocated: Vec<bool>,
+    /// Number of those that do. Each write to a disk with a capacity needs it.
+    sectors: u64,
 }
 
 impl Content {
@@ -40,7 +42,7 @@ impl Content {
 
     /// Returns the space that the file uses in bytes. Holes use none.
     pub(super) fn allocated(&self) -> u64 {
-        self.allocated.iter().filter(|a| **a).count() as u64 * SECTOR as u64
+        self.sectors * SECTOR as u64
     }
 
     /// Returns how many of `len` bytes at `offset` can be written if `room` bytes are free.
@@ -64,7 +66,7 @@ impl Content {
         put(&mut self.current, offset, bytes);
         self.allocated.resize(self.current.len().div_ceil(SECTOR), false);
         for piece in pieces(offset, bytes.len()) {
-            self.allocated[piece.start / SECTOR] = true;
+            self.sectors += u64::from(!mem::replace(&mut self.allocated[piece.start / SECTOR], true));
         }
         self.pending.push(Change::Write { offset, bytes: bytes.to_vec() });
     }
@@ -72,7 +74,12 @@ impl Content {
     pub(super) fn set_len(&mut self, len: usize) {
         self.current.resize(len, 0);
         self.allocated.resize(len.div_ceil(SECTOR), false);
+        self.count_sectors();
         self.pending.push(Change::SetLen(len));
+    }
+
+    fn count_sectors(&mut self) {
+        self.sectors = self.allocated.iter().filter(|a| **a).count() as u64;
     }
 
     /// Applies a successful sync.
@@ -152,8 +159,9 @@ impl Content {
     fn recount(&mut self) {
         self.allocated.resize(self.current.len().div_ceil(SECTOR), false);
         for (room, sector) in self.allocated.iter_mut().zip(self.current.chunks(SECTOR)) {
-            *room |= sector.iter().any(|b| *b != 0);
+            *room = *room || sector.iter().any(|b| *b != 0);
         }
+        self.count_sectors();
     }
 }
 

@@ -301,9 +301,7 @@ impl Disk {
         if short && n > 1 {
             n = 1 + dice.below(n - 1);
         }
-        for (to, from) in buf.iter_mut().zip(&rest[..n]) {
-            *to = *from;
-        }
+        buf[..n].copy_from_slice(&rest[..n]);
         self.read_bytes += n as u64;
         Ok(n)
     }
