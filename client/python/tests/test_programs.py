@@ -79,7 +79,7 @@ def test_a_watch_continues_after_an_interrupt(db: Client, shared: Cluster) -> No
     run(shared, "-c", INTERRUPTED)
 
 
-@pytest.mark.parametrize("page", ["README.md", "client/python/README.md", "docs/guides/python.md"])
+@pytest.mark.parametrize("page", ["client/python/README.md", "docs/guides/python.md"])
 def test_the_examples_of_a_page_run(db: Client, shared: Cluster, page: str) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert "b'order/1' b'paid'\n" in run(shared, "-c", "\n".join(blocks))

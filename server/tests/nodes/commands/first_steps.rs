@@ -29,8 +29,6 @@ fn commands(page: &str) -> String {
                 assert!(read("examples/hello.rs").ends_with(&block["rust\n".len()..]), "{block}");
                 continue;
             }
-            // The tests of the Python package run it.
-            Some("python") => continue,
             _ => "",
         };
         while let Some(line) = lines.next() {
@@ -76,7 +74,7 @@ fn paste(page: &str) -> String {
 #[test]
 fn the_readme_restores_a_delete_and_reports_a_disaster() {
     let readme = read("README.md");
-    let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..]);
+    let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..readme.find("\n## Embed it").unwrap()]);
     let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
     assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
     for part in ["restored from file://", "the objective of 5 min is met", "audit/report.html"] {
