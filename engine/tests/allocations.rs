@@ -96,7 +96,7 @@ fn hostile(bytes: &[u8]) -> Vec<Vec<u8>> {
         &[0xff, 0xff, 0x7f],
     ];
     let mut out = vec![bytes.to_vec()];
-    let step = bytes.len().div_ceil(400).max(1);
+    let step = bytes.len().div_ceil(if cfg!(feature = "slow-tests") { 400 } else { 60 }).max(1);
     for word in words {
         for at in (0..bytes.len()).step_by(step) {
             let mut over = bytes.to_vec();

@@ -62,7 +62,13 @@ async fn objects_grow_while_the_archive_is_behind() {
 
 #[tokio::test]
 async fn faults_of_the_store_cause_no_gap_and_no_fork() {
-    let seeds: u64 = if std::env::var_os("MAINSTAY_TEST_FULL").is_some() { 40 } else { 10 };
+    let seeds: u64 = if std::env::var_os("MAINSTAY_TEST_FULL").is_some() {
+        40
+    } else if cfg!(feature = "slow-tests") {
+        10
+    } else {
+        4
+    };
     for seed in 0..seeds {
         let store = FaultStore::new(seed);
         let dice = SeededRng::new(seed);

@@ -117,7 +117,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn every_target_stays_while_a_merge_is_killed_at_any_change() {
     // Most of the later changes delete one object after another.
-    for changes in (0..16).chain((16..).step_by(5)) {
+    for changes in (0..16).chain((16..).step_by(5)).step_by(if cfg!(feature = "slow-tests") { 1 } else { 3 }) {
         let world = World::new().await;
         let what = format!("killed after {changes} changes");
         world.store.die_after(changes);

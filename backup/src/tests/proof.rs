@@ -121,8 +121,8 @@ impl World {
 }
 
 #[tokio::test]
-async fn restores_to_200_random_moments_equal_the_model() {
-    for seed in 0..8 {
+async fn restores_to_random_moments_equal_the_model() {
+    for seed in 0..if cfg!(feature = "slow-tests") { 8 } else { 3 } {
         let mut world = World::new(seed).await;
         for _ in 0..25 {
             world.restore(seed).await;

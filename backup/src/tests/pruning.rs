@@ -202,6 +202,9 @@ async fn a_prune_deletes_everything_but_what_is_promised() {
         world.prune("2d, 3 daily").await.unwrap();
         world.check(&rng, &format!("seed {seed}, end")).await;
         world.check_no_garbage(&format!("seed {seed}")).await;
+        if merged > 0 && !cfg!(feature = "slow-tests") {
+            break;
+        }
     }
     assert!(merged > 0, "no small log objects were merged");
 }

@@ -234,7 +234,7 @@ pub(crate) mod tests {
             let ranges: Vec<_> = (0..n).map(of).collect();
             let index = RangeIndex::of(ranges.iter());
             assert!(index.bytes() / n <= 8 * 2 * BLOCK_RANGES + 500, "shape {shape}: {} bytes each", index.bytes() / n);
-            for i in (0..2 * n).step_by(97) {
+            for i in (0..2 * n).step_by(if cfg!(feature = "slow-tests") { 97 } else { 997 }) {
                 let covers = || ranges.iter().filter(|r| r.contains(&key(i))).map(|r| r.lsn);
                 let before = SEARCHES.get();
                 assert_eq!(index.covering(&key(i), Lsn::MAX), covers().max().unwrap_or_default(), "shape {shape}");

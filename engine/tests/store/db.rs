@@ -283,7 +283,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: if crate::is_full() { 512 } else { 64 }, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if crate::is_full() { 512 } else { crate::rounds(24, 64) }, ..ProptestConfig::default() })]
 
     #[test]
     fn it_behaves_as_a_map_across_reopening_and_crashes(seed: u64, steps in steps()) {

@@ -129,7 +129,7 @@ fn trace(seed: u64) {
 
 #[test]
 fn every_durability_level_keeps_its_promise() {
-    for seed in 0..150 {
+    for seed in 0..crate::rounds(40, 150) {
         trace(seed);
     }
 }

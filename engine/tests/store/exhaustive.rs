@@ -70,7 +70,7 @@ fn manifest(world: &World) -> Vec<u8> {
 
 /// Returns the distance between the calls that get a fault. Only a full run tries each call.
 fn step() -> usize {
-    if crate::is_full() { 1 } else { 7 }
+    if crate::is_full() { 1 } else { crate::rounds(23, 7) }
 }
 
 fn every_io(kind: FaultKind, then: Then) {
@@ -158,7 +158,7 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
     let mut met = 0;
     let mut ended = 0;
     // Few calls need space, so a short run tries more of them.
-    for k in (1..=total).step_by(step().min(3)) {
+    for k in (1..=total).step_by(step().div_ceil(3)) {
         let mut world = World::new(seed);
         world.fs.fail_at_io(world.fs.io_count() + k, kind);
         let what = format!("seed {seed}, no room at I/O {k} of {total}");
@@ -188,7 +188,7 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
         }
         world.recover_from(&what);
     }
-    assert!(met > 50 && ended > 10, "met {met}, ended {ended}");
+    assert!(met > crate::rounds(18, 50) && ended > crate::rounds(3, 10), "met {met}, ended {ended}");
 }
 
 /// One call fails because too many files are open. The same store continues to work, and nothing is lost.
@@ -203,7 +203,7 @@ fn after_too_many_open_files_at_any_open_the_same_store_continues() {
         assert!(run(&mut calm, &acts));
         let total = calm.fs.class_count(class) - before;
         met.push(0);
-        for nth in 1..=total {
+        for nth in (1..=total).step_by(crate::rounds(3, 1)) {
             let mut world = World::with_options(seed, options());
             world.fs.fail_nth(class, nth, FaultKind::Refused);
             let what = format!("seed {seed}, {class:?} {nth} of {total}");
@@ -229,7 +229,7 @@ fn after_too_many_open_files_at_any_open_the_same_store_continues() {
             world.recover_from(&what);
         }
     }
-    assert!(met.iter().all(|n| *n > 10), "met {met:?}");
+    assert!(met.iter().all(|n| *n > crate::rounds(3, 10)), "met {met:?}");
 }
 
 #[test]

@@ -143,7 +143,7 @@ impl World {
 fn fill_disks() -> u64 {
     let mut times_full = 0;
     // The smallest disk has just enough space to replace the evidence file.
-    for (n, spare) in (1_100u64..200 << 10).step_by(1_777).enumerate() {
+    for (n, spare) in (1_100u64..200 << 10).step_by(crate::rounds(7_777, 1_777)).enumerate() {
         let what = format!("{spare} bytes to spare");
         let mut world = World::new(n as u64);
         world.fs.set_capacity(world.fs.allocated() + spare);

@@ -126,7 +126,7 @@ fn contents(s: &Stopped) -> Vec<(PathBuf, Vec<u8>)> {
 #[test]
 fn damage_to_the_last_manifest_edit_loses_no_acknowledged_write() {
     let mut came_to: BTreeMap<(Did, bool), u32> = BTreeMap::new();
-    for (seed, held) in (0..24).map(|n| (n / 2, n % 2 == 0)) {
+    for (seed, held) in (0..crate::rounds(8, 24)).map(|n| (n / 2, n % 2 == 0)) {
         for steps in 2..STEPS {
             let s = stopped(seed, steps, held);
             let Some(last) = &s.last else { continue };

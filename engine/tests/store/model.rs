@@ -269,7 +269,12 @@ const REACHED: [&str; 65] = [
 
 #[test]
 fn any_trace_of_all_operations_with_power_losses_and_kills_matches_the_model() {
-    let config = Config { cases: 192, max_shrink_iters: 2000, source_file: Some(file!()), ..Config::default() };
+    let config = Config {
+        cases: crate::rounds(96, 192),
+        max_shrink_iters: 2000,
+        source_file: Some(file!()),
+        ..Config::default()
+    };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(config.clone(), rng);
     let outcome = runner.run(&Reference::sequential_strategy(1..260), |(seed, steps, seen)| {
@@ -282,6 +287,9 @@ fn any_trace_of_all_operations_with_power_losses_and_kills_matches_the_model() {
     let done = DONE.lock().unwrap();
     println!("{done:?}");
     for what in REACHED {
-        assert!(done.get(what).is_some_and(|n| *n >= 5), "the traces do not come to {what:?}: {done:?}");
+        assert!(
+            done.get(what).is_some_and(|n| *n >= crate::rounds(2, 5)),
+            "the traces do not come to {what:?}: {done:?}"
+        );
     }
 }

@@ -430,7 +430,7 @@ fn sweep_file(made: &Made, path: &Path, kind: Kind, rng: &SeededRng, flipped: &m
     let before = check(made, path, kind);
     assert!(before.is_empty(), "{} before any flip: {before:?}", path.display());
     for s in structures(&made.fs, path, kind).into_iter().filter(|s| !s.bytes.is_empty()) {
-        for offset in places(&s.bytes, rng, 40) {
+        for offset in places(&s.bytes, rng, crate::rounds(12, 40)) {
             let bit = (offset % 8) as u8;
             made.disk.flip_bit(path, offset, bit).unwrap();
             let found = check(made, path, kind);

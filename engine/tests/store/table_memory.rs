@@ -133,6 +133,7 @@ impl World {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn reads_of_history_tables_respect_the_memory_limit() {
     const KEYS: u64 = 8_000;
     let mut world = World::new(options(512 << 10, 1 << 40));

@@ -93,6 +93,7 @@ impl Run {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
     let seed = std::env::var("MAINSTAY_SEED").map_or_else(|_| Env::real().rng.next_u64(), |seed| seed.parse().unwrap());
     println!("seed {seed}");
@@ -198,7 +199,7 @@ fn an_empty_directory_never_becomes_an_empty_database_by_mistake() {
 
 #[test]
 fn the_first_run_may_die_at_any_request() {
-    for requests in (0..70).step_by(3) {
+    for requests in (0..70).step_by(if cfg!(feature = "slow-tests") { 3 } else { 9 }) {
         let site = Site::new();
         let port = site.bucket.another_port();
         cut_after(&port, requests);

@@ -135,6 +135,7 @@ fn a_database_that_was_taken_over_stops_uploading() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn a_start_costs_the_same_after_hundreds() {
     let (place, bucket) = (Place::new(), Bucket::start());
     // More than one directory of fences.

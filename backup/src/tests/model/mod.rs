@@ -27,7 +27,7 @@ use remains::Remains;
 use world::{Data, KEYS, POINTS, World};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
-const HISTORIES: u64 = 50;
+const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 50 } else { 30 };
 /// Number of restores from each repository of a history.
 const RESTORES: usize = 8;
 

@@ -34,7 +34,7 @@ use network::{Network, Time};
 use process::{Disk, Ledger, Process, connect};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
-const HISTORIES: u64 = 100;
+const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 100 } else { 20 };
 /// Rare ones that every run plays, too. In the first, only a base backup has the writes that a takeover leaves behind.
 const RARE: [u64; 1] = [1_360_964_597_804_267_369];
 const STEPS: usize = 40;
@@ -318,16 +318,17 @@ async fn a_former_primary_may_upload_until_the_next_one_has_fenced_it() {
 
 #[test]
 fn the_model_notices_each_rule_that_is_left_out() {
-    for (rule, says) in [
-        (Rule::ReadAfterFence, "confirmed writes are missing"),
-        (Rule::CheckAfterUpload, "confirmed writes are missing"),
-        (Rule::ReportLeftBehind, "confirmed writes are missing"),
-        (Rule::OrderByFences, "a restore is ambiguous"),
-        (Rule::FenceTimeout, "a lone healthy writer"),
-        (Rule::UploadInterval, "a trial has ousted"),
+    for (rule, known, says) in [
+        (Rule::ReadAfterFence, 5, "confirmed writes are missing"),
+        (Rule::CheckAfterUpload, 8, "confirmed writes are missing"),
+        (Rule::ReportLeftBehind, 15, "confirmed writes are missing"),
+        (Rule::OrderByFences, 6, "a restore is ambiguous"),
+        (Rule::FenceTimeout, 1, "a lone healthy writer"),
+        (Rule::UploadInterval, 0, "a trial has ousted"),
     ] {
         OMITTED.set(Some(rule));
-        let seed = (0..10 * HISTORIES).find(|seed| play(*seed).is_err_and(|what| what.starts_with(says)));
+        // After a change of the model, the known seed may pass.
+        let seed = (known..known + 1000).find(|seed| play(*seed).is_err_and(|what| what.starts_with(says)));
         println!("without {rule:?}: MAINSTAY_SEED={}", seed.unwrap_or_else(|| panic!("{rule:?} is not missed")));
     }
 }

@@ -25,7 +25,13 @@ fn options() -> Options {
 
 /// Returns the distance between the calls that get a fault. Only a full run (`MAINSTAY_TEST_FULL`) tries each call.
 fn step() -> usize {
-    if std::env::var_os("MAINSTAY_TEST_FULL").is_some() { 1 } else { 7 }
+    if std::env::var_os("MAINSTAY_TEST_FULL").is_some() {
+        1
+    } else if cfg!(feature = "slow-tests") {
+        7
+    } else {
+        17
+    }
 }
 
 struct World {
@@ -210,7 +216,7 @@ fn after_a_full_disk_a_retry_succeeds() {
             Err(e) => panic!("{what}: {e}"),
         }
     }
-    assert!(retried > 20, "only {retried} calls met a full disk");
+    assert!(retried > if cfg!(feature = "slow-tests") { 20 } else { 8 }, "only {retried} calls met a full disk");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod omissions;
 mod scenario;
 mod script;
 mod spares;
+mod ticks;
 mod timing;
 mod world;
 mod zones;
@@ -42,7 +43,8 @@ fn clusters_lose_nothing_and_recover() {
     let clock = OsClock;
     let began = clock.monotonic();
     let first = OsRng.next_u64() >> 20;
-    let (seconds, most) = number("MAINSTAY_SIM_SECONDS").map_or((15, 300), |s| (s, u64::MAX));
+    let (seconds, most) = number("MAINSTAY_SIM_SECONDS")
+        .map_or((15, if cfg!(feature = "slow-tests") { 300 } else { 50 }), |s| (s, u64::MAX));
     let mut total = RunStats::default();
     let mut stuck = 0;
     let mut runs = 0;

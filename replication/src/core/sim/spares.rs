@@ -89,7 +89,8 @@ fn edit_rule(w: &mut World, change: impl FnOnce(&mut Rule)) {
 
 #[test]
 fn clusters_with_spares_lose_nothing_and_recover() {
-    let seeds = super::number("MAINSTAY_SEED").map_or(0..60, |seed| seed..seed + 1);
+    let seeds = super::number("MAINSTAY_SEED")
+        .map_or(0..if cfg!(feature = "slow-tests") { 60 } else { 20 }, |seed| seed..seed + 1);
     for seed in seeds {
         if let Err(why) = go_through(with_impatient_spares(seed), SPARES) {
             panic!("{why}; MAINSTAY_SEED={seed} MAINSTAY_TRACE=1 shows the steps");

@@ -16,7 +16,7 @@ use super::{Period, Request};
 use crate::recovery::collect;
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
-const HISTORIES: u64 = 40;
+const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 40 } else { 8 };
 const S: u64 = 1_000_000;
 const TICK: u64 = S / 10;
 const START: u64 = 1_800_000_000 * S;

@@ -38,6 +38,7 @@ fn restore_and_compare(scratch: &Scratch, written: &BTreeMap<String, String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
     let scratch = Scratch::new();
     let mut node = node(&scratch);

@@ -350,6 +350,7 @@ async fn a_store_that_denies_access_is_reported_and_writes_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn commands_time_out_without_a_store_and_writes_continue() {
     let scratch = Scratch::new();
     // Nothing listens on port 1 of the loopback address.

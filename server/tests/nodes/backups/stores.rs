@@ -151,6 +151,7 @@ fn doctor(answer: impl Fn(&Request) -> Option<Answer> + Send + Sync + 'static) -
 }
 
 #[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn doctor_tries_each_kind_of_request() {
     for (is_missing, says) in [
         ((|r| r.headers.contains_key("if-none-match")) as fn(&Request) -> bool, "conditional writes"),

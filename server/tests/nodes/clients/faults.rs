@@ -48,7 +48,13 @@ async fn every_write_is_applied_once_while_connections_fail() {
     let (mut cluster, proxies) = start(&scratch).await;
     let addrs: Vec<String> = proxies.iter().map(|p| p.addr.clone()).collect();
     let load = Load::start(&addrs);
-    let rounds = if is_full() { 40 } else { 10 };
+    let rounds = if is_full() {
+        40
+    } else if cfg!(feature = "slow-tests") {
+        10
+    } else {
+        4
+    };
     for round in 0..rounds {
         for proxy in &proxies {
             proxy.set(match choose(9) {

@@ -186,6 +186,7 @@ impl Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_node_keeps_an_idle_client_and_drops_a_silent_one() {
     let scratch = Scratch::new();
     let (node, _) = behind_a_proxy(&scratch).await;

@@ -124,6 +124,7 @@ async fn a_restored_node_that_others_joined_reports_to_systemd_without_leading()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_replica_is_ready_only_when_it_has_caught_up() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "sync", &[]);

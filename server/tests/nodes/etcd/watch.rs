@@ -322,6 +322,7 @@ async fn revisions_before_a_compaction_or_a_restore_are_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_log_stays_for_the_history_window_unless_it_is_too_long() {
     for (retained, stays) in [("1GiB", true), ("0", false)] {
         let scratch = Scratch::new();

@@ -65,6 +65,7 @@ async fn release_log(region: &Region, lsn: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_large_comparison_refuses_only_the_reads_that_could_see_a_part_of_a_write() {
     let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
     let both = |value| Write::new().put("a", value).put("z", value);

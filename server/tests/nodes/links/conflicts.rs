@@ -153,6 +153,7 @@ async fn an_atomic_write_stays_whole_although_its_losers_do_not_fit_into_one_rec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn three_clusters_converge_after_random_writes_and_cuts() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let seed = std::env::var("MAINSTAY_SEED").map_or(now, |seed| seed.parse().unwrap());

@@ -158,6 +158,7 @@ async fn a_cluster_that_the_group_has_removed_brings_no_deleted_key_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_restart_keeps_the_log_that_a_linked_cluster_has_not_read() {
     let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
     link(&eu, &us).await;

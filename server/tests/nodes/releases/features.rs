@@ -103,6 +103,7 @@ async fn links_keep_their_fields_and_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn zones_spares_and_bounded_loss_keep_their_fields_and_metrics() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);

@@ -98,6 +98,7 @@ async fn check_isolated(cluster: &mut Cluster, id: u64, lost: &str, lease: &Leas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_failover_loses_only_what_nobody_has_seen_and_reports_it() {
     let scratch = Scratch::new();
     let mut cluster = five_nodes(&scratch);

@@ -88,6 +88,7 @@ async fn a_returning_replica_catches_up_and_serves_stale_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_node_whose_log_is_too_old_fetches_the_data_of_the_primary() {
     let scratch = Scratch::new();
     let config = scratch.join("small.toml");
@@ -241,6 +242,7 @@ async fn the_last_node_continues_when_the_operator_declares_the_others_destroyed
 
 /// Nodes 1 and 3 committed records without node 2, and the disk of node 1 was replaced. Only node 3 has them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn no_primary_is_elected_without_the_only_node_with_all_records() {
     let scratch = Scratch::new();
     let (mut cluster, all) = started(&scratch, "quorum").await;
@@ -271,6 +273,7 @@ async fn no_primary_is_elected_without_the_only_node_with_all_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn two_data_nodes_and_a_witness_survive_the_failure_of_each_single_node() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "sync", &[]);

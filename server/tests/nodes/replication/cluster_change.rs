@@ -171,6 +171,7 @@ async fn a_copy_of_a_data_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_mode_changes_under_load_without_a_failed_write() {
     let scratch = Scratch::new();
     let cluster = started(&scratch, "quorum").await;
@@ -211,6 +212,7 @@ async fn a_switchover_under_load_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_change_that_would_stop_or_shrink_the_cluster_is_refused() {
     let scratch = Scratch::new();
     let mut cluster = started(&scratch, "quorum").await;

@@ -33,6 +33,7 @@ async fn healed(node: &TestNode) {
 
 /// The damaged nodes are learners, so that all of them can heal at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn nodes_with_a_damaged_log_vote_identity_or_manifest_heal() {
     let damages: [fn(&Path); 7] = [
         damage_log,

@@ -430,6 +430,7 @@ impl Three {
 /// No repository has a copy of the damaged table. A replica fetches all data from the primary. A
 /// primary first moves its role to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_damaged_node_fetches_all_data_from_another_one_by_itself() {
     for is_primary in [false, true] {
         // A new cluster each time: no block of it has been read and cached.
@@ -456,6 +457,7 @@ async fn a_damaged_node_fetches_all_data_from_another_one_by_itself() {
 
 /// The primary only detects its damage when a new node fetches its data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn damage_found_during_a_transfer_is_reported_and_repaired() {
     let scratch = Scratch::new();
     let mut three = Three::start(&scratch);

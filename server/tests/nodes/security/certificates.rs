@@ -140,6 +140,7 @@ async fn a_removed_ca_closes_the_connections_of_clients_and_nodes() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_node_with_an_expired_certificate_stays_connected_but_no_failover_is_promised() {
     let scratch = Scratch::new();
     let dir = scratch.join("certs");

@@ -97,6 +97,7 @@ async fn only_nodes_of_the_same_ca_may_use_the_port_for_peers() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn clients_check_the_node_and_the_node_checks_clients() {
     let scratch = Scratch::new();
     let node = node_with_tls(&scratch);

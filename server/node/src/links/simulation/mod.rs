@@ -71,7 +71,11 @@ fn linked_clusters_converge_and_lose_nothing_silently() {
     let env = Env::real();
     let first = env.rng.next_u64() >> 1;
     println!("the first seed is {first}");
-    let time = Duration::from_secs(variable("MAINSTAY_SIM_SECONDS").unwrap_or(5));
+    let time = Duration::from_secs(variable("MAINSTAY_SIM_SECONDS").unwrap_or(if cfg!(feature = "slow-tests") {
+        5
+    } else {
+        1
+    }));
     let end = tokio::time::Instant::now() + time;
     let seeds = (first..).take_while(|seed| *seed < first + 12 || tokio::time::Instant::now() < end);
     println!("{} seeds passed", seeds.inspect(|seed| check(*seed, false)).count());

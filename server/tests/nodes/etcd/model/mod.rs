@@ -193,6 +193,7 @@ fn check(calls: &BTreeMap<Bytes, Call>, history: &History, stored: &[KeyValue]) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn transactions_and_watches_agree_with_the_model_across_failovers() {
     let scratch = Scratch::new();
     let mut cluster = cluster(&scratch, 3);
