@@ -77,6 +77,7 @@ fn the_readme_restores_a_delete_and_reports_a_disaster() {
     let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..readme.find("\n## Embed it").unwrap()]);
     let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
     assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
+    assert!(before.contains("order/1\tpaid\norder/2\tpaid\n"), "{printed}");
     for part in ["restored from file://", "the objective of 5 min is met", "audit/report.html"] {
         assert!(report.contains(part), "{part}: {printed}");
     }
