@@ -243,16 +243,20 @@ impl DataCheck<'_> {
         let own_port = format!(":{}", self.own_port);
         let original = original.filter(|addr| !addr.ends_with(&own_port));
         let others = config.peers.values().chain(&config.join).filter(|addr| **addr != self.own_addr);
-        let named: Vec<&String> = others.chain(original).collect();
+        let named: Vec<&String> = others.clone().chain(original).collect();
         let asked = named.iter().map(|addr| async { Some((*addr, self.transport.identify(addr, ASK_TIMEOUT).await?)) });
         let answers = futures::future::join_all(asked).await.into_iter().flatten();
-        // Through a mapped port or a proxy, this node can still reach itself.
-        let (own, answers): (Vec<_>, Vec<_>) = answers.partition(|(_, s)| s.is_self);
-        if named.len() == own.len() {
+        let is_foreign = |s: &Identified| s.cluster != cluster && s.cluster != ClusterId(0);
+        // Through a mapped port or a proxy, this node can still reach itself. Another cluster counts only at a configured
+        // address, because any node may have taken the former address of this one.
+        let (ignored, answers): (Vec<_>, Vec<_>) =
+            answers.partition(|(addr, s)| s.is_self || (is_foreign(s) && others.clone().all(|other| other != *addr)));
+        if named.len() == ignored.len() {
             return Ok(Others::Agree);
         }
         let data = config.data.display();
-        if let Some((addr, _)) = answers.iter().find(|(a, s)| Some(*a) == original && s.node.0 == config.node_id) {
+        let is_same_node = |s: &Identified| s.node.0 == config.node_id && !is_foreign(s);
+        if let Some((addr, _)) = answers.iter().find(|(addr, s)| Some(*addr) == original && is_same_node(s)) {
             anyhow::bail!(
                 "{data} is a copy: node {} is running at {addr}. Stop that node and delete its data directory, or start \
                  this one with an empty directory and another --node-id",
@@ -275,7 +279,7 @@ impl DataCheck<'_> {
                 s.timeline
             );
         }
-        if let Some((addr, s)) = answers.iter().find(|(_, s)| s.cluster != ClusterId(0)) {
+        if let Some((addr, s)) = answers.iter().find(|(_, s)| is_foreign(s)) {
             anyhow::bail!(
                 "{data} contains data of cluster {cluster}, but node {} at {addr} belongs to cluster {}; choose another \
                  directory with --data",

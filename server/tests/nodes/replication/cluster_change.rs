@@ -170,6 +170,24 @@ async fn a_copy_of_a_data_directory_is_refused() {
     cluster.settled().await;
 }
 
+#[test]
+fn a_node_starts_although_another_cluster_has_taken_its_former_address() {
+    for id in [1, 2] {
+        let (scratch, other) = (Scratch::new(), Scratch::new());
+        let (mut moved, mut stranger) = (TestNode::new(&scratch, 1, &[]), TestNode::new(&other, id, &[]));
+        moved.start();
+        succeed(&["put", "k", "ours", "--endpoints", &moved.client]);
+        moved.stop();
+        std::mem::swap(&mut moved.peer, &mut stranger.peer);
+        stranger.start();
+        succeed(&["put", "k", "theirs", "--endpoints", &stranger.client]);
+        moved.start();
+        for (node, value) in [(&moved, "ours"), (&stranger, "theirs")] {
+            assert_eq!(succeed(&["get", "k", "--endpoints", &node.client]).trim(), value);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn the_mode_changes_under_load_without_a_failed_write() {
