@@ -90,6 +90,8 @@ pub struct Store {
     clock: Mutex<cluster_clock::ClusterClock>,
     /// Serializes writers from checking conditions to assigning the LSN.
     order: Mutex<()>,
+    /// Lower epochs are [closed](Store::close_epoch). Changes only while `order` is held.
+    first_open_epoch: AtomicU64,
     pending: pending::PendingLog,
     pending_bytes_max: usize,
     applier: Mutex<apply::Applier>,
@@ -265,6 +267,7 @@ impl Store {
             pending: pending::PendingLog::default(),
             pending_bytes_max: pending::bytes_max(options),
             order: Mutex::new(()),
+            first_open_epoch: AtomicU64::new(0),
             truncating: Mutex::new(()),
             evidence: Mutex::new(evidence),
             wake_log: Wake::new(),

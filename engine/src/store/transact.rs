@@ -5,6 +5,7 @@
 
 use std::borrow::Borrow;
 use std::cell::Cell;
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::pending::Wait;
@@ -164,7 +165,7 @@ impl Store {
     /// Takes the lock that orders all writes, if the conditions hold. `epoch` is that of a primary.
     ///
     /// # Errors
-    /// `ConditionFailed`, and `Record` if a newer primary has already written to this log \[I5\].
+    /// `ConditionFailed`, and `Record` if the epoch is closed, or a newer primary has already written to this log \[I5\].
     pub(super) fn order_if(&self, epoch: Option<Epoch>, conditions: &[Condition]) -> Result<Decided<'_, ()>> {
         if !conditions.is_empty() {
             return self.decide(epoch, |newest| newest.check(conditions));
@@ -205,11 +206,23 @@ impl Store {
         }
     }
 
-    /// Returns the end of the log, unless it is of another epoch.
+    /// Rejects all further writes of `epoch`, as if a newer one had started, until the store is opened again. Does nothing
+    /// and returns `false` if the log does not end at `last`, or if a write is being appended.
+    #[must_use]
+    pub fn close_epoch(&self, epoch: Epoch, last: Lsn) -> bool {
+        let Ok(_order) = self.order.try_lock() else { return false };
+        let is_last = self.log.last().lsn == last;
+        if is_last {
+            self.first_open_epoch.fetch_max(epoch.next().0, Ordering::Relaxed);
+        }
+        is_last
+    }
+
+    /// Returns the end of the log, unless it is of another epoch, or the epoch is closed.
     fn check_epoch(&self, epoch: Option<Epoch>) -> Result<Position> {
         let last = self.log.last();
         match epoch {
-            Some(epoch) if epoch != last.epoch => {
+            Some(epoch) if epoch != last.epoch || epoch.0 < self.first_open_epoch.load(Ordering::Relaxed) => {
                 let lsn = last.lsn.next();
                 let after = last.lsn;
                 Err(RecordError::Discontinuous { epoch, lsn, after }.into())
@@ -248,6 +261,29 @@ mod tests {
         store.tree.flush_all().unwrap();
         store.tree.compact_all().unwrap();
         store
+    }
+
+    #[test]
+    fn an_epoch_closes_only_at_the_end_of_the_log_and_then_takes_no_write() {
+        let store = on_disk(&SimFs::new(1));
+        let (id, epoch, mut batch) = (WriteId::default(), Epoch(1), Batch::new());
+        batch.put(b"k", b"v").unwrap();
+        let start = store.append_epoch_start(epoch).unwrap().lsn;
+        let during_a_write = |_| {
+            assert!(!store.close_epoch(epoch, start));
+            Ok(Some(&batch))
+        };
+        store.append_at_time(id, epoch, during_a_write).unwrap();
+        assert!(!store.close_epoch(epoch, start));
+        let last = store.append(epoch, &batch, &[]).unwrap();
+
+        assert!(store.close_epoch(epoch, last.lsn));
+        assert!(matches!(store.append(epoch, &batch, &[]), Err(Error::Record(_))));
+        assert!(matches!(store.transact(id, epoch, |_| Ok((Some(&batch), ()))), Err(Error::Record(_))));
+        assert_eq!(store.log().last(), last);
+
+        store.append_epoch_start(epoch.next()).unwrap();
+        store.append(epoch.next(), &batch, &[]).unwrap();
     }
 
     #[test]

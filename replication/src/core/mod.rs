@@ -128,6 +128,8 @@ pub enum Event {
         /// The LSN.
         durable: Lsn,
     },
+    /// [`Effect::CloseEpoch`] has succeeded.
+    EpochClosed,
     /// The `EpochStart` record could not be written.
     EpochFailed {
         /// The epoch.
@@ -196,6 +198,8 @@ pub enum Effect {
         /// Their number.
         records: u64,
     },
+    /// If the log still ends here, append no further write in its epoch, and report [`Event::EpochClosed`] as the next event.
+    CloseEpoch(LogEnd),
     /// Everything up to here is committed.
     Commit(Lsn),
     /// The operator's request, or this node's request to join, was refused.
@@ -521,6 +525,7 @@ impl Core {
             Event::Ack { disk, stream, epoch, durable } => self.on_ack(disk, stream, epoch, durable),
             Event::EpochFailed { epoch } if epoch == self.promise.epoch => self.resign(),
             Event::EpochFailed { .. } => {}
+            Event::EpochClosed => self.on_epoch_closed(),
             Event::Connected { disk, stream, last } => self.on_connected(disk, stream, last),
             Event::CaughtUp if self.promise.catch_up_to > Lsn::ZERO => {
                 self.promise.catch_up_to = Lsn::ZERO;

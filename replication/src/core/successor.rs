@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{Claim, Core, Message, Refused, Role};
+use super::{Claim, Core, Effect, Message, Refused, Role};
 use crate::rule::{DiskId, Member, Mode, NodeId, Part, Rule};
 
 /// A primary that gives its role to another node.
@@ -111,7 +111,8 @@ impl Core {
         self.send(addr, Some(disk), Message::TakeOver { epoch });
     }
 
-    /// Asks the next primary to take over once it has everything.
+    /// Closes the epoch once the next primary has everything. A write that was admitted earlier may still be on its way to the
+    /// log, and would make that node lose the election.
     pub(super) fn continue_hand_over(&mut self) {
         let times = self.times();
         let now = self.facts.now;
@@ -125,13 +126,21 @@ impl Core {
             return;
         }
         let next = state.peers.get(&hand_over.to).copied().unwrap_or_default();
-        if next.durable >= last && state.commit >= last {
-            hand_over.sent = Some(now);
-            let disk = hand_over.to;
-            self.ask_to_take_over(disk);
-        } else if now > hand_over.until || next.heard.is_none_or(|at| now.saturating_sub(at) > times.timeout) {
+        if now > hand_over.until || next.heard.is_none_or(|at| now.saturating_sub(at) > times.timeout) {
             state.hand_over = None;
             self.refuse("the next primary did not catch up in time");
+        } else if next.durable >= last && state.commit >= last {
+            self.effects.push(Effect::CloseEpoch(self.facts.last));
         }
+    }
+
+    /// Asks the next primary to take over.
+    pub(super) fn on_epoch_closed(&mut self) {
+        let Role::Primary(state) = &mut self.role else { return };
+        // A primary that cannot write must not stay.
+        let Some(hand_over) = &mut state.hand_over else { return self.resign() };
+        hand_over.sent = Some(self.facts.now);
+        let disk = hand_over.to;
+        self.ask_to_take_over(disk);
     }
 }

@@ -87,6 +87,7 @@ impl Driver {
                         }
                     },
                     Effect::Skip { epoch, records } => self.skip(epoch, records, &mut events),
+                    Effect::CloseEpoch(last) => self.close_epoch(last, &mut events),
                     Effect::Commit(lsn) => {
                         if let Some(store) = self.store() {
                             store.commit(lsn);
@@ -182,6 +183,12 @@ impl Driver {
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");
         Ok(start)
+    }
+
+    fn close_epoch(&self, last: LogEnd, events: &mut VecDeque<Event>) {
+        if self.store().is_some_and(|store| store.close_epoch(last.epoch, last.lsn)) {
+            events.push_front(Event::EpochClosed);
+        }
     }
 
     /// Appends empty records. If that fails, the epoch ends before the core learns that it has started.

@@ -175,6 +175,19 @@ fn handing_over_takes_less_than_100_ms() {
 }
 
 #[test]
+fn the_chosen_node_takes_over_although_an_admitted_write_is_late() {
+    for seed in 0..120 {
+        let mut w = cluster(seed, (3, 0), Mode::Quorum);
+        let old = primary(&w);
+        let chosen = (old + 1) % 3;
+        w.event(old, Event::HandOver { to: Some(NodeId(chosen as u64 + 1)), patience: Duration::ZERO });
+        w.after(Duration::from_micros(100 * seed), move |w| w.append_admitted(old));
+        let time = time_to_commit(&mut w, ms(3000));
+        assert!(primary(&w) == chosen && time <= ms(100), "node {} after {time:?}, seed {seed}", primary(&w) + 1);
+    }
+}
+
+#[test]
 fn slow_syncs_cause_no_election() {
     for mode in [Mode::Quorum, Mode::Sync, Mode::SemiSync { k: 1 }] {
         for seed in 0..3 {

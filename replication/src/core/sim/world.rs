@@ -101,6 +101,8 @@ pub(super) struct Process {
     pulled: Duration,
     pulls: BTreeMap<usize, Pull>,
     reads: Vec<Read>,
+    /// The store appends no further write in this epoch.
+    closed: Option<Epoch>,
 }
 
 pub(super) struct SimNode {
@@ -264,6 +266,7 @@ impl World {
             pulled: Duration::ZERO,
             pulls: BTreeMap::new(),
             reads: Vec::new(),
+            closed: None,
         });
         let life = node.life;
         self.trace(i, || "starts".into());
@@ -423,6 +426,16 @@ impl World {
         }
     }
 
+    /// Appends a write that the primary has admitted, perhaps a while ago.
+    pub(super) fn append_admitted(&mut self, i: usize) {
+        let Some(process) = &self.nodes[i].process else { return };
+        if let Some(epoch) = process.core.leads().filter(|epoch| process.closed != Some(*epoch)) {
+            self.count += 1;
+            self.ledger.early.written(self.count, self.now);
+            self.append(i, Record { epoch, id: self.count });
+        }
+    }
+
     fn take(&mut self, i: usize, input: Input) {
         match input {
             Input::Event(event) => self.step(i, event),
@@ -464,10 +477,8 @@ impl World {
                 let hands_over = matches!(core.role(), crate::core::Role::Primary(r) if r.is_handing_over());
                 // Some writes are already on their way when the bound is reached.
                 let is_held = core.acknowledged().holds_writes && self.chance(50);
-                if let Some(epoch) = core.leads().filter(|_| !hands_over && !is_held) {
-                    self.count += 1;
-                    self.ledger.early.written(self.count, self.now);
-                    self.append(i, Record { epoch, id: self.count });
+                if !hands_over && !is_held {
+                    self.append_admitted(i);
                 }
             }
             Input::Read => {
@@ -527,6 +538,13 @@ impl World {
                     .push_back(Input::Event(Event::EpochStarted { epoch, start }));
             }
             Effect::Skip { epoch, records } => (0..records).for_each(|_| _ = self.append(i, Record { epoch, id: 0 })),
+            Effect::CloseEpoch(last) => {
+                if self.facts(i).last == last {
+                    let process = self.nodes[i].process.as_mut().unwrap();
+                    process.closed = Some(last.epoch);
+                    process.inbox.push_front(Input::Event(Event::EpochClosed));
+                }
+            }
             Effect::Commit(lsn) => {
                 let SimNode { disk, process, .. } = &mut self.nodes[i];
                 let len = usize::try_from(lsn.0).unwrap().min(disk.records().len());

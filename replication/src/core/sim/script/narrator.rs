@@ -100,7 +100,7 @@ impl Narrator {
                 Some(what) => what,
                 None => return,
             },
-            Effect::SyncLog { .. } => return,
+            Effect::SyncLog { .. } | Effect::CloseEpoch(_) => return,
             Effect::StartEpoch { epoch, lossy } => {
                 format!("leads epoch {epoch}{}, and appends EpochStart", if *lossy { " on a new timeline" } else { "" })
             }
