@@ -125,7 +125,7 @@ fn scan(store: &Store, rng: &SeededRng, over: &AtomicBool) -> u64 {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "needs the feature slow-tests")]
 fn a_busy_store_respects_its_memory_limit() {
     if std::env::var_os(ARENAS).is_none() {
         return again_with_one_arena();

@@ -97,7 +97,7 @@ async fn a_very_long_list_is_complete_although_its_pages_count_only_a_part() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "needs the feature slow-tests")]
 async fn a_range_that_exceeds_the_memory_for_an_answer_is_sent_in_parts_by_every_node() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 2, "quorum", &["--set", "storage.memory_limit=64MiB"]);
