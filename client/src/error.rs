@@ -183,7 +183,7 @@ impl Error {
 
     /// Whether this refusal applies to all attempts of a write. A node looks for an earlier attempt before it reads keys, and then
     /// fences those that are still on their way. Each attempt has the same size. But rights and settings can change in between \[I1\].
-    fn is_final(&self) -> bool {
+    pub(crate) fn is_final(&self) -> bool {
         matches!(self.code(), "CONDITION_FAILED" | "NOT_A_NUMBER" | "LEASE_GONE" | "LIMIT")
     }
 

@@ -50,7 +50,7 @@ impl Frames {
     /// Connects to the process that has made this offer. Returns `None` if it, or the way to it, does not allow that.
     pub(crate) async fn open(way: &Way, offer: &str) -> Option<Self> {
         let open = async {
-            let tcp = TcpStream::connect(&way.addr).await?;
+            let tcp = TcpStream::connect(&way.addresses().await?[..]).await?;
             tcp.set_nodelay(true)?;
             let socket: Box<dyn Socket> = match &way.tls {
                 Some(tls) => Box::new(tls.connect(tcp).await?),

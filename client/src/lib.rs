@@ -88,6 +88,7 @@ mod nodes;
 mod outcomes;
 mod pipeline;
 mod read;
+mod resolve;
 mod retry;
 mod rewrite;
 mod route;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_proto::v1::FindPrimaryRequest;
 use mainstay_proto::v1::kv_client::KvClient;
+use mainstay_proto::v1::{FindPrimaryRequest, FindPrimaryResponse};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
@@ -60,6 +60,8 @@ struct KnownNode {
     certificates: u64,
     /// Whether the node answered the last time it was asked for the primary.
     answers: bool,
+    /// Its term, if it said then that it is the primary.
+    leads: Option<Term>,
     /// Number of questions in a row without a useful answer, while the client looks for a primary.
     failures: u32,
     /// The task that asks this node for the primary.
@@ -88,8 +90,8 @@ pub(crate) struct Route {
     failures: watch::Sender<u32>,
     /// When calls through a relay last let the client ask all nodes.
     tried_direct: Mutex<Instant>,
-    /// The address of the primary, if the last attempt to find a relay has reached it.
-    hidden: Mutex<Option<String>>,
+    /// The address and the term of the primary, if the last attempt to find a relay has reached it.
+    hidden: Mutex<Option<(String, Term)>>,
     /// The address of the newest primary that a node has named. It stays after a call to it has failed.
     named: Mutex<Option<String>>,
 }
@@ -121,7 +123,7 @@ impl Route {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hidden(&self) -> MutexGuard<'_, Option<String>> {
+    fn hidden(&self) -> MutexGuard<'_, Option<(String, Term)>> {
         self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -147,7 +149,15 @@ impl Route {
             let pipeline = Arc::clone(&pipeline);
             nodes.insert(
                 addr,
-                KnownNode { pipeline, certificates, answers: false, failures: 0, asking: None, rejected: None },
+                KnownNode {
+                    pipeline,
+                    certificates,
+                    answers: false,
+                    leads: None,
+                    failures: 0,
+                    asking: None,
+                    rejected: None,
+                },
             );
         }
         Ok(pipeline)
@@ -224,6 +234,7 @@ impl Route {
         }
         if itself {
             *self.hidden() = None;
+            self.nodes().entry(addr.clone()).and_modify(|node| node.leads = Some(term));
         }
         if !itself && term > self.primary.borrow().term {
             self.reconnect(&addr);
@@ -245,10 +256,12 @@ impl Route {
         ask_to_forward(&mut question);
         let answer = tokio::time::timeout(ASK_TIMEOUT, kv.find_primary(question)).await;
         let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
-        *self.hidden() = answer.as_ref().map(|answer| answer.get_ref().primary_addr.clone());
-        let Some(answer) = answer else { return };
-        let Some(timeline) = self.cluster().term_of(answer.metadata()) else { return };
-        let term = with_epoch(timeline, answer.get_ref().epoch);
+        let found = answer.and_then(|answer| {
+            let term = with_epoch(self.cluster().term_of(answer.metadata())?, answer.get_ref().epoch);
+            Some((answer.into_inner().primary_addr, term))
+        });
+        self.hidden().clone_from(&found);
+        let Some((_, term)) = found else { return };
         self.primary.send_if_modified(|known| {
             let is_needed = term >= known.term && known.addr.is_empty();
             if is_needed {
@@ -282,19 +295,17 @@ impl Route {
         if let Some(tls) = &self.tls {
             endpoint = endpoint.tls_config(tls.config()).map_err(|e| bad(malformed(&e)))?;
         }
+        let way = Way { addr: addr.to_owned(), tls: self.tls.clone(), caller: self.caller.clone() };
         let channel = endpoint
-            .connect_timeout(Duration::from_secs(1))
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(4))
             .keep_alive_while_idle(true)
-            .tcp_nodelay(true)
             // Responses to canceled calls may still arrive. They must not end the other calls of the connection.
             .http2_max_concurrent_reset_streams(4096)
             .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(STREAM_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_BYTES_MAX)
-            .connect_lazy();
-        let way = Way { addr: addr.to_owned(), tls: self.tls.clone(), caller: self.caller.clone() };
+            .connect_with_connector_lazy(way.connector());
         Ok(Arc::new(Pipeline::new(way, InterceptedService::new(channel, self.caller.clone()))))
     }
 
@@ -309,14 +320,14 @@ impl Route {
     }
 
     /// Updates the known primary after a failed call. The next call asks for the primary again, unless this one was
-    /// only busy.
+    /// only busy, or has decided the call.
     pub(crate) fn failed(&self, primary: &Primary, error: &Error) {
         if error.code() == WRONG_CLUSTER {
             // Forget the term as well. It may be one that the primaries of this client's cluster never reach.
             self.primary.send_if_modified(|known| known.term == primary.term && std::mem::take(known).term > 0);
             return;
         }
-        if !matches!(error.code(), "OVERLOADED" | "QUOTA_EXCEEDED" | "DISK_FULL") {
+        if !error.is_final() && !matches!(error.code(), "OVERLOADED" | "QUOTA_EXCEEDED" | "DISK_FULL") {
             self.forget(primary);
         }
         if let Some((addr, epoch)) = error.hint() {
@@ -334,9 +345,29 @@ impl Route {
         });
     }
 
+    /// Explains why the client refuses the newest primary that it can find. It cannot tell a cluster that was set back from a clone.
+    fn lower_epoch(&self) -> Option<String> {
+        let seen = self.primary.borrow().term;
+        let hidden = self.hidden().clone();
+        let nodes = self.nodes();
+        let leading = nodes.iter().filter_map(|(addr, node)| Some((addr.clone(), node.leads?)));
+        let (addr, term) = leading.chain(hidden).max_by_key(|(_, term)| *term)?;
+        // The lower half of a term is the epoch.
+        (with_epoch(seen, 0)..seen).contains(&term).then(|| {
+            format!(
+                "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been set back \
+                 to older disks, and the application needs a new client",
+                term as u64, seen as u64
+            )
+        })
+    }
+
     /// Returns the error of a call that found no primary.
     pub(crate) fn no_primary(&self) -> Error {
-        if let Some(addr) = &*self.hidden() {
+        if let Some(text) = self.lower_epoch() {
+            return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
+        }
+        if let Some((addr, _)) = &*self.hidden() {
             let text =
                 format!("this client cannot reach the primary at {addr}, and no other node has forwarded the call");
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
@@ -404,8 +435,9 @@ impl Route {
             }
             let is_ours = rejected.is_none();
             let is_final = matches!(&answer, Ok(Err(status)) if is_misconfigured(status));
-            self.set_answers(&addr, matches!(answer, Ok(Ok(_))), rejected, is_final);
-            if let Ok(Ok(answer)) = answer {
+            let answer = answer.ok().and_then(|answer| answer.ok());
+            self.set_answers(&addr, answer.as_ref().map(tonic::Response::get_ref), rejected, is_final);
+            if let Some(answer) = answer {
                 answered = Instant::now();
                 // Another node may just have named a newer timeline, to which this epoch does not belong.
                 let timeline = self.cluster().term_of(answer.metadata()).unwrap_or(timeline);
@@ -451,10 +483,13 @@ impl Route {
     }
 
     /// Notes the result of a question. If the failures of all nodes are final, calls do not wait for their timeout.
-    fn set_answers(&self, addr: &str, answers: bool, rejected: Option<Error>, is_final: bool) {
+    fn set_answers(&self, addr: &str, answer: Option<&FindPrimaryResponse>, rejected: Option<Error>, is_final: bool) {
+        let (answers, is_primary) =
+            (answer.is_some(), rejected.is_none() && answer.is_some_and(|answer| answer.is_primary));
         let mut nodes = self.nodes();
         if let Some(node) = nodes.get_mut(addr) {
             node.answers = answers;
+            node.leads = node.leads.filter(|_| is_primary);
             node.failures = match node.failures {
                 _ if answers && rejected.is_none() => 0,
                 _ if is_final => u32::MAX,

@@ -245,8 +245,10 @@ class Route:
             return NotExecuted(f"{node.endpoint} is not the primary", "NOT_PRIMARY")
         term = (self._term[0], answer.epoch)
         if term < self._term:
-            why = f"is the primary of epoch {answer.epoch}, but this client has seen epoch {self._term[1]}"
-            return NotExecuted(f"{node.endpoint} {why}", "NOT_PRIMARY")
+            verb = "reaches" if is_relay else "is"
+            why = f"{verb} the primary of epoch {answer.epoch}, but this client has seen epoch {self._term[1]}"
+            advice = "the data may have been set back to older disks, and the application needs a new client"
+            return NotExecuted(f"{node.endpoint} {why}; if that lasts, {advice}", "NOT_PRIMARY")
         is_better = self._primary is None or term > self._term or (self._primary.is_relay and not is_relay)
         if is_better and not self._is_closed:
             metadata = self._login + (((_HEADER, self._header),) if self._header else ())

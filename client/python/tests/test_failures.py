@@ -158,6 +158,34 @@ def test_a_running_client_follows_a_restore(new_cluster: NewCluster) -> None:
         assert error.value.code == "LOG_GONE"
 
 
+def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(new_cluster: NewCluster) -> None:
+    cluster = new_cluster(1)
+    # A repository would keep the node from leading with old data.
+    cluster.nodes[0].args.clear()
+    data = cluster.nodes[0].data
+    cluster.start().kill()
+    image = shutil.copytree(data, data.with_name("image"))
+    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
+        for _ in range(3):
+            cluster.start()
+            db.put("a", "1")
+            cluster.kill()
+        with pytest.raises(NotExecuted):
+            db.get("a", timeout=0.5)
+        shutil.rmtree(data)
+        shutil.move(image, data)
+        cluster.start()
+
+        def refusal() -> str:
+            with pytest.raises(NotExecuted) as error:
+                db.put("a", "2", timeout=0.5)
+            return str(error.value)
+
+        until(lambda: "set back to older disks, and the application needs a new client" in refusal())
+    with Client(cluster.endpoints, timeout=TIMEOUT) as new:
+        assert new.get("a") is None
+
+
 def test_a_client_never_returns_to_an_old_timeline_or_another_cluster(new_cluster: NewCluster) -> None:
     old, restored = new_cluster(1).start(), new_cluster(1)
     with Client([old.endpoints, restored.endpoints], timeout=TIMEOUT) as db:

@@ -363,3 +363,33 @@ async fn a_watch_ends_with_an_error_if_the_log_no_longer_has_the_next_change() {
     let e = lsns(c.watch(1, "", 9).await.unwrap()).await.unwrap_err();
     assert_eq!((e.class(), e.code()), (ErrorClass::NeverRetry, "LOG_GONE"), "{e}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_condition_needs_no_new_search_for_the_primary() {
+    let a = Fake::start("primary", 1, Act::Fail(Code::FailedPrecondition, "CONDITION_FAILED", "never_retry"));
+    let c = client(&[&a.addr], 10_000);
+    assert_eq!(c.put("k", "v").await.unwrap_err().code(), "CONDITION_FAILED");
+    // From now on, a search would find nothing.
+    a.script.status.send_modify(|s| s.role = "replica".into());
+    for _ in 0..2 {
+        assert_eq!(c.put("k", "v").await.unwrap_err().code(), "CONDITION_FAILED");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_with_a_lower_epoch_is_refused_with_the_reason() {
+    let (a, b) = (Fake::start("primary", 9, Act::Serve), Fake::start("replica", 9, Act::Serve));
+    let c = client(&[&a.addr, &b.addr], 5000);
+    c.put("k", "v").await.unwrap();
+    a.set(Act::NotReady);
+    a.script.status.send_modify(|s| (s.role, s.epoch) = ("replica".into(), 3));
+    b.lead(3);
+    let e = c.put("k", "v").await.unwrap_err();
+    assert_eq!((e.class(), e.code(), b.writes()), (ErrorClass::NotExecuted, "NOT_PRIMARY", 0), "{e}");
+    assert!(
+        [&b.addr, "epoch 3", "epoch 9", "set back", "new client"].iter().all(|part| e.to_string().contains(part)),
+        "{e}"
+    );
+    c.forget_cluster();
+    c.put("k", "v").await.unwrap();
+}

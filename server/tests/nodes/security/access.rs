@@ -376,6 +376,8 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     place.node.start();
     until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
     refused("a user after a restore", "UNAUTHENTICATED", app.get("key").await);
+    // The guides tell programs to look for this text.
+    assert!(app.get("key").await.unwrap_err().to_string().contains("the user is suspended"));
     assert!(place.run(&["user", "list"]).contains("suspended"));
     // The write of an administrator does not end the outage.
     place.admin.put("test", "1").await.unwrap();
