@@ -5,7 +5,9 @@ use std::io::Write;
 
 use clap::Args;
 use mainstay_client::{Change, Operation};
+use mainstay_engine::Lsn;
 use mainstay_node::codes::Exit;
+use mainstay_node::service::watch::beyond_log;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::text::{Text, escaped};
 use mainstay_status::format::time;
@@ -66,6 +68,11 @@ pub(crate) async fn run(global: &Global, args: WatchArgs) -> anyhow::Result<Exit
     let prefix = args.prefix.text()?;
     let client = connect::client(global)?;
     let mut changes = client.watch(args.from.unwrap_or(0), prefix, args.to.unwrap_or(0)).await?;
+    if let Some(from) = args.from
+        && let Some(warning) = client.lsn_at(0).await.ok().and_then(|last| beyond_log(Lsn(from), Lsn(last)))
+    {
+        output::eprint(format!("warning: {warning}"));
+    }
     while let Some(change) = changes.next().await? {
         show(global.output, &change)?;
     }

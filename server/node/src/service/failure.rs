@@ -119,7 +119,14 @@ impl From<Error> for Failure {
             Error::DiskFull { .. } | Error::ReplicaFull { .. } => (Code::DiskFull, Class::NotExecuted),
             Error::Overloaded { .. } | Error::TooManyFiles { .. } => (Code::Overloaded, Class::NotExecuted),
             Error::Indeterminate { .. } => (Code::Indeterminate, Class::Indeterminate),
-            Error::LogGone { .. } => (Code::LogGone, Class::NeverRetry),
+            // The engine's advice is for a replica.
+            Error::LogGone { asked, oldest } => {
+                let text = format!(
+                    "LSN {asked} is no longer in the log, which starts at LSN {oldest}; read the data again, and watch from the LSN \
+                     of that read"
+                );
+                return Self::new(Code::LogGone, Class::NeverRetry, text);
+            }
             Error::HistoryGone { .. } => (Code::HistoryGone, Class::NeverRetry),
             Error::Corruption { .. } => (Code::Corruption, Class::NeverRetry),
             _ => (Code::Stopped, Class::Indeterminate),
@@ -133,6 +140,15 @@ mod tests {
     use mainstay_engine::error::ErrorClass;
 
     use super::*;
+
+    #[test]
+    fn a_watcher_that_is_too_late_gets_advice_that_a_client_can_follow() {
+        let gone = Failure::from(Error::LogGone { asked: Lsn(1), oldest: Lsn(9) });
+        assert!(
+            gone.message.contains("LSN 9; read the data again") && !gone.message.contains("checkpoint"),
+            "{gone:?}"
+        );
+    }
 
     /// If the engine does not know the outcome of a write, the client must not be told that the write failed.
     #[test]

@@ -237,3 +237,18 @@ async fn a_watch_ends_if_the_cluster_has_lost_what_it_has_passed() {
         assert_eq!(watch.next().await.unwrap().unwrap().lsn, lsn);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_starts_beyond_the_log_gets_a_warning() {
+    const SAYS: &str = "the log ends at LSN";
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    cluster.start();
+    let (client, node) = (cluster.client(), &cluster.nodes[0]);
+    let last = client.put("k", "v").await.unwrap().lsn;
+    client.watch(last + 1, "", 0).await.unwrap();
+    let out = node.run(&["watch", "--from", "1000000", "--to", "1"]);
+    assert!(String::from_utf8_lossy(&out.stderr).contains(SAYS), "{out:?}");
+    let log = until("the warning", async || node.log(), |log| log.contains(SAYS)).await;
+    assert!(log.lines().filter(|line| line.contains(SAYS)).all(|line| line.contains("LSN 1000000")), "{log}");
+}

@@ -12,10 +12,14 @@ mod retention;
 mod seen;
 mod watcher;
 
+use std::time::Duration;
+
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Error, Lsn, TimelineId};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::read::undone;
@@ -30,6 +34,8 @@ pub use watcher::{Page, Watcher};
 
 /// The ID of the watch in a stream that has only one.
 const ONLY: i64 = 0;
+/// Minimum time between two warnings about watches, so that no client can flood the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Service {
     /// Streams the changes from LSN `from` to LSN `to`. If `from` is 0, the stream starts with the next change. If `to`
@@ -59,6 +65,10 @@ impl Service {
         let (tx, rx) = mpsc::channel(1);
         let service = self.clone();
         let epoch = self.driver.require_primary().ok().map(|(_, epoch, _)| epoch);
+        // The log of a replica may only lag.
+        if epoch.is_some() {
+            warn_if_beyond(from, store.appended().get());
+        }
         tokio::spawn(async move {
             let ended = tokio::select! {
                 ended = service.follow(watcher, from, to, &tx) => ended,
@@ -118,6 +128,29 @@ impl Service {
         }
         Ok(())
     }
+}
+
+/// Warns of a watch that leaves out the next writes. That is allowed, but its LSN usually comes from other data.
+fn warn_if_beyond(from: Lsn, last: Lsn) {
+    static WARNED: Mutex<Option<Instant>> = Mutex::new(None);
+    if let Some(warning) = beyond_log(from, last)
+        && let mut warned = WARNED.lock()
+        && warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+    {
+        *warned = Some(Instant::now());
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Returns the warning for a watch that starts at `from`, if the next write comes before that.
+#[must_use]
+pub fn beyond_log(from: Lsn, last: Lsn) -> Option<String> {
+    (from > last.next()).then(|| {
+        format!(
+            "a watch starts at LSN {from}, but the log ends at LSN {last}, so it skips the writes in between; if its LSN comes from \
+             another cluster, or the data was set back, read the data again"
+        )
+    })
 }
 
 fn progress(store: &Store, lsn: Lsn) -> Change {
