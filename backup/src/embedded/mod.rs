@@ -234,7 +234,9 @@ impl Builder {
 
     fn check(&self, data: &Path) -> Result<Checked> {
         let invalid = |name| move |what| Error::Option { name, what };
-        let schedule = self.schedule.as_deref().unwrap_or("every 24h").parse().map_err(invalid("schedule"))?;
+        let schedule: Schedule =
+            self.schedule.as_deref().unwrap_or("every 24h").parse().map_err(invalid("schedule"))?;
+        schedule.warning().inspect(|warning| tracing::warn!("backups: the schedule {warning}"));
         let keep = self.keep.as_ref().filter(|text| *text != "all");
         let keep: Option<Policy> = keep.map(|text| text.parse()).transpose().map_err(invalid("keep"))?;
         // Nobody may read a warning, and the mistake would delete backups.

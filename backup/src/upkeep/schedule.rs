@@ -40,6 +40,26 @@ impl Schedule {
             }
         }
     }
+
+    /// Returns a warning for a cron expression that is valid, but hardly what the operator means.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let Rule::Cron(cron) = &self.rule else { return None };
+        let next = |after: &DateTime| cron.find_next_occurrence(after, false).ok();
+        // If a minute has several times, two of any three in a row are in the same minute.
+        let times: Vec<_> =
+            std::iter::successors(next(&Offset::UTC.to_datetime(Timestamp::now())), next).take(3).collect();
+        let is_close =
+            |(earlier, later): (&DateTime, &DateTime)| later.duration_since(*earlier).unsigned_abs() < EVERY_MIN;
+        let what = match times.iter().zip(times.iter().skip(1)).any(is_close) {
+            true => "comes more than once a minute, because the first of six fields is the second",
+            false if times.is_empty() => {
+                "never comes, so it takes no base backups, and the retention cannot free old log"
+            }
+            false => return None,
+        };
+        Some(format!("{:?} {what}; write minute, hour, day, month and weekday, as in \"0 3 * * *\"", self.text))
+    }
 }
 
 fn utc(us: u64) -> DateTime {
@@ -93,6 +113,20 @@ mod tests {
             ("2026-12-01T03:00:05Z", "2026-12-01T01:00:00Z", false),
         ] {
             assert_eq!(is_due("0 3 * * *", last, now), due, "{last} {now}");
+        }
+    }
+
+    #[test]
+    fn a_schedule_that_never_comes_or_evades_the_minimum_has_a_warning() {
+        let warning = |text: &str| text.parse::<Schedule>().unwrap().warning();
+        for text in ["0 3 30 2 *", "0 0 31 4,6 *", "0 0 3 * * * 2020"] {
+            assert!(warning(text).unwrap().contains("never comes"), "{text}");
+        }
+        for text in ["* * * * * *", "0,59 0 3 1 1 *"] {
+            assert!(warning(text).unwrap().contains("once a minute"), "{text}");
+        }
+        for text in ["every 1m", "* * * * *", "30 * * * * *", "0 3 29 2 *", "0 3 30 2 MON"] {
+            assert_eq!(warning(text), None);
         }
     }
 

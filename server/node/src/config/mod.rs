@@ -74,7 +74,9 @@ impl Config {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let policies = [(KEEP, &self.backups.keep), (COPY_KEEP, &self.backups.copy_keep)];
-        policies.into_iter().filter_map(|(path, keep)| Some(format!("{path}: {}", keep.as_ref()?.warning()?))).collect()
+        let policies =
+            policies.into_iter().filter_map(|(path, keep)| Some(format!("{path}: {}", keep.as_ref()?.warning()?)));
+        policies.chain(self.backups.schedule.warning().map(|warning| format!("backup.schedule: {warning}"))).collect()
     }
 
     /// Returns all values that are set, by key and without secrets.
