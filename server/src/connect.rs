@@ -187,7 +187,6 @@ pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Resu
 /// Returns the size and the limit.
 pub(super) fn check_key(key: &[u8]) -> Result<(), String> {
     match key.len() {
-        0 => Err("the key is empty".to_owned()),
         n if n > KEY_BYTES_MAX => Err(format!("the key has {n} bytes; the limit is {KEY_BYTES_MAX}")),
         _ => Ok(()),
     }
@@ -225,7 +224,7 @@ mod tests {
 
     #[test]
     fn size_errors_name_the_limit() {
-        assert!(check_key(b"").is_err());
+        assert!(check_key(b"").is_ok());
         assert!(check_key(&vec![0; KEY_BYTES_MAX]).is_ok());
         assert!(check_key(&vec![0; KEY_BYTES_MAX + 1]).unwrap_err().contains("65535"));
         assert!(check_value(&vec![0; VALUE_BYTES_MAX + 1]).unwrap_err().contains("16 MiB"));

@@ -35,8 +35,13 @@ impl Notation {
         !self.hex && !self.base64
     }
 
-    /// Returns the key that an argument stands for, and checks its size.
+    /// Returns the key that an argument stands for, and checks its size. An empty one usually comes from an unset variable.
     pub(super) fn key(self, text: &str) -> anyhow::Result<Vec<u8>> {
+        Some(self.any_key(text)?).filter(|key| !key.is_empty()).ok_or_else(|| usage("the key is empty"))
+    }
+
+    /// The same, but also accepts the empty key, which a client may have written.
+    pub(super) fn any_key(self, text: &str) -> anyhow::Result<Vec<u8>> {
         let key = self.decode(text)?;
         check_key(&key).map_err(usage)?;
         Ok(key)

@@ -65,7 +65,7 @@ impl Keys<'_> {
     pub(super) fn range(self, notation: Notation) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
         Ok(match self {
             Keys::One(key) => {
-                let key = notation.key(key)?;
+                let key = notation.any_key(key)?;
                 let end = [&key[..], &[0]].concat();
                 (key, end)
             }
@@ -77,9 +77,10 @@ impl Keys<'_> {
         })
     }
 
-    /// Returns advice if a single key looks like a prefix, or a prefix like a pattern.
+    /// Returns advice if a single key is empty or looks like a prefix, or a prefix like a pattern.
     pub(super) fn advice(self) -> Option<String> {
         let key = match self {
+            Keys::One("") => return Some("the key is empty; this selects only the key of length 0".to_owned()),
             Keys::One(key) => key,
             Keys::Prefix(prefix) => {
                 return Some(format!(

@@ -6,8 +6,9 @@ use std::borrow::Cow;
 
 use clap::Args;
 
+use super::ambiguity::{Ambiguity, EXPORT_CSV, Warnings, is_of_shells};
 use super::lines::{LINE_BYTES_MAX, Lines};
-use super::record::Record;
+use super::record::{FIELDS, Record, resembled, unit_of};
 use crate::output;
 
 /// Maximum number of lines in which to look for the header. Spreadsheets often have a title above it.
@@ -16,16 +17,6 @@ const HEADER_LINES_MAX: usize = 10;
 const COLUMNS_MAX: usize = 16_384;
 /// Maximum number of ignored columns that are named.
 const NAMED_MAX: usize = 10;
-const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
-
-/// Returns the field that a column with an unknown name may be meant for.
-fn resembled(name: &str) -> Option<&'static str> {
-    let name = name.trim().to_lowercase();
-    let starts = [("ttl", "ttl_ms"), ("expir", "expiry_us"), ("delete", "delete")];
-    let by_start = starts.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, field)| field);
-    by_start
-        .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
-}
 
 /// The columns to import from a CSV file.
 #[derive(Clone, Debug, Default, Args)]
@@ -59,6 +50,8 @@ pub(super) struct Header {
     names: Vec<String>,
     /// For each column, the field of a record that it fills.
     fields: Vec<Option<&'static str>>,
+    /// `None` if the header has quotes, which shows that the file is CSV.
+    warnings: Option<Warnings>,
 }
 
 impl Header {
@@ -87,6 +80,7 @@ impl Header {
     fn parse(line: &str, separator: char, columns: &Columns) -> Option<Self> {
         let mut row = Row::default();
         row.add_line(line, separator, true).ok().filter(|is_complete| *is_complete)?;
+        let warnings = (!row.quoted.contains(&true)).then(Warnings::default);
         let names = row.fields;
         let fields: Vec<_> = names.iter().map(|name| columns.field(name.trim())).collect();
         let has = |wanted| fields.iter().flatten().any(|field| field.starts_with(wanted));
@@ -94,7 +88,13 @@ impl Header {
             .trim_end_matches(['\r', '\n'])
             .split(separator)
             .any(|name| name.trim() != name && columns.field(name.trim().trim_matches('"')).is_some());
-        (has("key") && (has("value") || has("delete"))).then_some(Self { separator, is_padded, names, fields })
+        (has("key") && (has("value") || has("delete"))).then_some(Self {
+            separator,
+            is_padded,
+            names,
+            fields,
+            warnings,
+        })
     }
 
     fn check(self, columns: &Columns) -> Result<Self, String> {
@@ -106,7 +106,8 @@ impl Header {
                 (Some(meant), false) => {
                     return Err(format!(
                         "the CSV header has the unknown column {name:?}; name it {meant:?} if you mean that, or give it another \
-                         name to have it ignored"
+                         name to have it ignored{}",
+                        unit_of(meant)
                     ));
                 }
                 (None, false) if field.is_none() && !name.trim().is_empty() => ignored.push(format!("{name:?}")),
@@ -126,15 +127,16 @@ impl Header {
     }
 
     /// Reads the row that starts in the current line. Returns `None` if it is empty or repeats the header.
-    pub(super) fn read(&self, lines: &mut Lines) -> Result<Option<Record<'static>>, String> {
-        let mut row = Row::default();
+    pub(super) fn read(&mut self, lines: &mut Lines) -> Result<Option<Record<'static>>, String> {
+        let (mut row, line) = (Row::default(), lines.number);
         let mut bytes = 0;
-        while !row.add_line(&lines.text, self.separator, self.is_padded)? {
+        while !row.add_line(&lines.text, self.separator, self.is_padded).map_err(|what| self.malformed(&what))? {
             bytes += lines.text.len();
             if bytes > LINE_BYTES_MAX || !lines.advance()? {
-                return Err("a quote in this CSV row is not closed".to_owned());
+                return Err(self.malformed("a quote in this CSV row is not closed"));
             }
         }
+        self.warn(&row, line);
         let row = row.fields;
         if row == self.names {
             output::eprint(format!("ignoring line {}, which repeats the CSV header", lines.number));
@@ -146,11 +148,30 @@ impl Header {
         let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         if row.iter().skip(named).any(|text| !text.is_empty()) {
             let separator = self.separator;
-            return Err(format!(
-                "the CSV row has more fields than the header; put quotes around a text with {separator:?}"
-            ));
+            let what =
+                format!("the CSV row has more fields than the header; put quotes around a text with {separator:?}");
+            return Err(self.malformed(&what));
         }
         self.record(row).map(Some)
+    }
+
+    /// Adds advice to the error of a row, if the file may not be CSV at all.
+    fn malformed(&self, what: &str) -> String {
+        match is_of_shells(self.separator) {
+            true => format!("{what}; if the file comes from a database, {EXPORT_CSV}"),
+            false => what.to_owned(),
+        }
+    }
+
+    fn warn(&mut self, row: &Row, line: u64) {
+        let Some(warnings) = &mut self.warnings else { return };
+        for ((text, was_quoted), field) in row.fields.iter().zip(&row.quoted).zip(&self.fields) {
+            // The quotes of an ignored column can enclose other fields and rows.
+            let matters = field.is_some() || text.contains(['\n', self.separator]);
+            if let Some(kind) = Ambiguity::of(text, *was_quoted, self.separator).filter(|_| matters) {
+                warnings.add(line, kind);
+            }
+        }
     }
 
     fn record(&self, row: Vec<String>) -> Result<Record<'static>, String> {
@@ -199,6 +220,8 @@ impl Header {
 #[derive(Default)]
 struct Row {
     fields: Vec<String>,
+    /// For each field, whether it had quotes.
+    quoted: Vec<bool>,
     /// The start of a quoted field whose closing quote was not found yet.
     open: Option<String>,
 }
@@ -229,6 +252,7 @@ impl Row {
             }
             let split = rest.split_once(separator);
             let text = split.map_or(rest.trim_end_matches(['\r', '\n']), |(text, _)| text);
+            self.quoted.push(self.open.is_some());
             self.fields.push(match self.open.take() {
                 Some(field) if text.trim().is_empty() => field,
                 Some(_) => return Err("text follows a closing quote; in a quoted CSV field, write \"\" for a quote".to_owned()),

@@ -7,22 +7,43 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
+use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use mainstay_status::format::file::utf16_order;
 
 use super::record::other_format;
 
-/// Maximum length of a line in bytes: the largest value in base64, its key, and some room.
-pub(super) const LINE_BYTES_MAX: usize = 24 << 20;
+/// Maximum length of a line in bytes: the largest value and its key, and some room. JSON needs up to six bytes for one.
+pub(super) const LINE_BYTES_MAX: usize = 6 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + (1 << 20);
+/// Number of bytes that identify a format.
+const HEAD_BYTES: u64 = 20;
 /// The first bytes of a zstd frame.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The first bytes of files that need a conversion, and the advice for each.
-const OTHER_FORMATS: [(&[u8], &str); 5] = [
+const OTHER_FORMATS: [(&[u8], &str); 10] = [
     (b"\x1f\x8b", "it is compressed with gzip; use `gzip -dc FILE | mainstay import -`"),
     (b"\xfd7zX", "it is compressed with xz; use `xz -dc FILE | mainstay import -`"),
     (b"BZh", "it is compressed with bzip2; use `bzip2 -dc FILE | mainstay import -`"),
     (b"PK\x03\x04", "it is a ZIP archive or a spreadsheet; unpack it, or save it as CSV"),
     (b"\xff\xfe\0\0", "it is UTF-32; use `iconv -f UTF-32 -t UTF-8 FILE | mainstay import -`"),
+    (b"REDIS00", REDIS),
+    (b"VALKEY0", REDIS),
+    // The first page of a bbolt database.
+    (
+        b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed",
+        "it looks like a snapshot of etcd; restore it with `etcdutl snapshot restore`, start an etcd with that data, and use \
+         `mainstay import --from etcd://HOST:2379`",
+    ),
+    (
+        b"SQLite format 3\0",
+        "it is a database of SQLite; use `sqlite3 -csv -header FILE 'SELECT key, value FROM …' | mainstay import -`",
+    ),
+    (
+        b"PGDMP\x01",
+        "it is a dump of PostgreSQL; restore it, and export a table with `COPY … TO STDOUT WITH (FORMAT csv, HEADER)`",
+    ),
 ];
+const REDIS: &str = "it is a dump of Redis or Valkey; start a server with it, and write each string as a line of JSON, with \"key\", \
+                     \"value\", and the result of PTTL as \"ttl_ms\" if that is positive";
 
 type Input = Box<dyn Read + Send>;
 
@@ -53,13 +74,13 @@ impl Lines {
 
     pub(super) fn new(raw: Input, is_zstd: bool) -> io::Result<Self> {
         let (mut head, mut input) = peek(raw)?;
-        if is_zstd || head == ZSTD_MAGIC {
+        if is_zstd || head.starts_with(&ZSTD_MAGIC) {
             (head, input) = peek(Box::new(zstd::Decoder::new(input)?))?;
         }
         if let Some((_, advice)) = OTHER_FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
             return Err(io::Error::other(*advice));
         }
-        if let Some(unit) = utf16_order(&head) {
+        if let Some(unit) = utf16_order(head.get(..4).unwrap_or(&head)) {
             input = Utf16::decode(input, unit);
         }
         Ok(Self { input: BufReader::with_capacity(128 << 10, input), text: String::new(), number: 0 })
@@ -77,7 +98,10 @@ impl Lines {
             let advice = advice.as_deref().unwrap_or("is this a JSON Lines file?");
             return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes; {advice}"));
         }
-        self.text = String::from_utf8(line).map_err(|_| {
+        self.text = String::from_utf8(line).map_err(|e| {
+            if e.as_bytes().contains(&0) || self.input.buffer().contains(&0) {
+                return "this is binary data, not text; use JSON Lines or CSV, with binary values as \"value_base64\"";
+            }
             "the text is not UTF-8; convert it, for example with `iconv -f WINDOWS-1252 -t UTF-8 FILE | mainstay import -`"
         })?;
         Ok(!self.text.is_empty())
@@ -98,10 +122,10 @@ impl Lines {
     }
 }
 
-/// Returns the first four bytes, and the whole input.
+/// Returns the first bytes, and the whole input.
 fn peek(mut input: Input) -> io::Result<(Vec<u8>, Input)> {
     let mut head = Vec::new();
-    input.by_ref().take(4).read_to_end(&mut head)?;
+    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
 }
 

@@ -3,6 +3,7 @@
 //! which lines were imported.
 
 mod absent;
+mod ambiguity;
 mod csv;
 mod etcd;
 mod lines;

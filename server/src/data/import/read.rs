@@ -127,7 +127,7 @@ impl Reader {
                 header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
                 continue;
             }
-            let operation = match &header {
+            let operation = match &mut header {
                 None => record::parse(&lines.text, time::now_us()),
                 Some(header) => match header.read(lines).map_err(invalid)? {
                     Some(row) => record::operation(row, time::now_us()),
@@ -191,13 +191,13 @@ mod tests {
             r#"{"key":"a","delete":true}"#,
             r#"{"key":"b","end":"c","delete":true}"#,
             r#"{"key":"","end":"","delete":true}"#,
-            r#"{"key":"b","value":"2"}"#,
+            r#"{"key":"","value":"2"}"#,
         ];
         let all = batches(lines.join("\n").into(), false, 100);
         let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
         let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
         let range = |key, end: &str| of(key, Kind::DeleteRange(end.into()));
-        assert_eq!(operations, [of("a", Kind::Delete), range("b", "c"), range("", ""), vec![put("b", "2")]]);
+        assert_eq!(operations, [of("a", Kind::Delete), range("b", "c"), range("", ""), vec![put("", "2")]]);
     }
 
     #[test]
@@ -225,7 +225,6 @@ mod tests {
         for (bad, says) in [
             ("{\"key\":\"a\"}", "missing \"value\""),
             ("{\"value\":\"a\"}", "missing \"key\""),
-            ("{\"key\":\"\",\"value\":\"a\"}", "empty"),
             ("{\"key\":\"a\",\"value\":1}", "string"),
             ("{\"key\":\"a\",\"vlaue\":\"1\"}", "unknown field `vlaue`"),
             ("{\"key\":\"a\",\"value\":\"1\"", "EOF"),
@@ -234,7 +233,6 @@ mod tests {
             ("{\"key\":\"a\",\"value\":\"1\",\"ttl_ms\":0}", "greater than 0"),
             ("[1]", "JSON array"),
             ("{\"key\":\"a\",\"value\":\"1\",\"delete\":true}", "cannot have a value"),
-            ("{\"key\":\"\",\"delete\":true}", "empty"),
             ("{\"key\":\"b\",\"end\":\"b\",\"delete\":true}", "after"),
             ("{\"key\":\"a\",\"value\":\"1\",\"end\":\"b\"}", "needs"),
         ] {

@@ -1,6 +1,7 @@
 //! Checks the fields of a record, and converts them to an operation.
 
 use std::borrow::Cow;
+use std::sync::Once;
 use std::time::Duration;
 
 use mainstay_client::Metadata;
@@ -9,6 +10,32 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use crate::connect::{check_key, check_value};
+use crate::output;
+
+/// The fields that both formats have.
+pub(super) const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
+/// A lower expiry is before 1974, but would be plausible in seconds or milliseconds.
+const PLAUSIBLE_EXPIRY_US: u64 = 100_000_000_000_000;
+
+/// Returns the field that an unknown name may be meant for.
+pub(super) fn resembled(name: &str) -> Option<&'static str> {
+    let name = name.trim().to_lowercase();
+    let starts = [("ttl", "ttl_ms"), ("expir", "expiry_us"), ("delete", "delete")];
+    let by_start = starts.into_iter().find(|(start, _)| name.starts_with(start)).map(|(_, field)| field);
+    by_start
+        .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
+}
+
+/// Returns what any advice to use a field must add. A name such as `expires` does not say which of the two is meant.
+pub(super) fn unit_of(field: &str) -> &'static str {
+    match field {
+        "ttl_ms" | "expiry_us" => {
+            "; convert the numbers, too: \"ttl_ms\" is the time left in milliseconds, so multiply seconds by 1,000, and \
+             \"expiry_us\" is a Unix time in microseconds, so multiply seconds by 1,000,000"
+        }
+        _ => "",
+    }
+}
 
 /// The operation of a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +112,9 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
     let parsed = serde_json::from_str(line.trim_end()).map_err(|e| {
         // Remove the line number from the message: it is always 1.
         let text = e.to_string();
-        format!("{} (column {})", text.split(" at line ").next().unwrap_or_default(), e.column())
+        let unknown = text.strip_prefix("unknown field `").and_then(|rest| rest.split('`').next());
+        let unit = unknown.and_then(resembled).map_or("", unit_of);
+        format!("{} (column {}){unit}", text.split(" at line ").next().unwrap_or_default(), e.column())
     });
     parsed
         .and_then(|record| operation(record, now_us))
@@ -156,7 +185,10 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
         (Some(0), None) => return Err("\"ttl_ms\" must be greater than 0".to_owned()),
         (None, None | Some(0)) => None,
         (Some(ms), None) => Some(ms),
-        (None, Some(at)) if at <= now_us => return Ok(None),
+        (None, Some(at)) if at <= now_us => {
+            warn_of_unit(at);
+            return Ok(None);
+        }
         (None, Some(at)) => Some((at - now_us).div_ceil(1000)),
     };
     let lease = parsed.lease.map_or(Ok(0), |id| id.parse()).map_err(|_| "\"lease\" is not a decimal number")?;
@@ -166,6 +198,18 @@ pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operat
     let fields = bytes("metadata", None, Some(parsed.metadata_base64.unwrap_or_default()))?;
     let ttl = ttl_ms.map(Duration::from_millis);
     Ok(Some(Operation { key, kind: Kind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
+}
+
+fn warn_of_unit(expiry_us: u64) {
+    static WARNED: Once = Once::new();
+    if expiry_us < PLAUSIBLE_EXPIRY_US {
+        let advice = "it is a Unix time in microseconds, so multiply seconds by 1,000,000, and milliseconds by 1,000";
+        WARNED.call_once(|| {
+            output::eprint(format!(
+                "warning: \"expiry_us\" {expiry_us} is before 1974, and such records are left out; {advice}"
+            ))
+        });
+    }
 }
 
 fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Vec<u8>, String> {

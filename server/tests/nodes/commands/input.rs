@@ -72,6 +72,15 @@ fn import_names_what_it_cannot_read() {
         (b"\xff\xfe{\0\0\xd8", "not valid UTF-16"),
         (b"id,name\n1,Ada\n", "--key-column"),
         (b"key,value,ttl\na,1,5\n", "unknown column \"ttl\""),
+        (b"key,value,ttl\na,1,3600\n", "in milliseconds, so multiply seconds by 1,000"),
+        (b"key,value,expireat\na,1,1800000000\n", "multiply seconds by 1,000,000"),
+        (b"{\"key\":\"a\",\"value\":\"1\",\"ttl\":3600}", "in milliseconds"),
+        (b"REDIS0010\xfa\x09redis-ver", "dump of Redis"),
+        (b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed\x02\0", "--from etcd://"),
+        (b"SQLite format 3\0\x10\0", "sqlite3 -csv"),
+        (b"PGDMP\x01\x0e\0", "FORMAT csv"),
+        (b"\x89PNG\r\n\x1a\n\0\0\0\r", "binary data"),
+        (b"key|value\na|\"dark\" mode\n", "sqlite3 -csv"),
         (b"key,value,value\na,1,2\n", "twice"),
         (b"key,value\na,K\xf6ln\n", "line 2: the text is not UTF-8"),
         (b"key,value\r\n\r\na,1,5\r\n", "line 3: the CSV row has more fields"),
@@ -85,6 +94,51 @@ fn import_names_what_it_cannot_read() {
         check_refusal(&run(&node, &["import", &file]), says, 1, &[says]);
     }
     assert_eq!(ok(&node, &["export"]), "");
+}
+
+#[test]
+fn import_names_the_lines_that_have_another_reading() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let file = scratch.join("file").display().to_string();
+    for (text, value, says) in [
+        ("key|value\nb|1\na|\"dark\"\n", "dark", &["line 3", "quotes", "sqlite3 -csv"][..]),
+        (
+            "key\tvalue\na\tC:\\\\temp\nb\t\"x\"\nc\tx\\ny\n",
+            "C:\\\\temp",
+            &["line 2", "backslash", "FORMAT csv", "line 3", "line 4"],
+        ),
+        ("key,value\na,\\N\n", "\\N", &["line 2", "NULL"]),
+        ("key|value|note\na|1|\"x\nb|2|y\"\n", "1", &["line 2", "quotes"]),
+        ("key,value,expiry_us\na,2,\nb,1,1800000000\n", "2", &["1800000000", "microseconds"]),
+        // These have only one reading.
+        ("key,value\nb,C:\\temp\na,\"\"\"dark\"\"\"\n", "\"dark\"", &[]),
+        ("\"key\"\t\"value\"\n\"a\"\t\"C:\\temp\"\n", "C:\\temp", &[]),
+        ("key\tvalue\tnote\na\tC:\\Users\\tom 5\"\t\"\\N\"\n", "C:\\Users\\tom 5\"", &[]),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        let out = run(&node, &["import", &file]);
+        let said = String::from_utf8_lossy(&out.stderr);
+        assert!(out.status.success() && says.iter().all(|part| said.contains(part)), "{text:?}: {said}");
+        assert_eq!(said.contains("warning"), !says.is_empty(), "{text:?}: {said}");
+        assert_eq!(ok(&node, &["get", "a"]), value);
+    }
+}
+
+#[test]
+fn a_schedule_that_never_comes_or_comes_too_often_gets_a_warning() {
+    let scratch = Scratch::new();
+    let file = scratch.join("node.toml");
+    for (schedule, warns) in [("0 3 30 2 *", true), ("* * * * * *", true), ("0 3 * * *", false)] {
+        let text = format!(
+            "[node]\ndata = 'n'\n[archive]\nrepository = '{}'\n[backup]\nschedule = '{schedule}'",
+            scratch.bucket()
+        );
+        std::fs::write(&file, text).unwrap();
+        let out = mainstay(&["config", "check", file.to_str().unwrap()]);
+        assert!(out.status.success(), "{out:?}");
+        assert_eq!(String::from_utf8_lossy(&out.stderr).contains("warning: backup.schedule"), warns, "{out:?}");
+    }
 }
 
 #[test]

@@ -14,5 +14,6 @@ mod http;
 mod input;
 mod inspect;
 mod readiness;
+mod round_trip;
 mod single_node;
 mod verdict;

@@ -1,0 +1,107 @@
+//! Every key, value and expiry that a client can write survives `export | import`.
+
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use futures::TryStreamExt;
+use mainstay_client::{Client, Entry, Metadata, Scan, Write};
+use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use mainstay_engine::rng::{Rng, SeededRng};
+
+use crate::support::{BINARY, Scratch, TestNode};
+
+type Record = (Vec<u8>, Vec<u8>, Option<Duration>);
+
+/// Texts that mean something to JSON, to CSV, or to the detection of a format.
+const PIECES: [&str; 16] = [
+    "\"",
+    "\\",
+    "\n",
+    "\r",
+    "\t",
+    "\0",
+    " ",
+    ",",
+    "\u{feff}",
+    "\u{2028}",
+    "😀",
+    "\\N",
+    "null",
+    "{\"header\":",
+    "\\u0000",
+    "MQ==",
+];
+
+fn bytes(rng: &SeededRng) -> Vec<u8> {
+    let piece = |_| {
+        PIECES
+            .get(rng.next_u64() as usize % 20)
+            .map_or_else(|| vec![rng.next_u64() as u8], |text| text.as_bytes().into())
+    };
+    (0..rng.next_u64() % 7).flat_map(piece).collect()
+}
+
+fn client(node: &TestNode) -> Client {
+    Client::connect([node.client.clone()]).unwrap()
+}
+
+async fn entries(node: &TestNode) -> Vec<Entry> {
+    client(node).scan(Scan::all()).await.unwrap().try_collect().await.unwrap()
+}
+
+/// Writes the records to a node, moves them to another one, and compares. Returns the second node.
+async fn check(scratch: &Scratch, records: Vec<Record>) -> TestNode {
+    let [mut from, mut to] = [1, 2].map(|id| TestNode::new(scratch, id, &[]));
+    from.start();
+    to.start();
+    let write = records
+        .into_iter()
+        .fold(Write::new(), |write, (key, value, ttl)| write.rewrite(key, value, ttl, &Metadata::default()));
+    client(&from).write(write).await.unwrap();
+    let began = Instant::now();
+    let mut export =
+        Command::new(BINARY).args(["export", "--endpoints", &from.client]).stdout(Stdio::piped()).spawn().unwrap();
+    let import = Command::new(BINARY)
+        .args(["import", "-", "--endpoints", &to.client])
+        .stdin(export.stdout.take().unwrap())
+        .output()
+        .unwrap();
+    assert!(export.wait().unwrap().success() && import.status.success() && import.stderr.is_empty(), "{import:?}");
+    // An expiry travels as a time to live, so it moves by as long as its record is on the way.
+    let delay_us = began.elapsed().as_micros() as u64;
+    let (before, after) = (entries(&from).await, entries(&to).await);
+    assert_eq!(before.len(), after.len());
+    for (n, (before, after)) in before.iter().zip(&after).enumerate() {
+        assert!((&before.key, &before.value) == (&after.key, &after.value), "entry {n}");
+        assert!(
+            before.expiry_us.abs_diff(after.expiry_us) <= delay_us,
+            "entry {n}: {} {}",
+            before.expiry_us,
+            after.expiry_us
+        );
+    }
+    to
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_records_survive_an_export_and_an_import() {
+    let seed = std::env::var("MAINSTAY_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(42);
+    eprintln!("MAINSTAY_SEED={seed}");
+    let (rng, scratch) = (SeededRng::new(seed), Scratch::new());
+    let ttl =
+        || rng.next_u64().checked_shr(rng.next_u64() as u32 % 128).map(|ms| Duration::from_millis(ms.max(3_600_000)));
+    let edges = [Vec::new(), vec![0; KEY_BYTES_MAX], vec![0xff; KEY_BYTES_MAX]];
+    let keys: std::collections::BTreeSet<_> = (0..2000).map(|_| bytes(&rng)).chain(edges).collect();
+    let node = check(&scratch, keys.iter().map(|key| (key.clone(), bytes(&rng), ttl())).collect()).await;
+
+    assert!(node.run(&["delete", ""]).status.success());
+    assert!(entries(&node).await.iter().map(|entry| &entry.key).eq(keys.iter().skip(1)));
+}
+
+/// JSON needs six bytes for each of these.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
+async fn the_longest_line_of_an_export_can_be_imported() {
+    check(&Scratch::new(), vec![(vec![0; KEY_BYTES_MAX], vec![0; VALUE_BYTES_MAX], Some(Duration::from_secs(3600)))])
+        .await;
+}
