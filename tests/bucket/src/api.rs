@@ -1,4 +1,4 @@
-//! The calls of S3 that a repository needs.
+//! The calls of S3 and Google Cloud Storage that a repository needs.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -44,7 +44,14 @@ pub(crate) fn answer(contents: &Mutex<Contents>, behavior: &Behavior, request: &
 }
 
 fn put(contents: &mut Contents, behavior: &Behavior, request: &Request, bytes: Bytes) -> Answer {
-    match request.headers.contains_key("if-none-match") {
+    // Each of the two stores ignores the other's header.
+    let is_conditional = match request.headers.get("authorization") {
+        Some(login) if login.starts_with("Bearer ") => {
+            request.headers.get("x-goog-if-generation-match").is_some_and(|n| n == "0")
+        }
+        _ => request.headers.contains_key("if-none-match"),
+    };
+    match is_conditional {
         false if behavior.no_overwrite => return denied(),
         true if contents.objects.contains_key(&request.object()) => {
             return Answer::refusal(412, "PreconditionFailed", "The object exists.");

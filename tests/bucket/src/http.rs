@@ -26,7 +26,9 @@ impl Request {
     #[must_use]
     pub fn object(&self) -> String {
         let path = self.target.split('?').next().unwrap_or_default();
-        path.trim_start_matches("/bucket").trim_start_matches('/').replace("%23", "#")
+        // The clients encode `&`, `=` and `+`, so the name decodes like that of a parameter.
+        let name = path.trim_start_matches("/bucket").trim_start_matches('/');
+        url::form_urlencoded::parse(name.as_bytes()).map(|(name, _)| name).collect()
     }
 
     /// The value of a parameter in the query.

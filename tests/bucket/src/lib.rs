@@ -1,5 +1,5 @@
-//! A bucket in memory with the API of S3, on 127.0.0.1. It can behave as real ones do: far away, locked against
-//! ransomware, and with lifecycle rules that delete or freeze objects. It accepts any credentials.
+//! A bucket in memory with the XML APIs of S3 and Google Cloud Storage, on 127.0.0.1. It can behave as real ones do: far away,
+//! locked against ransomware, and with lifecycle rules that delete or freeze objects. It accepts any credentials.
 
 #![expect(clippy::disallowed_methods, reason = "a real server, with real threads and real time")]
 
