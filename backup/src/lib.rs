@@ -30,6 +30,7 @@ pub mod repository;
 pub mod restore;
 mod sim;
 pub mod supervisor;
+mod system;
 pub mod timers;
 pub mod upkeep;
 pub mod upload;

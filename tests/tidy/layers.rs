@@ -23,7 +23,7 @@ const NODE: [&str; 18] = [
 ];
 
 /// The same for `backup/src`.
-const BACKUP: [&str; 21] = [
+const BACKUP: [&str; 22] = [
     "tests",
     "testing",
     "decoders",
@@ -45,6 +45,7 @@ const BACKUP: [&str; 21] = [
     "duration",
     "timers",
     "sim",
+    "system",
 ];
 
 /// Crates that the lower modules of the node must not use, because they belong to one protocol.

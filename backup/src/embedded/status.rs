@@ -47,10 +47,14 @@ pub(super) enum Part {
     Archiver,
     Base,
     LeftBehind,
+    /// The key of the repository has changed.
+    Key,
     Audit,
     Prune,
     /// Any other duty that keeps failing.
     Upkeep,
+    /// The options of the repository's mount.
+    Mount,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +93,7 @@ impl State {
                     Part::LeftBehind,
                     supervisor.left_behind().into_iter().map(|(_, text)| text).reduce(|a, b| format!("{a}; {b}")),
                 ),
+                (Part::Key, checked.old_key),
                 (Part::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),
                 (Part::Upkeep, supervisor.failing().into_iter().next()),
             ]

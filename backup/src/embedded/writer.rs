@@ -94,6 +94,9 @@ impl Worker {
 
     async fn work(&self, opened: Option<Opened>) {
         let Source { store, repository, .. } = &self.source;
+        let mounted = repository.clone();
+        let warning = blocking(move || Ok(mounted.mount_warning())).await.ok().flatten();
+        self.shared.report(Part::Mount, warning.map(|warning| warning.to_string()));
         recall(store, Known::First(repository)).await;
         let writer = writer_of(store, Role::Primary, self.options.decision).await;
         let (mut claimant, gate, base, first_verdict) = match opened {

@@ -110,6 +110,6 @@ impl Fence {
 }
 
 /// Whether no fence follows the one with this number.
-pub(super) async fn is_newest(access: &Access, number: u64) -> Result<bool> {
-    Ok(access.size(&ObjectName::Fence(number.saturating_add(1))).await?.is_none())
+pub(crate) async fn is_newest(access: &Access, number: u64) -> Result<bool> {
+    Ok(!access.exists(&ObjectName::Fence(number.saturating_add(1))).await?)
 }

@@ -13,7 +13,7 @@
 
 mod claimant;
 pub mod compare;
-mod fence;
+pub(crate) mod fence;
 pub mod log_source;
 mod machine;
 mod silence;

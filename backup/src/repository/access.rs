@@ -6,18 +6,20 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use backon::{ExponentialBuilder, Retryable};
+use backon::{BackoffBuilder, ExponentialBuilder, Retryable};
 use bytes::Bytes;
 use futures::{StreamExt, TryFutureExt};
 use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
+use super::directory::is_listed;
 use super::encryption::{Key, Keys, plain_size, stored_range};
-use super::failure::{full_text, kind_of, remedy_of};
+use super::failure::{full_text, kind_of, missing_rights, remedy_of};
 use super::patience::Patience;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line};
@@ -50,6 +52,14 @@ pub struct RetryPolicy {
 impl Default for RetryPolicy {
     fn default() -> Self {
         Self { retries: 5, min_delay: Duration::from_millis(100), max_delay: Duration::from_secs(5) }
+    }
+}
+
+impl RetryPolicy {
+    /// Returns the pause before each retry.
+    pub(super) fn pauses(self) -> impl Iterator<Item = Duration> + Send + Sync + Unpin {
+        let pauses = ExponentialBuilder::default().with_jitter().with_max_times(self.retries);
+        pauses.with_min_delay(self.min_delay).with_max_delay(self.max_delay).build()
     }
 }
 
@@ -99,6 +109,8 @@ pub struct Access {
     pub(super) patience: Option<Arc<Patience>>,
     /// Whether the store lists objects in the order of their names. Local directories do not.
     pub(super) lists_in_order: bool,
+    /// The directory of the repository, unless it is in a bucket.
+    pub(super) directory: Option<Arc<Path>>,
     /// Limits the rate of downloads.
     pace: Option<Pace>,
     transfers: Arc<Transfers>,
@@ -120,6 +132,7 @@ impl Access {
             policy,
             patience: None,
             lists_in_order,
+            directory: None,
             pace: None,
             transfers: Transfers::new(!lists_in_order, None),
             keys: None,
@@ -189,7 +202,12 @@ impl Access {
     pub(crate) fn error(&self, action: &'static str, object: impl ToString, e: &object_store::Error) -> Error {
         match kind_of(e) {
             StoreKind::Frozen => self.error_text(action, object, FROZEN, StoreKind::Frozen),
-            kind => self.error_text(action, object, &full_text(e), kind).or_remedy(remedy_of(e)),
+            kind => {
+                let text = full_text(e);
+                let rights =
+                    missing_rights(action, &text).filter(|_| kind == StoreKind::Denied && self.url.starts_with("s3:"));
+                self.error_text(action, object, &text, kind).or_remedy(remedy_of(e).or(rights))
+            }
         }
     }
 
@@ -249,13 +267,8 @@ impl Access {
         mut attempt: impl FnMut() -> F,
     ) -> Result<T> {
         let object = object.to_string();
-        let policy = ExponentialBuilder::default()
-            .with_jitter()
-            .with_min_delay(self.policy.min_delay)
-            .with_max_delay(self.policy.max_delay)
-            .with_max_times(self.policy.retries);
         let once = || attempt().map_err(|e| self.error(action, &object, &e));
-        once.retry(policy).when(Error::is_transient).await
+        once.retry(self.policy.pauses()).when(Error::is_transient).await
     }
 
     /// Creates an object, and never overwrites an existing one.
@@ -268,8 +281,8 @@ impl Access {
         let path = name.path();
         let max = bytes.len() as u64;
         let stored = self.seal(name, bytes.clone()).await?;
-        // The store may report that the name exists and then that it does not. Then nothing was created, so try again.
-        for _ in 0..=self.policy.retries {
+        let mut pauses = self.policy.pauses();
+        loop {
             let put = self
                 .with_retries("create", name, || {
                     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
@@ -290,6 +303,9 @@ impl Access {
                 Err(e) if e.is_not_found() => {}
                 Err(e) => return Err(e),
             }
+            // S3 also reports a conflict while another request for this name is in progress. Nothing was created, so try again.
+            let Some(pause) = pauses.next() else { break };
+            tokio::time::sleep(pause).await;
         }
         Err(self.error_text(
             "create",
@@ -374,6 +390,15 @@ impl Access {
             Ok(meta) => Ok(Some(self.content_size(name, meta.size))),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
+        }
+    }
+
+    /// Whether an object exists that another machine may have created just now. In a directory, this reads the names of all its
+    /// neighbors, and leaves no failed lookup in the cache of a network mount.
+    pub(crate) async fn exists(&self, name: &ObjectName) -> Result<bool> {
+        match &self.directory {
+            Some(root) => self.read_small("look up", name, || is_listed(Arc::clone(root), name.path())).await,
+            None => Ok(self.size(name).await?.is_some()),
         }
     }
 

@@ -10,11 +10,11 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::client::{HttpConnector, ReqwestConnector};
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
-use super::credentials;
+use super::credentials::{self, check_header};
 use super::parts::Connector;
 use super::redact::redact;
 use super::upload_checksum::Checksummed;
@@ -62,6 +62,9 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
         "gs" => {
             let (from_env, set) = (GoogleCloudStorageBuilder::from_env, GoogleCloudStorageBuilder::with_config);
             let (builder, variables) = configured(own, &environment, "GOOGLE_", from_env, set);
+            if let Some(endpoint) = builder.get_config_value(&GoogleConfigKey::BaseUrl) {
+                check_endpoint(&endpoint).map_err(|what| url.invalid(format!("GOOGLE_BASE_URL {what}")))?;
+            }
             let (options, warnings) = client_options(variables, "GOOGLE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
             let store = credentials::gs(builder).and_then(GoogleCloudStorageBuilder::build);
@@ -70,9 +73,7 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
         _ => {
             let (from_env, set) = (MicrosoftAzureBuilder::from_env, MicrosoftAzureBuilder::with_config);
             let (builder, variables) = configured(own, &environment, "AZURE_", from_env, set);
-            if let Some(endpoint) = builder.get_config_value(&AzureConfigKey::Endpoint) {
-                check_endpoint(&endpoint).map_err(|what| url.invalid(format!("AZURE_STORAGE_ENDPOINT {what}")))?;
-            }
+            check_azure(&builder).map_err(|what| url.invalid(what))?;
             let (options, warnings) = client_options(variables, "AZURE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
             let store = credentials::az(builder).and_then(MicrosoftAzureBuilder::build);
@@ -80,6 +81,27 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
         }
     };
     Ok(Client { store, warnings })
+}
+
+/// Checks the variables that make up the address of a container in Azure.
+fn check_azure(builder: &MicrosoftAzureBuilder) -> std::result::Result<(), String> {
+    let value = |key| builder.get_config_value(&key);
+    // The client normalizes these URLs first, and reports those that it cannot parse.
+    let check = |text: &str| url::Url::parse(text).map_or(Ok(()), |url| check_endpoint(url.as_str()).map(drop));
+    let account = value(AzureConfigKey::AccountName);
+    check_header("AZURE_STORAGE_ACCOUNT_NAME", account.as_ref())?;
+    let is_on = |text: String| ["1", "true", "on", "yes", "y"].contains(&text.to_lowercase().as_str());
+    if value(AzureConfigKey::UseEmulator).is_some_and(is_on) {
+        // For the emulator, the client does not use our provider of credentials.
+        check_header("AZURE_STORAGE_TOKEN", value(AzureConfigKey::Token))?;
+        let name = "AZURITE_BLOB_STORAGE_URL";
+        return check(&std::env::var(name).unwrap_or_default()).map_err(|what| format!("{name} {what}"));
+    }
+    match value(AzureConfigKey::Endpoint) {
+        Some(endpoint) => check_endpoint(&endpoint).map(drop).map_err(|what| format!("AZURE_STORAGE_ENDPOINT {what}")),
+        None => check(&format!("https://{}.blob.core.windows.net", account.unwrap_or_default()))
+            .map_err(|_| "AZURE_STORAGE_ACCOUNT_NAME must have only letters and digits".to_owned()),
+    }
 }
 
 /// Returns the builder of a store with those variables in `own` that start with `prefix`, or from the environment if there are none.
@@ -115,9 +137,10 @@ fn client_options(variables: &Variables, prefix: &str) -> (ClientOptions, Vec<St
         }
         // The variable may be meant for another program, so it must not keep a node from starting. It can contain a password.
         let changed = options.clone().with_config(key, value.trim());
+        let is_header = || value.is_ascii() && check_header(name, Some(value.trim())).is_ok();
         match ReqwestConnector::default().connect(&changed) {
-            Ok(_) => options = changed,
-            Err(_) => warnings.push(format!("{name} is ignored, because its value is invalid")),
+            Ok(_) if key != ClientConfigKey::DefaultContentType || is_header() => options = changed,
+            _ => warnings.push(format!("{name} is ignored, because its value is invalid")),
         }
     }
     (options, warnings)
@@ -144,8 +167,10 @@ fn s3(
     has_profile: bool,
 ) -> Result<Arc<dyn ObjectStore>> {
     let mut builder = builder.with_url(url.bucket());
-    if let Some(region) = &url.region {
-        builder = builder.with_region(region);
+    // The builder keeps the first value of AWS_DEFAULT_REGION, which may have a line end.
+    if let Some(region) = url.region.clone().or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Region)) {
+        check_header("AWS_REGION", Some(region.trim_end())).map_err(|what| url.invalid(what))?;
+        builder = builder.with_region(region.trim_end());
     }
     let configured = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
     let endpoint = url.endpoint.clone().or_else(|| configured.iter().find_map(|key| builder.get_config_value(key)));
@@ -160,8 +185,8 @@ fn s3(
             .map_err(|_| url.invalid(format!("{region:?} is not the name of a region, such as eu-west-1")))?;
     }
     let invalid = |e: object_store::Error| url.invalid(redact(&e.to_string()));
-    let builder = builder.with_client_options(options).with_retry(retry()).with_http_connector(Connector);
-    let builder = credentials::s3(builder, has_profile).map_err(invalid)?;
+    let builder = builder.with_client_options(options.clone()).with_retry(retry()).with_http_connector(Connector);
+    let builder = credentials::s3(builder, options, has_profile).map_err(invalid)?;
     let with = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
     let without = builder.with_disable_bulk_delete(true).build().map_err(invalid)?;
     Ok(prefixed(Checksummed::new(with, without), url))
@@ -204,6 +229,7 @@ mod tests {
             ("AWS_TIMEOUT", "1s"),
             ("AWS_READ_TIMEOUT", "1s"),
             ("AWS_CONNECT_TIMEOUT", "5"),
+            ("AWS_DEFAULT_CONTENT_TYPE", "two\nlines"),
             ("AZURE_ALLOW_HTTP", "true"),
         ];
         let (options, warnings) = client_options(&variables.map(|(name, value)| (name.into(), value.into())), "AWS_");
@@ -212,6 +238,7 @@ mod tests {
         assert_eq!((value(ClientConfigKey::Timeout), value(ClientConfigKey::ReadTimeout)), (None, None));
         assert_eq!(value(ClientConfigKey::ConnectTimeout).unwrap(), "5s");
         assert_eq!(value(ClientConfigKey::AllowHttp).unwrap(), "false");
-        assert_eq!(warnings, ["AWS_CONNECT_TIMEOUT is ignored, because its value is invalid"]);
+        let invalid = ["AWS_CONNECT_TIMEOUT", "AWS_DEFAULT_CONTENT_TYPE"];
+        assert_eq!(warnings, invalid.map(|name| format!("{name} is ignored, because its value is invalid")));
     }
 }

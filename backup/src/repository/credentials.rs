@@ -1,22 +1,102 @@
-//! Explains why an object store has no credentials.
+//! Checks the credentials of an object store, and explains why there are none.
 //!
-//! The client of the store looks for them in the environment, and then asks a metadata address for those of the machine's
-//! role. Its error names only that address, which does not help a user who forgot a variable.
+//! The client of a store panics at a text that does not fit into a header or a URL, and a panic ends the process. So it gets every
+//! credential from [`Explained`], and never asks a source of credentials that has a malformed variable.
+
+mod container;
+mod metadata;
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::{CredentialProvider, Result};
+use futures::TryStreamExt;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
+use object_store::azure::{AzureConfigKey, AzureCredential, MicrosoftAzureBuilder};
+use object_store::client::HttpResponseBody;
+use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::{ClientOptions, CredentialProvider, HeaderValue, Result};
 
 use super::redact::redact;
+use super::url::check_request_url;
+use container::Container;
+
+/// Maximum size of a token file, and of an answer with credentials.
+const BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a shared access signature. Encoded, it must fit into a URL of 64 KiB.
+const SAS_BYTES_MAX: usize = 16 << 10;
+/// The start of the message about a malformed variable.
+pub(super) const MALFORMED: &str = "a variable for the credentials is malformed";
 
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+/// Says what is wrong with a text, without repeating it.
+type Checked = std::result::Result<(), String>;
 
-/// The provider of credentials has failed.
+fn error(cause: impl Into<Cause>) -> object_store::Error {
+    object_store::Error::Generic { store: "credentials", source: cause.into() }
+}
+
+/// Checks a text that becomes a header, if there is one.
+pub(super) fn check_header(name: &str, text: Option<impl AsRef<str>>) -> Checked {
+    let is_valid = text.is_none_or(|text| HeaderValue::from_str(text.as_ref()).is_ok());
+    is_valid.then_some(()).ok_or_else(|| format!("{name} must be one line, without control characters"))
+}
+
+fn check_url(name: &str, text: Option<String>) -> Checked {
+    text.map_or(Ok(()), |text| check_request_url(&text).map(drop).map_err(|what| format!("{name} {what}")))
+}
+
+/// Checks a text that takes the place of `{}` in a URL.
+fn check_part(name: &str, text: Option<String>, url: &str) -> Checked {
+    check_url(name, text.map(|text| url.replace("{}", &text)))
+        .map_err(|_| format!("{name} must fit into a URL such as {}", url.replace("{}", "…")))
+}
+
+async fn read_body(body: HttpResponseBody) -> std::result::Result<String, Cause> {
+    let (mut chunks, mut all) = (body.bytes_stream(), Vec::new());
+    while let Some(chunk) = chunks.try_next().await? {
+        all.extend(chunk);
+        if all.len() > BYTES_MAX {
+            return Err("the answer is too long".into());
+        }
+    }
+    Ok(String::from_utf8_lossy(&all).trim().to_owned())
+}
+
+trait Credential: Debug + Send + Sync + 'static {
+    /// Checks that a request can carry it.
+    fn check(&self) -> Checked;
+}
+
+impl Credential for AwsCredential {
+    fn check(&self) -> Checked {
+        check_header("the access key", Some(&self.key_id)).and(check_header("the session token", self.token.as_ref()))
+    }
+}
+
+impl Credential for GcpCredential {
+    fn check(&self) -> Checked {
+        check_header("the token", Some(&self.bearer))
+    }
+}
+
+impl Credential for AzureCredential {
+    fn check(&self) -> Checked {
+        match self {
+            Self::BearerToken(token) => check_header("the token", Some(token)),
+            Self::SASToken(pairs)
+                if pairs.iter().map(|(name, value)| name.len() + value.len() + 2).sum::<usize>() > SAS_BYTES_MAX =>
+            {
+                Err("the SAS key is too long".to_owned())
+            }
+            Self::SASToken(_) | Self::AccessKey(_) => Ok(()),
+        }
+    }
+}
+
+/// The provider of credentials has failed. Its own error may name only a metadata address, which does not help a user who forgot a
+/// variable.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot get credentials (looked for {looked_for}, and the role of this machine)")]
 pub(super) struct NoCredentials {
@@ -25,38 +105,73 @@ pub(super) struct NoCredentials {
     source: object_store::Error,
 }
 
-/// The provider that the client has chosen, with an explanation in its errors.
+/// The provider that the client has chosen, with checks, and with an explanation in its errors.
 #[derive(Debug)]
 struct Explained<T> {
     provider: Provider<T>,
+    /// The check of the variables that this provider uses.
+    variables: Checked,
     looked_for: &'static str,
     remedy: &'static str,
 }
 
 #[async_trait]
-impl<T: Debug + Send + Sync + 'static> CredentialProvider for Explained<T> {
+impl<T: Credential> CredentialProvider for Explained<T> {
     type Credential = T;
 
     async fn get_credential(&self) -> Result<Arc<T>> {
-        self.provider.get_credential().await.map_err(|source| object_store::Error::Generic {
-            store: "credentials",
-            source: Box::new(NoCredentials { looked_for: self.looked_for, remedy: self.remedy, source }),
-        })
+        self.variables.as_ref().map_err(|what| error(format!("{MALFORMED}: {what}")))?;
+        let found = self.provider.get_credential().await;
+        let checked = found.and_then(|credential| credential.check().map(|()| credential).map_err(error));
+        checked.map_err(|source| error(NoCredentials { looked_for: self.looked_for, remedy: self.remedy, source }))
     }
 }
 
-/// Adds the explanation. The builder must have its options already, because the provider takes its timeouts from them.
-pub(super) fn s3(builder: AmazonS3Builder, has_profile: bool) -> Result<AmazonS3Builder> {
+/// Whether the client has chosen this source. Only the names of its private types show that.
+fn uses<T: 'static>(provider: &Provider<T>, source: &str) -> bool {
+    format!("{provider:?}").contains(source)
+}
+
+/// Returns the first failure among the checks for the chosen source. Other variables may be meant for another program.
+fn of_chosen<T: 'static>(provider: &Provider<T>, checks: impl IntoIterator<Item = (&'static str, Checked)>) -> Checked {
+    checks.into_iter().filter(|(source, _)| uses(provider, source)).try_for_each(|(_, checked)| checked)
+}
+
+/// Adds the checks and the explanation. The builder must have its `options` already, because the provider takes its timeouts from them.
+pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: bool) -> Result<AmazonS3Builder> {
+    use AmazonS3ConfigKey as Key;
     let looked_for = "AWS_ACCESS_KEY_ID, AWS_WEB_IDENTITY_TOKEN_FILE, AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, \
                       AWS_CONTAINER_CREDENTIALS_FULL_URI";
-    let remedy = if has_profile {
+    let mut remedy = if has_profile {
         "AWS_PROFILE is not read, so put the keys of that profile into the environment: `aws configure export-credentials --format \
          env` prints them"
     } else {
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the machine a role; the files in ~/.aws are not read"
     };
-    let provider = Arc::clone(builder.clone().build()?.credentials());
-    Ok(builder.with_credentials(Arc::new(Explained { provider, looked_for, remedy })))
+    let mut provider = Arc::clone(builder.clone().with_http_connector(metadata::Connector).build()?.credentials());
+    let value = |key| builder.get_config_value(&key);
+    let (path, agent) = (value(Key::ContainerCredentialsRelativeUri), value(Key::ContainerCredentialsFullUri));
+    let sts_region = value(Key::Region).filter(|_| value(Key::StsEndpoint).is_none());
+    let checks = [
+        ("StaticCredentialProvider", check_header("AWS_ACCESS_KEY_ID", value(Key::AccessKeyId))),
+        ("StaticCredentialProvider", check_header("AWS_SESSION_TOKEN", value(Key::Token))),
+        ("WebIdentityProvider", check_url("AWS_ENDPOINT_URL_STS", value(Key::StsEndpoint))),
+        ("WebIdentityProvider", check_part("AWS_REGION", sts_region, "https://sts.{}.amazonaws.com")),
+        (
+            "TaskCredentialProvider",
+            check_part("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", path, "http://169.254.170.2{}"),
+        ),
+        ("EKSPodCredentialProvider", check_url("AWS_CONTAINER_CREDENTIALS_FULL_URI", agent.clone())),
+        ("InstanceCredentialProvider", check_url("AWS_METADATA_ENDPOINT", value(Key::MetadataEndpoint))),
+    ];
+    let variables = of_chosen(&provider, checks);
+    if let Some((url, token_file)) = agent.zip(value(Key::ContainerAuthorizationTokenFile))
+        && uses(&provider, "EKSPodCredentialProvider")
+    {
+        provider = Arc::new(Container::new(url, token_file, options)?);
+        remedy = "check the agent and the file in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE; neither needs a restart";
+    }
+    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
 }
 
 /// As [`s3`], for Google Cloud Storage.
@@ -66,7 +181,15 @@ pub(super) fn gs(builder: GoogleCloudStorageBuilder) -> Result<GoogleCloudStorag
     let remedy =
         "name the key file of a service account in GOOGLE_SERVICE_ACCOUNT, or give the machine such an account";
     let provider = Arc::clone(builder.clone().build()?.credentials());
-    Ok(builder.with_credentials(Arc::new(Explained { provider, looked_for, remedy })))
+    let host = |name| check_part(name, std::env::var(name).ok(), "http://{}/computeMetadata");
+    let first = if std::env::var("GCE_METADATA_HOST").is_ok() { "GCE_METADATA_HOST" } else { "GCE_METADATA_ROOT" };
+    let token = builder.get_config_value(&GoogleConfigKey::BearerToken);
+    let checks = [
+        ("StaticCredentialProvider", check_header("GOOGLE_BEARER_TOKEN", token)),
+        ("InstanceCredentialProvider", host(first).and(host("GCE_METADATA_IP"))),
+    ];
+    let variables = of_chosen(&provider, checks);
+    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
 }
 
 /// Says why a client of Google Cloud Storage cannot be built.
@@ -83,11 +206,31 @@ pub(super) fn explain_gs(e: &object_store::Error) -> String {
 
 /// As [`s3`], for Azure.
 pub(super) fn az(builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder> {
+    use AzureConfigKey as Key;
     let looked_for = "AZURE_STORAGE_TOKEN, AZURE_STORAGE_ACCOUNT_KEY, AZURE_FEDERATED_TOKEN_FILE, \
                       AZURE_STORAGE_CLIENT_SECRET, AZURE_STORAGE_SAS_KEY";
     let remedy = "set one of these, or give the machine an identity; after `az login`, set AZURE_USE_AZURE_CLI=true";
     let provider = Arc::clone(builder.clone().build()?.credentials());
-    Ok(builder.with_credentials(Arc::new(Explained { provider, looked_for, remedy })))
+    let value = |key| builder.get_config_value(&key);
+    let login = check_url("AZURE_AUTHORITY_HOST", value(Key::AuthorityHost)).and(check_part(
+        "AZURE_TENANT_ID",
+        value(Key::AuthorityId),
+        "https://host/{}/oauth2",
+    ));
+    let fabric = check_url("AZURE_FABRIC_TOKEN_SERVICE_URL", value(Key::FabricTokenServiceUrl))
+        .and(check_header("AZURE_FABRIC_SESSION_TOKEN", value(Key::FabricSessionToken)))
+        .and(check_header("AZURE_FABRIC_CLUSTER_IDENTIFIER", value(Key::FabricClusterIdentifier)))
+        .and(check_header("AZURE_FABRIC_WORKLOAD_HOST", value(Key::FabricWorkloadHost)));
+    let checks = [
+        ("BearerToken(", check_header("AZURE_STORAGE_TOKEN", value(Key::Token))),
+        ("ClientSecretOAuthProvider", login.clone()),
+        ("WorkloadIdentityOAuthProvider", login),
+        ("FabricTokenOAuthProvider", fabric),
+        ("ImdsManagedIdentityProvider", check_url("IDENTITY_ENDPOINT", value(Key::MsiEndpoint))),
+        ("ImdsManagedIdentityProvider", check_header("IDENTITY_HEADER", std::env::var("IDENTITY_HEADER").ok())),
+    ];
+    let variables = of_chosen(&provider, checks);
+    Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
 }
 
 #[cfg(test)]

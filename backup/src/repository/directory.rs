@@ -2,7 +2,7 @@
 //!
 //! Reads and listings are those of [`LocalFileSystem`]. Files are written here, for two reasons: they contain all data, so
 //! only their owner may read them. And they are synced little by little, because one large sync delays those of all other
-//! processes that use the disk, such as the log of a node.
+//! processes that use the disk, such as the log of a node. Before anything counts as missing, [`mount`] confirms that.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use futures::FutureExt;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use mainstay_engine::Env;
 use mainstay_engine::fs::{File, Fs, OpenMode};
 use mainstay_engine::rng::Rng;
@@ -22,6 +22,7 @@ use object_store::{
     ObjectStoreExt, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
+use super::mount;
 use super::parts::is_conditional;
 use crate::names::ObjectName;
 
@@ -45,6 +46,12 @@ impl Directory {
         // The paths of files have no symbolic links.
         let root = env.fs.resolve(root).map_err(|e| Error::Generic { store: "directory", source: Box::new(e) })?;
         Ok(Self { root, rng: Arc::clone(&env.rng), files })
+    }
+
+    /// Whether an object or a prefix is really missing. Fails if a cache hides it.
+    fn is_missing(&self, at: Option<&ObjectPath>) -> impl Future<Output = Result<bool>> + use<> {
+        let (root, below) = (self.root.clone(), PathBuf::from(at.map_or("", AsRef::as_ref)));
+        blocking(move || mount::is_missing(&root, &below))
     }
 
     /// Starts to write an object under a temporary name.
@@ -73,6 +80,11 @@ impl Directory {
         });
         file.await
     }
+}
+
+/// Whether the directory of an object has its name.
+pub(super) async fn is_listed(root: Arc<Path>, at: ObjectPath) -> Result<bool> {
+    blocking(move || mount::is_listed(&root, Path::new(at.as_ref()))).await
 }
 
 /// The user and the group of a repository, if they are known.
@@ -239,7 +251,10 @@ impl ObjectStore for Directory {
             Some(GetRange::Bounded(range)) => Some(range.start),
             _ => None,
         };
-        let result = self.files.get_opts(at, options).await;
+        let mut result = self.files.get_opts(at, options.clone()).await;
+        if matches!(result, Err(Error::NotFound { .. })) && !self.is_missing(Some(at)).await? {
+            result = self.files.get_opts(at, options).await;
+        }
         if let (Err(Error::Generic { .. }), Some(start)) = (&result, start)
             && self.files.head(at).await.is_ok_and(|file| file.size <= start)
         {
@@ -257,7 +272,8 @@ impl ObjectStore for Directory {
     }
 
     fn list(&self, prefix: Option<&ObjectPath>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.files.list(prefix)
+        let listing = self.files.list(prefix);
+        self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
     }
 
     fn list_with_offset(
@@ -265,10 +281,12 @@ impl ObjectStore for Directory {
         prefix: Option<&ObjectPath>,
         offset: &ObjectPath,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.files.list_with_offset(prefix, offset)
+        let listing = self.files.list_with_offset(prefix, offset);
+        self.is_missing(prefix).map_ok(|_| listing).try_flatten_stream().boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&ObjectPath>) -> Result<ListResult> {
+        self.is_missing(prefix).await?;
         self.files.list_with_delimiter(prefix).await
     }
 

@@ -5,7 +5,7 @@ use std::io;
 
 use object_store::client::HttpError;
 
-use super::credentials::NoCredentials;
+use super::credentials::{MALFORMED, NoCredentials};
 use super::directory::NO_HARD_LINKS;
 use crate::error::StoreKind;
 
@@ -23,7 +23,8 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
 
 /// Parts of messages that show a wrong setup, and the remedy. The first one that matches counts.
-const MISCONFIGURED: [(&[&str], &str); 9] = [
+const MISCONFIGURED: [(&[&str], &str); 10] = [
+    (&[MALFORMED], "correct it, and start the program again"),
     (
         &["CaUsedAsEndEntity"],
         "the certificate of the store is marked as a CA; create it again with basicConstraints=CA:FALSE, and trust it with \
@@ -83,6 +84,15 @@ fn misconfigured(e: &object_store::Error) -> Option<&'static str> {
 /// Returns what the operator must change, if an error of the store shows that.
 pub(super) fn remedy_of(e: &object_store::Error) -> Option<&'static str> {
     misconfigured(e).or_else(|| chain(e).find_map(|c| c.downcast_ref::<NoCredentials>()).map(|none| none.remedy))
+}
+
+/// Names the rights that S3 may lack if it has denied this action, and has given no other reason.
+pub(super) fn missing_rights(action: &str, text: &str) -> Option<&'static str> {
+    // The answer to a lookup has no body, and so no reason.
+    (action == "look up" || matches!(action, "read" | "list") && text.contains("AccessDenied")).then_some(
+        "check that the credentials are valid, and have s3:GetObject and s3:ListBucket; without the second, S3 answers 403 for an \
+         object that does not exist",
+    )
 }
 
 /// Classifies an error of the store.

@@ -36,6 +36,18 @@ impl Repository {
         Ok(stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect()))
     }
 
+    /// Returns a warning if the operator's key has changed since this repository was opened. The data keys in memory still work.
+    pub(crate) async fn key_warning(&self, cluster: ClusterId) -> Result<Option<String>> {
+        let Some(key) = &self.inner.key else { return Ok(None) };
+        match self.newest_keys(&self.stored(false).await?, key, cluster).await {
+            Err(Error::WrongKey { url, given, needed }) => Ok(Some(format!(
+                "the key of {url} was changed to {needed}, but this process has key {given}, with which it cannot open the \
+                 repository again; give it the new key file, and restart it"
+            ))),
+            other => other.map(|_| None),
+        }
+    }
+
     /// Returns the number and the content of the newest document.
     async fn newest_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
         for _ in 0..ATTEMPTS {

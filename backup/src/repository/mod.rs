@@ -14,6 +14,7 @@ mod failure;
 pub(crate) mod in_flight;
 mod keys;
 pub mod listing;
+mod mount;
 pub(crate) mod pace;
 pub mod parts;
 mod patience;
@@ -54,6 +55,7 @@ use documents::{DOCUMENT_BYTES_MAX, Document, ENCRYPTED_FORMAT, FORMAT, RepoDoc}
 pub use encryption::Key;
 pub(crate) use failure::is_full;
 use failure::{full_text, kind_of, kind_of_local};
+pub use mount::MountWarning;
 use patience::Patience;
 pub use probe::Rights;
 pub(crate) use probe::new_ulid;
@@ -315,6 +317,9 @@ impl Repository {
             };
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, lists_in_order);
             access.patience.clone_from(&self.inner.patience);
+            if let Location::Directory(dir) = &self.inner.location {
+                access.directory = Some(dir.as_path().into());
+            }
             Ok(access.with_max_rate(self.inner.max_rate))
         };
         self.inner.stored.get_or_try_init(make).await.cloned()

@@ -170,6 +170,7 @@ async fn create(access: &Access, name: &ObjectName, body: Bytes) -> object_store
 
 /// Creates a test object several times at once. Returns the content of the only one that succeeded.
 async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
+    let mut pauses = access.policy.pauses();
     for attempt in 1.. {
         let results = join_all(bodies.iter().map(|b| create(access, name, b.clone()))).await;
         if results.iter().filter(|r| r.is_ok()).count() > 1 {
@@ -191,7 +192,7 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
                 return Err(error.or_remedy(is_about_condition.then_some(NO_CONDITIONS)));
             }
             None if attempt == ATTEMPTS => return Err(unfit(access, name, "created objects do not appear")),
-            _ => {}
+            _ => tokio::time::sleep(pauses.next().unwrap_or_default()).await,
         }
     }
     let found = access.get(name, 1 << 10).await?;
@@ -216,6 +217,7 @@ async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
     let name = &ObjectName::Probe(id);
     let body = |n: u8| Bytes::from(format!("mainstay probe {n} {:016x}", rng.next_u64()));
     let found = race(access, name, &(0..RACERS).map(body).collect::<Vec<_>>()).await?;
+    let mut pauses = access.policy.pauses();
     for attempt in 1..=ATTEMPTS {
         match create(access, name, body(RACERS)).await {
             Ok(()) => {
@@ -226,7 +228,7 @@ async fn run_tests(access: &Access, id: Ulid, rng: &dyn Rng) -> Result<()> {
             }
             Err(e) if matches!(kind_of(&e), StoreKind::AlreadyExists | StoreKind::Denied) => break,
             Err(e) if is_permanent(kind_of(&e)) || attempt == ATTEMPTS => return Err(access.error("create", name, &e)),
-            Err(_) => {}
+            Err(_) => tokio::time::sleep(pauses.next().unwrap_or_default()).await,
         }
     }
     if access.get(name, 1 << 10).await? != found {

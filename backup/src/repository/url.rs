@@ -146,15 +146,21 @@ fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
     Ok(BucketUrl { url: url.clone(), prefix, endpoint, region })
 }
 
-/// Returns whether an endpoint is unencrypted, or what is wrong with it, as the rest of a sentence. The client of a store parses the
-/// URL of each request with both of these libraries, and panics if one fails.
-pub(super) fn check_endpoint(endpoint: &str) -> std::result::Result<bool, &'static str> {
-    let is_uri = endpoint.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
-    let url = Url::parse(endpoint).ok().filter(|url| is_uri && url.query().is_none() && url.fragment().is_none());
-    match url.as_ref().map(Url::scheme) {
+const NOT_A_URL: &str = "must be a URL with https:// or http://, such as https://host:9000";
+
+/// Returns whether a request is unencrypted, or what is wrong with its URL, as the rest of a sentence. The client of a store parses
+/// each one with both of these libraries, and panics if one fails.
+pub(super) fn check_request_url(text: &str) -> std::result::Result<bool, &'static str> {
+    let is_uri = text.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
+    match Url::parse(text).ok().filter(|_| is_uri).as_ref().map(Url::scheme) {
         Some(scheme @ ("http" | "https")) => Ok(scheme == "http"),
-        _ => Err("must be a URL with https:// or http://, such as https://host:9000"),
+        _ => Err(NOT_A_URL),
     }
+}
+
+/// The same for an endpoint, to which the client appends a path.
+pub(super) fn check_endpoint(endpoint: &str) -> std::result::Result<bool, &'static str> {
+    if endpoint.contains(['?', '#']) { Err(NOT_A_URL) } else { check_request_url(endpoint) }
 }
 
 /// Removes the user and the password from the URL of an endpoint. The client of the store does not use them, but would

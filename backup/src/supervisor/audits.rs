@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::{CommitTs, Lsn};
+use mainstay_engine::{ClusterId, CommitTs, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -40,6 +40,8 @@ pub struct Checked {
     pub loss_times: Option<LossTimes>,
     /// What a restore had to fetch at the last audit.
     pub size: Option<Size>,
+    /// Says that the key of this process no longer opens the repository.
+    pub old_key: Option<String>,
 }
 
 /// When a repository had lost something.
@@ -74,6 +76,7 @@ pub enum News {
 pub struct Audits {
     /// The repository.
     pub repository: Repository,
+    cluster: ClusterId,
     tell: fn(News),
     auditor: tokio::sync::Mutex<Auditor>,
     checked: Mutex<Checked>,
@@ -92,6 +95,7 @@ impl Audits {
     pub fn new(repository: &Repository, writer: WriterId, log: Option<Arc<dyn RecordSource>>, tell: fn(News)) -> Self {
         Self {
             repository: repository.clone(),
+            cluster: writer.cluster,
             tell,
             auditor: Auditor::new(repository.clone(), writer, log).into(),
             checked: Mutex::default(),
@@ -138,6 +142,10 @@ impl Audits {
         let mut auditor = self.auditor.lock().await;
         self.base.lock().iter().for_each(|base| auditor.begin_at(*base));
         let (suspects, began) = (self.suspects.lock().clone(), self.repository.env().clock.wall());
+        // The audit reports any other error of the keys.
+        if let Ok(warning) = self.repository.key_warning(self.cluster).await {
+            self.checked.lock().old_key = warning;
+        }
         match auditor.run(archived, &suspects).await {
             Ok(audit) => self.report(audit, began),
             // The archiver says that, and another node is the primary.

@@ -1,13 +1,16 @@
 //! Tests with the clients of S3 and Azure against a server on this machine: how refusals, damage and missing credentials are handled.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use mainstay_bucket::{Answer, Bucket};
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Epoch, Lsn, TimelineId};
+use mainstay_engine::{Env, Epoch, Lsn, TimelineId};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{archive_into, base, in_bucket, in_bucket_as, options, restore_latest};
@@ -214,4 +217,32 @@ async fn a_repository_is_tested_pruned_and_restored_in_any_store() {
     }
     assert_eq!(crate::verify(&repository, 1.0, |_, _| ()).await.unwrap().findings, []);
     assert_eq!(restore_latest(&repository).await.unwrap(), 40);
+}
+
+#[tokio::test]
+async fn a_create_outlasts_a_second_of_conflicts() {
+    let bucket = Bucket::start();
+    let store = Arc::clone(in_bucket(&bucket, "p").stored(false).await.unwrap().store());
+    let repository = Repository::in_store(store, "s3://bucket/p", Env::real(), RetryPolicy::default(), None);
+    let (clock, first_attempts) = (Env::real().clock, Mutex::new(BTreeMap::new()));
+    bucket.answer(move |request| {
+        let now = (request.method == "PUT").then(|| clock.monotonic())?;
+        let is_early = now < *first_attempts.lock().entry(request.object()).or_insert(now) + Duration::from_secs(1);
+        is_early.then(|| Answer::refusal(409, "ConditionalRequestConflict", "Another request is in progress."))
+    });
+    repository.prepare_for(CLUSTER).await.unwrap();
+    assert_eq!(bucket.names(""), ["p/repo.json"]);
+}
+
+#[tokio::test]
+async fn a_denied_read_names_the_right_to_list() {
+    let bucket = Bucket::start();
+    let access = in_bucket(&bucket, "p").stored(false).await.unwrap();
+    let names_right = |error: Error| error.to_string().contains("s3:ListBucket");
+    bucket.answer(|_| Some(Answer::refusal(403, "AccessDenied", "Access Denied")));
+    assert!(names_right(access.get(&ObjectName::Repo, 1).await.unwrap_err()));
+    assert!(names_right(access.size(&ObjectName::Repo).await.unwrap_err()));
+    assert!(!names_right(access.create(&ObjectName::Repo, "".into()).await.unwrap_err()));
+    bucket.answer(|_| Some(Answer::refusal(403, "InvalidAccessKeyId", "No such key.")));
+    assert!(!names_right(access.get(&ObjectName::Repo, 1).await.unwrap_err()));
 }
