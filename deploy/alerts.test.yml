@@ -190,6 +190,7 @@ tests:
       - { series: 'mainstay_time_offset_seconds{job="right", instance="b"}', values: 0.2x40 }
       - { series: 'mainstay_archive_diverged{job="old", instance="c"}', values: 1x40 }
       - { series: 'mainstay_backup_problem{job="keyless", instance="d"}', values: 1x40 }
+      - { series: 'mainstay_findings{job="rotated", instance="h", kind="backup_problem"}', values: 1x40 }
       - { series: 'mainstay_backup_problem{job="restarted", instance="e"}', values: 0x30 1x10 }
       - { series: 'mainstay_findings{job="locked", instance="f", kind="upkeep_failing"}', values: 1x130 }
       - { series: 'mainstay_findings{job="merged", instance="g", kind="upkeep_failing"}', values: 0x60 1x70 }
@@ -204,6 +205,7 @@ tests:
           - { labels: '{alertname="MainstayTimeDiffers", job="late"}', value: 1 }
           - { labels: '{alertname="MainstayArchiveDiverged", job="old"}', value: 1 }
           - { labels: '{alertname="MainstayBackupProblem", job="keyless"}', value: 1 }
+          - { labels: '{alertname="MainstayBackupProblem", job="rotated"}', value: 1 }
 
   - name: A repository loses objects, and a copy falls behind
     interval: 1m

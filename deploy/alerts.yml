@@ -242,12 +242,12 @@ groups:
           runbook: mainstay runbook copy-behind
 
       - alert: MainstayBackupProblem
-        expr: mainstay_backup_problem == 1
+        expr: mainstay_backup_problem == 1 or on (job, instance) mainstay_findings{kind="backup_problem"} > 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: A replica could not continue the backups
-          description: Backups would change or stop if {{ $labels.instance }} became the primary.
+          summary: A failover or a restart would endanger the backups
+          description: A setting, a key or a mount of {{ $labels.instance }} is wrong; `mainstay status` says which.
           runbook: mainstay runbook backup-problem
 
       - alert: MainstayUpkeepFailing

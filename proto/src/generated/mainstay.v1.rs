@@ -3053,6 +3053,9 @@ pub struct StatusResponse {
     /// Set by a primary that checks users, unless its release is older.
     #[prost(message, optional, tag = "42")]
     pub users: ::core::option::Option<UsersStatus>,
+    /// What endangers the backups of this node, although they work now: a key that was replaced, or the options of a mount.
+    #[prost(string, repeated, tag = "43")]
+    pub backup_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersStatus {

@@ -368,7 +368,7 @@ async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     };
     let key = |file: Option<&PathBuf>| file.map(|file| Key::read(file)).transpose();
     let first = key(config.key_file.as_ref()).and_then(|key| Repository::open_with(url, key));
-    let mut findings = vec![repository("repository", first, config.backups.keep.is_some(), timeout).await];
+    let mut findings = repository("repository", first, config.backups.keep.is_some(), timeout).await;
     if config.copy.as_ref() == Some(url) {
         findings.push(Finding::problem(
             "copy",
@@ -378,7 +378,7 @@ async fn repositories(config: &Config, timeout: Duration) -> Vec<Finding> {
     } else if let Some(url) = &config.copy {
         let key = key(config.copy_key_file.as_ref().or(config.key_file.as_ref()));
         let copy = key.and_then(|key| Repository::open_copy(url, key));
-        findings.push(repository("copy", copy, config.backups.copy_keep.is_some(), timeout).await);
+        findings.extend(repository("copy", copy, config.backups.copy_keep.is_some(), timeout).await);
     }
     findings
 }
@@ -389,8 +389,15 @@ async fn repository(
     opened: mainstay_backup::Result<Repository>,
     prunes: bool,
     timeout: Duration,
-) -> Finding {
-    match tokio::time::timeout(timeout, async { with_warnings(opened?).test().await }).await {
+) -> Vec<Finding> {
+    let mut mount = None;
+    let test = async {
+        let repository = with_warnings(opened?);
+        let rights = repository.test().await?;
+        mount = repository.mount_warning();
+        mainstay_backup::Result::Ok(rights)
+    };
+    let tested = match tokio::time::timeout(timeout, test).await {
         Ok(Ok(rights)) if prunes && !rights.delete => Finding::warning(
             check,
             "it works, but these credentials may not delete, so this node cannot prune it",
@@ -416,7 +423,8 @@ async fn repository(
             let found = format!("no answer within {} s", timeout.as_secs());
             Finding::problem(check, found, "check the URL, and that the store is reachable from here")
         }
-    }
+    };
+    [tested].into_iter().chain(mount.map(|mount| Finding::warning("mount", mount.found, mount.fix))).collect()
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ pub struct NodeFacts {
     /// The repository that it would use as the primary, and why backups would then change or stop.
     pub(crate) repository: Option<String>,
     pub(crate) backup_problem: Option<String>,
+    /// What endangers its backups, although they work now.
+    pub(crate) backup_warnings: Vec<String>,
     /// What is still in the repository after an instant restore.
     pub(crate) remote: Option<Remote>,
     /// `None` if its release does not say so.
@@ -385,6 +387,7 @@ impl NodeFacts {
             hook_waits: s.hook_waits,
             repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
             backup_problem: text(&s.backup_problem),
+            backup_warnings: s.backup_warnings.clone(),
             remote: s.remote_data.as_ref().map(remote),
             checks_users: s.checks_users,
             default_roles: text(&s.default_roles),

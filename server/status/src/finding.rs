@@ -94,7 +94,7 @@ kinds! {
     StandbyBehind = "standby_behind", Warning, Some("standby-behind");
     /// No cluster writes to the archive that a standby follows.
     ArchiveEnded = "archive_ended", Warning, Some("standby-behind");
-    /// Backups would change or stop if another node became the primary.
+    /// Backups work now, but a failover or a restart would change or endanger them.
     BackupProblem = "backup_problem", Warning, Some("backup-problem");
     /// The repository has no base backup, or has disappeared.
     NothingToRestore = "nothing_to_restore", Warning, Some("nothing-to-restore");

@@ -15,6 +15,7 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
     out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.remote.iter().map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r)))));
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
+    out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
     out.extend(node.standby().and_then(|standby| following(node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
 }

@@ -203,6 +203,7 @@ const TABLE: &[Row] = &[
     (1, |f| archive(f).left_behind = vec!["a command".into()], &[(Kind::WritesLeftBehind, "a command")]),
     (1, |f| archive(f).failing = vec!["cannot delete".into()], &[(Kind::UpkeepFailing, "cannot delete")]),
     (1, |f| archive(f).unapplied = vec!["backup.keep".into()], &[(Kind::RetentionUnapplied, "backup.keep")]),
+    (2, |f| node(f, 2).backup_warnings = vec!["on NFS".into()], &[(Kind::BackupProblem, "node 2: on NFS")]),
     (2, |f| primary(f).archive = None, &[(Kind::BackupProblem, "the primary has none")]),
     (1, |f| _ = copy(f), &[]),
     (1, |f| copy(f).lag_ms = None, &[(Kind::CopyBehind, "nothing is known")]),

@@ -86,3 +86,28 @@ async fn a_cluster_backs_up_and_restores_with_a_key_that_can_be_changed() {
     std::fs::remove_file(&new).unwrap();
     refused(&node, "a node without its key file", &["cannot use the key file", "new.key"]);
 }
+
+#[tokio::test]
+async fn a_node_with_a_replaced_key_warns_after_its_next_base_backup() {
+    let scratch = Scratch::new();
+    let ((old, _), (new, _)) = (create_key(&scratch, "old.key"), create_key(&scratch, "new.key"));
+    let urls = [scratch.bucket(), format!("file://{}", scratch.join("copy").display())];
+    let copy = format!("copy.repository={}", urls[1]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &urls[0], "--key-file", &old, "--set", &copy]);
+    node.env.push((mainstay_backup::timers::VARIABLE.to_owned(), "1".to_owned()));
+    node.start();
+    node.attention(&[]).await;
+    for url in &urls {
+        succeed(&["backup", "change-key", &new, "--repository", url, "--key-file", &old]);
+    }
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    for url in &urls {
+        node.attention(&[&format!("the key of {url} was changed"), "restart"]).await;
+    }
+    node.archived("with the old key").await;
+    node.stop();
+    std::fs::copy(&new, &old).unwrap();
+    node.start();
+    node.archived("with the new key").await;
+    node.attention(&[]).await;
+}

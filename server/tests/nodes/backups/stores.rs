@@ -136,6 +136,149 @@ fn a_wrong_region_and_wrong_credentials_name_their_remedy() {
     assert!(!String::from_utf8_lossy(&out.stderr).contains("again later"), "{out:?}");
 }
 
+/// Each case has the variables that choose a source of credentials, and then the malformed one.
+#[test]
+fn a_malformed_variable_is_named_if_it_is_used_and_harmless_if_not() {
+    const TEXT: &str = "sec ret\nsec ret";
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let (endpoint, file) = (bucket.endpoint(), scratch.join("token"));
+    std::fs::write(&file, "token").unwrap();
+    let run = |scheme: &str, others: &str, name: &str, value: &str| {
+        let all = format!(
+            "AWS_ENDPOINT_URL=URL GOOGLE_BASE_URL=URL GOOGLE_ALLOW_HTTP=true AZURE_STORAGE_ENDPOINT=URL AZURE_ALLOW_HTTP=true \
+             AZURE_STORAGE_ACCOUNT_NAME=a AZURE_AUTHORITY_HOST=URL AZURITE_BLOB_STORAGE_URL=URL {others}"
+        );
+        let fill = |value: &str| value.replace("URL", &endpoint).replace("FILE", file.to_str().unwrap());
+        let variables = all.split(' ').filter_map(|one| one.split_once('=')).map(|(name, value)| (name, fill(value)));
+        let mut command = Command::new(BINARY);
+        command.env_clear().envs(no_cloud()).env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+        command.envs(variables).env(name, value).args([
+            "backup",
+            "list",
+            "--repository",
+            &format!("{scheme}://bucket"),
+        ]);
+        command.output().unwrap()
+    };
+    let (keys, client) =
+        ("AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b", "AZURE_CLIENT_ID=a AZURE_TENANT_ID=a AZURE_CLIENT_SECRET=b");
+    let fabric = "AZURE_FABRIC_TOKEN_SERVICE_URL=URL AZURE_FABRIC_WORKLOAD_HOST=a AZURE_FABRIC_SESSION_TOKEN=a \
+                  AZURE_FABRIC_CLUSTER_IDENTIFIER=a";
+    for (scheme, others, name, value, code) in [
+        ("s3", keys, "AWS_ACCESS_KEY_ID", TEXT, 1),
+        ("s3", keys, "AWS_SESSION_TOKEN", TEXT, 1),
+        ("s3", keys, "AWS_REGION", "eu\nwest", 2),
+        ("s3", "", "AWS_METADATA_ENDPOINT", "", 1),
+        ("s3", "", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", TEXT, 1),
+        (
+            "s3",
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=FILE",
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            "127.0.0.1:1/agent",
+            1,
+        ),
+        ("s3", "AWS_ROLE_ARN=a AWS_WEB_IDENTITY_TOKEN_FILE=FILE", "AWS_ENDPOINT_URL_STS", "127.0.0.1:1", 1),
+        ("gs", "", "GOOGLE_BEARER_TOKEN", TEXT, 1),
+        ("gs", "", "GCE_METADATA_HOST", "127.0.0.1:1\n", 1),
+        ("gs", "", "GCE_METADATA_IP", "", 1),
+        ("gs", "GOOGLE_BEARER_TOKEN=a", "GOOGLE_BASE_URL", "127.0.0.1:1", 2),
+        ("az", "", "AZURE_STORAGE_TOKEN", TEXT, 1),
+        ("az", "", "IDENTITY_ENDPOINT", "127.0.0.1:1/token", 1),
+        ("az", "", "IDENTITY_HEADER", TEXT, 1),
+        ("az", client, "AZURE_TENANT_ID", "<your tenant>", 1),
+        (
+            "az",
+            "AZURE_CLIENT_ID=a AZURE_TENANT_ID=a AZURE_FEDERATED_TOKEN_FILE=FILE",
+            "AZURE_AUTHORITY_HOST",
+            "127.0.0.1:1",
+            1,
+        ),
+        ("az", fabric, "AZURE_FABRIC_SESSION_TOKEN", TEXT, 1),
+        ("az", "AZURE_STORAGE_ACCOUNT_KEY=a2V5", "AZURE_STORAGE_ACCOUNT_NAME", TEXT, 2),
+        ("az", "AZURE_STORAGE_USE_EMULATOR=1", "AZURE_STORAGE_TOKEN", TEXT, 2),
+        ("az", "AZURE_STORAGE_USE_EMULATOR=1", "AZURITE_BLOB_STORAGE_URL", "localhost:1", 2),
+    ] {
+        let out = run(scheme, others, name, value);
+        check_refusal(&out, name, code, &[&format!("{name} must")]);
+        assert!(!String::from_utf8_lossy(&out.stderr).contains("sec ret"), "{out:?}");
+    }
+    assert!(bucket.requests().is_empty());
+    for (scheme, others, name, value) in [
+        ("s3", keys, "AWS_METADATA_ENDPOINT", TEXT),
+        ("s3", keys, "AWS_DEFAULT_REGION", "eu\n"),
+        ("gs", "GOOGLE_BEARER_TOKEN=a", "GCE_METADATA_HOST", TEXT),
+        ("az", "AZURE_STORAGE_ACCOUNT_KEY=a2V5", "AZURE_AUTHORITY_HOST", TEXT),
+    ] {
+        check_refusal(&run(scheme, others, name, value), name, 1, &[REACHED]);
+    }
+    // The same holds for what a metadata service hands out.
+    bucket.answer(|_| Some(Answer::new(200, r#"{"access_token":"a\nb","expires_in":3600,"expires_on":"4000000000"}"#)));
+    for (scheme, name, value) in
+        [("gs", "GCE_METADATA_HOST", &endpoint["http://".len()..]), ("az", "IDENTITY_ENDPOINT", &endpoint)]
+    {
+        check_refusal(&run(scheme, "", name, value), name, 1, &["the token must"]);
+    }
+}
+
+#[tokio::test]
+async fn google_cloud_storage_takes_the_backups_of_a_node() {
+    const URL: &str = "gs://bucket/prod";
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let variables =
+        [("GOOGLE_BASE_URL", &*bucket.endpoint()), ("GOOGLE_ALLOW_HTTP", "true"), ("GOOGLE_BEARER_TOKEN", "token")]
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let run = |args: &[&str]| {
+        let mut command = Command::new(BINARY);
+        let out =
+            command.args(args).args(["--repository", URL]).envs(no_cloud()).envs(variables.clone()).output().unwrap();
+        assert!(out.status.success(), "{args:?}: {out:?}");
+    };
+    let mut node = TestNode::new(&scratch, 1, &["--repository", URL]);
+    node.env.extend(variables.clone());
+    node.start();
+    let mut large = vec![0; 9 << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut large);
+    mainstay_client::Client::connect([node.client.clone()]).unwrap().put("large", large.clone()).await.unwrap();
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    node.archived("last").await;
+    node.stop();
+    // This store cannot complete an upload in parts conditionally, so the log must not use them.
+    let has_parts =
+        |kind| bucket.requests().iter().any(|r| r.object().starts_with(kind) && r.parameter("partNumber").is_some());
+    assert!(has_parts("prod/sst/") && !has_parts("prod/wal/"));
+    assert!(bucket.requests().iter().any(|r| r.method == "DELETE" && r.object().starts_with("prod/probe/")));
+
+    run(&["backup", "verify"]);
+    node.data = scratch.join("restored");
+    run(&["restore", "--to-latest", "--data", node.data.to_str().unwrap()]);
+    node.args.push("--take-over".to_owned());
+    node.start();
+    assert!(node.run(&["get", "large"]).stdout == large && node.run(&["get", "last"]).status.success());
+    node.archived("restored").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root on Linux"]
+async fn status_and_doctor_name_the_option_that_a_mount_of_nfs_lacks() {
+    let scratch = Scratch::new();
+    let table = scratch.join("mounts");
+    let mount = |options| {
+        std::fs::write(&table, format!("nas:/ {} nfs4 {options} 0 0\n", scratch.join("bucket").display())).unwrap()
+    };
+    std::fs::create_dir(scratch.join("bucket")).unwrap();
+    mount("rw,hard");
+    let script = format!(r#"mount --bind '{}' /proc/$$/mounts && exec "$0" "$@""#, table.display());
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.under = ["unshare", "-m", "sh", "-c", &script].map(str::to_owned).into();
+    let doctor = [BINARY, "doctor", "--repository", &scratch.bucket(), "--data", node.data.to_str().unwrap()];
+    let out = Command::new("unshare").args(&node.under[1..]).args(doctor).output().unwrap();
+    assert!(String::from_utf8_lossy(&out.stdout).contains("lookupcache=positive"), "{out:?}");
+    node.start();
+    node.attention(&["node 1", "lookupcache=positive"]).await;
+    mount("rw,hard,lookupcache=pos");
+    node.attention(&[]).await;
+}
+
 /// Returns what `doctor` says about a bucket that does not implement some requests.
 fn doctor_without(is_missing: fn(&Request) -> bool) -> (Bucket, serde_json::Value) {
     doctor(move |request| is_missing(request).then(|| Answer::refusal(501, "NotImplemented", "Not implemented.")))

@@ -61,6 +61,12 @@ impl DiskQuery {
 
 /// Returns the node's status.
 pub(super) async fn report(node: &Node) -> v1::StatusResponse {
+    // Both can wait for a mount that hangs.
+    let (state, backup_warnings) = tokio::join!(state(node), repository::warnings(node));
+    v1::StatusResponse { backup_warnings, ..state }
+}
+
+async fn state(node: &Node) -> v1::StatusResponse {
     let Node { driver, archive, disk_query, .. } = node;
     let role = driver.role().borrow().clone();
     let cluster = driver.cluster();

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use mainstay_backup::ArchiveStatus;
+use mainstay_backup::{ArchiveStatus, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
 use mainstay_proto::v1;
@@ -35,6 +35,20 @@ async fn is_on_own_disk(node: &Node, store: &Store, url: &str) -> bool {
     let is_same =
         move || Some(dir.ancestors().find_map(|dir| dir.metadata().ok())?.dev() == data.metadata().ok()?.dev());
     node.repository_query.query(is_same).await.unwrap_or(false)
+}
+
+/// Says what endangers the backups of this node, although they work now.
+pub(super) async fn warnings(node: &Node) -> Vec<String> {
+    let archive = &node.archive;
+    let audits = [archive.checked(), archive.copy_status().map(|copy| copy.checked)];
+    let mut out: Vec<_> = audits.into_iter().filter_map(|checked| checked?.old_key).collect();
+    let directories: Vec<_> =
+        [archive.repository(), archive.copy()].into_iter().flatten().filter(|r| r.url().starts_with("file:")).collect();
+    if !directories.is_empty() {
+        let mounts = move || Some(directories.iter().filter_map(Repository::mount_warning).collect::<Vec<_>>());
+        out.extend(node.repository_query.query(mounts).await.iter().flatten().map(ToString::to_string));
+    }
+    out
 }
 
 async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
