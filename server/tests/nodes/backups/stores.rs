@@ -136,30 +136,29 @@ fn a_wrong_region_and_wrong_credentials_name_their_remedy() {
     assert!(!String::from_utf8_lossy(&out.stderr).contains("again later"), "{out:?}");
 }
 
+/// Lists a bucket with only these variables. In `others`, `URL` stands for the bucket, and `FILE` for a token file.
+fn list_with_only(bucket: &Bucket, scheme: &str, others: &str, name: &str, value: &str) -> Output {
+    let scratch = Scratch::new();
+    let (endpoint, file) = (bucket.endpoint(), scratch.join("token"));
+    std::fs::write(&file, "token").unwrap();
+    let all = format!(
+        "AWS_ENDPOINT_URL=URL GOOGLE_BASE_URL=URL GOOGLE_ALLOW_HTTP=true AZURE_STORAGE_ENDPOINT=URL AZURE_ALLOW_HTTP=true \
+             AZURE_STORAGE_ACCOUNT_NAME=a AZURE_AUTHORITY_HOST=URL AZURITE_BLOB_STORAGE_URL=URL {others}"
+    );
+    let fill = |value: &str| value.replace("URL", &endpoint).replace("FILE", file.to_str().unwrap());
+    let variables = all.split(' ').filter_map(|one| one.split_once('=')).map(|(name, value)| (name, fill(value)));
+    let mut command = Command::new(BINARY);
+    command.env_clear().envs(no_cloud()).env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
+    command.envs(variables).env(name, value).args(["backup", "list", "--repository", &format!("{scheme}://bucket")]);
+    command.output().unwrap()
+}
+
 /// Each case has the variables that choose a source of credentials, and then the malformed one.
 #[test]
 fn a_malformed_variable_is_named_if_it_is_used_and_harmless_if_not() {
     const TEXT: &str = "sec ret\nsec ret";
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let (endpoint, file) = (bucket.endpoint(), scratch.join("token"));
-    std::fs::write(&file, "token").unwrap();
-    let run = |scheme: &str, others: &str, name: &str, value: &str| {
-        let all = format!(
-            "AWS_ENDPOINT_URL=URL GOOGLE_BASE_URL=URL GOOGLE_ALLOW_HTTP=true AZURE_STORAGE_ENDPOINT=URL AZURE_ALLOW_HTTP=true \
-             AZURE_STORAGE_ACCOUNT_NAME=a AZURE_AUTHORITY_HOST=URL AZURITE_BLOB_STORAGE_URL=URL {others}"
-        );
-        let fill = |value: &str| value.replace("URL", &endpoint).replace("FILE", file.to_str().unwrap());
-        let variables = all.split(' ').filter_map(|one| one.split_once('=')).map(|(name, value)| (name, fill(value)));
-        let mut command = Command::new(BINARY);
-        command.env_clear().envs(no_cloud()).env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
-        command.envs(variables).env(name, value).args([
-            "backup",
-            "list",
-            "--repository",
-            &format!("{scheme}://bucket"),
-        ]);
-        command.output().unwrap()
-    };
+    let bucket = Bucket::start();
+    let run = |scheme, others, name, value| list_with_only(&bucket, scheme, others, name, value);
     let (keys, client) =
         ("AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b", "AZURE_CLIENT_ID=a AZURE_TENANT_ID=a AZURE_CLIENT_SECRET=b");
     let fabric = "AZURE_FABRIC_TOKEN_SERVICE_URL=URL AZURE_FABRIC_WORKLOAD_HOST=a AZURE_FABRIC_SESSION_TOKEN=a \
@@ -211,12 +210,17 @@ fn a_malformed_variable_is_named_if_it_is_used_and_harmless_if_not() {
     ] {
         check_refusal(&run(scheme, others, name, value), name, 1, &[REACHED]);
     }
-    // The same holds for what a metadata service hands out.
+}
+
+#[test]
+fn a_malformed_token_from_the_metadata_service_of_google_or_azure_is_an_error() {
+    let bucket = Bucket::start();
+    let endpoint = bucket.endpoint();
     bucket.answer(|_| Some(Answer::new(200, r#"{"access_token":"a\nb","expires_in":3600,"expires_on":"4000000000"}"#)));
     for (scheme, name, value) in
         [("gs", "GCE_METADATA_HOST", &endpoint["http://".len()..]), ("az", "IDENTITY_ENDPOINT", &endpoint)]
     {
-        check_refusal(&run(scheme, "", name, value), name, 1, &["the token must"]);
+        check_refusal(&list_with_only(&bucket, scheme, "", name, value), name, 1, &["the token must"]);
     }
 }
 
