@@ -54,9 +54,12 @@ start_systemd() {
   cp -a /dev/{null,zero,full,random,urandom,tty} dev/
   mkdir dev/pts dev/shm
   ln -s pts/ptmx dev/ptmx
-  # systemd gets none of the host's units, so it starts only Mainstay.
+  # systemd does not see the host's units, so it starts none of its services.
   for unit in default sysinit basic multi-user; do printf '[Unit]\nDefaultDependencies=no\n' >units/$unit.target; done
   printf '[Service]\nStandardOutput=append:/home/admin/node.log\n' >units/mainstay.service.d/log.conf
+  # systemd-run waits for its command through the system bus.
+  cp lib/systemd/system/dbus.{socket,service} units/
+  echo Wants=dbus.service >>units/default.target
   echo "$1" >etc/hostname
   pivot_root . host
   umount --lazy /host

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Sets up the cluster of docs/guides/production.md, and follows the manual's procedures on it: tests/procedures.sh BINARY
 # The commands and files are the code blocks of those pages. After each procedure, an application checks over HTTPS that it is served.
-# Needs root, systemd, sudo, curl, iproute2, and Moto as in with-moto.sh. It does not change this machine.
+# Needs root, systemd, dbus, sudo, curl, iproute2, and Moto as in with-moto.sh. It does not change this machine.
 set -euo pipefail
 SOURCE=$(realpath "$(dirname "$0")/..")
 # shellcheck source=tests/machines.sh
@@ -55,6 +55,8 @@ prepare() {
   mkdir -p "$home/target/dist"
   ln "$WORK/bin/mainstay" "$home/target/dist/"
   cp -r "$SOURCE/deploy" environment certs/{ca.crt,"node$2.crt","node$2.key",backup.key} "$home"
+  # systemd accepts this without quotes, but a shell does not.
+  echo 'UNQUOTED=a&b(c' >>"$home/environment"
   cp "$WORK/$1.toml" "$home/mainstay.toml"
   paste_on "$1" $PRODUCTION useradd '/^cargo /d'
   # The page says that `doctor` exits with 3 while peers do not run.
