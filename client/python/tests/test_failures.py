@@ -165,15 +165,18 @@ def test_a_client_says_that_it_must_be_replaced_after_the_disks_were_set_back(ne
     data = cluster.nodes[0].data
     cluster.start().kill()
     image = shutil.copytree(data, data.with_name("image"))
-    with Client(cluster.endpoints, timeout=TIMEOUT) as db:
-        for _ in range(3):
-            cluster.start()
-            db.put("a", "1")
-            cluster.kill()
+    with Client(cluster.start().endpoints, timeout=TIMEOUT) as earlier:
+        earlier.put("a", "0")
+    # Each start raises the epoch.
+    cluster.kill()
+    with Client(cluster.start().endpoints, timeout=TIMEOUT) as db:
+        db.put("a", "1")
+        cluster.kill()
         with pytest.raises(NotExecuted):
             db.get("a", timeout=0.5)
         shutil.rmtree(data)
         shutil.move(image, data)
+        cluster.nodes[0].args.append("--moved")
         cluster.start()
 
         def refusal() -> str:
