@@ -87,6 +87,10 @@ pub(crate) async fn run(global: &Global, args: DeleteArgs) -> anyhow::Result<Exi
         }
     };
     let is_range = question.is_some();
+    // An unset variable must still stop a script.
+    if !is_range && start.is_empty() && client.get("").await?.is_none() {
+        return Err(usage("the key is empty, and no such key exists"));
+    }
     let write = match (is_range, args.conditions.condition(&start, notation)?) {
         (true, Some(_)) => return Err(usage("conditions need a single KEY, not a range")),
         (true, None) => Write::new().delete_range(&start[..], &end[..]),

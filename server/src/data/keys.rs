@@ -77,10 +77,9 @@ impl Keys<'_> {
         })
     }
 
-    /// Returns advice if a single key is empty or looks like a prefix, or a prefix like a pattern.
+    /// Returns advice if a single key looks like a prefix, or a prefix like a pattern.
     pub(super) fn advice(self) -> Option<String> {
         let key = match self {
-            Keys::One("") => return Some("the key is empty; this selects only the key of length 0".to_owned()),
             Keys::One(key) => key,
             Keys::Prefix(prefix) => {
                 return Some(format!(

@@ -6,8 +6,8 @@
 use crate::output;
 
 /// How to get a file that has only one reading.
-pub(super) const EXPORT_CSV: &str =
-    "export real CSV, with `sqlite3 -csv -header` or PostgreSQL's `COPY … TO STDOUT WITH (FORMAT csv, HEADER)`";
+pub(super) const EXPORT_CSV: &str = "export real CSV, with `sqlite3 -csv -header` or PostgreSQL's `COPY … TO STDOUT WITH (FORMAT csv, HEADER)`, and with \
+     binary values in base64 in a column \"value_base64\"";
 /// Maximum number of further lines that are named.
 const NAMED_MAX: usize = 10;
 
@@ -17,6 +17,9 @@ pub(super) enum Ambiguity {
     Quotes,
     Escape,
     Null,
+    Hex,
+    /// The whole row consists of dashes.
+    Rule,
 }
 
 /// Whether the shells of databases write tables with this separator that are not CSV.
@@ -28,6 +31,9 @@ impl Ambiguity {
     pub(super) fn of(field: &str, was_quoted: bool, separator: char) -> Option<Self> {
         match (was_quoted, is_of_shells(separator)) {
             (false, _) if field == "\\N" => Some(Self::Null),
+            (false, _) if field.strip_prefix("\\x").is_some_and(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit())) => {
+                Some(Self::Hex)
+            }
             (false, true) => is_escaped(field).then_some(Self::Escape),
             (true, true) => Some(Self::Quotes),
             (_, false) => None,
@@ -41,6 +47,10 @@ impl Ambiguity {
             }
             Self::Escape => {
                 "a backslash is stored as it is, but in the text output of PostgreSQL or MySQL it starts an escape"
+            }
+            Self::Hex => "\\x and its digits are stored as text, but in the output of PostgreSQL they stand for bytes",
+            Self::Rule => {
+                "a row of dashes is stored as a record, but in the text output of a database it only underlines the header"
             }
             Self::Null => {
                 "\\N is stored with its backslash, but in the text output of PostgreSQL or MySQL it means NULL"
@@ -85,10 +95,7 @@ impl Drop for Warnings {
         if self.others > 0 {
             let more =
                 if self.others > NAMED_MAX { format!(" and {} more", self.others - NAMED_MAX) } else { String::new() };
-            output::eprint(format!(
-                "warning: quotes or backslashes also allow another reading in {}{more}",
-                self.named.join(", ")
-            ));
+            output::eprint(format!("warning: there is also another reading of {}{more}", self.named.join(", ")));
         }
     }
 }

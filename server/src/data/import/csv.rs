@@ -18,6 +18,11 @@ const COLUMNS_MAX: usize = 16_384;
 /// Maximum number of ignored columns that are named.
 const NAMED_MAX: usize = 10;
 
+/// Whether a name such as `pttl` or `session_expires` may stand for an expiry.
+fn may_be_expiry(name: &str) -> bool {
+    name.to_lowercase().split(|c: char| !c.is_alphabetic()).any(|word| word.ends_with("ttl") || word.contains("expir"))
+}
+
 /// The columns to import from a CSV file.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct Columns {
@@ -114,6 +119,12 @@ impl Header {
                 (Some(_), true) => ignored.push(format!("{name:?}")),
                 _ => {}
             }
+            if field.is_none() && columns.key_column.is_none() && may_be_expiry(name) {
+                output::eprint(format!(
+                    "warning: no key expires because of the column {name:?}; to use it, rename it{}",
+                    unit_of("ttl_ms")
+                ));
+            }
             if field.is_some() && self.fields.iter().filter(|other| *other == field).count() > 1 {
                 return Err(format!("the CSV header has the column {name:?} twice"));
             }
@@ -165,6 +176,10 @@ impl Header {
 
     fn warn(&mut self, row: &Row, line: u64) {
         let Some(warnings) = &mut self.warnings else { return };
+        let is_rule = row.fields.iter().all(|text| text.trim_matches(['-', ':']).is_empty());
+        if is_rule && self.separator == '|' && row.fields.iter().any(|text| text.contains("--")) {
+            warnings.add(line, Ambiguity::Rule);
+        }
         for ((text, was_quoted), field) in row.fields.iter().zip(&row.quoted).zip(&self.fields) {
             // The quotes of an ignored column can enclose other fields and rows.
             let matters = field.is_some() || text.contains(['\n', self.separator]);

@@ -35,7 +35,8 @@ const OTHER_FORMATS: [(&[u8], &str); 10] = [
     ),
     (
         b"SQLite format 3\0",
-        "it is a database of SQLite; use `sqlite3 -csv -header FILE 'SELECT key, value FROM …' | mainstay import -`",
+        "it is a database of SQLite; use `sqlite3 -csv -header FILE 'SELECT key, value FROM …' | mainstay import -` for text; \
+         that would cut off a BLOB, which needs base64 in a column \"value_base64\"",
     ),
     (
         b"PGDMP\x01",

@@ -111,6 +111,9 @@ fn import_names_the_lines_that_have_another_reading() {
         ("key,value\na,\\N\n", "\\N", &["line 2", "NULL"]),
         ("key|value|note\na|1|\"x\nb|2|y\"\n", "1", &["line 2", "quotes"]),
         ("key,value,expiry_us\na,2,\nb,1,1800000000\n", "2", &["1800000000", "microseconds"]),
+        ("key,value\na,\\x4142\n", "\\x4142", &["line 2", "value_base64"]),
+        ("| key | value |\n|-----|-------|\n| a | 3 |\n", "3", &["line 2", "dashes"]),
+        ("key,value,pttl\na,4,3600\n", "4", &["no key expires", "\"pttl\"", "milliseconds"]),
         // These have only one reading.
         ("key,value\nb,C:\\temp\na,\"\"\"dark\"\"\"\n", "\"dark\"", &[]),
         ("\"key\"\t\"value\"\n\"a\"\t\"C:\\temp\"\n", "C:\\temp", &[]),

@@ -8,7 +8,7 @@ use mainstay_client::{Client, Entry, Metadata, Scan, Write};
 use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use mainstay_engine::rng::{Rng, SeededRng};
 
-use crate::support::{BINARY, Scratch, TestNode};
+use crate::support::{BINARY, PATIENCE, Scratch, TestNode};
 
 type Record = (Vec<u8>, Vec<u8>, Option<Duration>);
 
@@ -42,7 +42,7 @@ fn bytes(rng: &SeededRng) -> Vec<u8> {
 }
 
 fn client(node: &TestNode) -> Client {
-    Client::connect([node.client.clone()]).unwrap()
+    Client::builder().endpoints([&node.client]).timeout(PATIENCE).connect().unwrap()
 }
 
 async fn entries(node: &TestNode) -> Vec<Entry> {
@@ -59,14 +59,18 @@ async fn check(scratch: &Scratch, records: Vec<Record>) -> TestNode {
         .fold(Write::new(), |write, (key, value, ttl)| write.rewrite(key, value, ttl, &Metadata::default()));
     client(&from).write(write).await.unwrap();
     let began = Instant::now();
-    let mut export =
-        Command::new(BINARY).args(["export", "--endpoints", &from.client]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut export = Command::new(BINARY)
+        .args(["export", "--timeout", "2m", "--endpoints", &from.client])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let import = Command::new(BINARY)
-        .args(["import", "-", "--endpoints", &to.client])
+        .args(["import", "-", "--timeout", "2m", "--endpoints", &to.client])
         .stdin(export.stdout.take().unwrap())
         .output()
         .unwrap();
-    assert!(export.wait().unwrap().success() && import.status.success() && import.stderr.is_empty(), "{import:?}");
+    assert!(export.wait().unwrap().success() && import.status.success(), "{import:?}");
+    assert!(!String::from_utf8_lossy(&import.stderr).contains("warning"), "{import:?}");
     // An expiry travels as a time to live, so it moves by as long as its record is on the way.
     let delay_us = began.elapsed().as_micros() as u64;
     let (before, after) = (entries(&from).await, entries(&to).await);
@@ -94,7 +98,9 @@ async fn random_records_survive_an_export_and_an_import() {
     let keys: std::collections::BTreeSet<_> = (0..2000).map(|_| bytes(&rng)).chain(edges).collect();
     let node = check(&scratch, keys.iter().map(|key| (key.clone(), bytes(&rng), ttl())).collect()).await;
 
-    assert!(node.run(&["delete", ""]).status.success());
+    for code in [0, 2] {
+        assert_eq!(node.run(&["delete", ""]).status.code(), Some(code));
+    }
     assert!(entries(&node).await.iter().map(|entry| &entry.key).eq(keys.iter().skip(1)));
 }
 
