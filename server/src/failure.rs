@@ -58,6 +58,7 @@ fn next_step(e: &mainstay_client::Error) -> Option<&'static str> {
     match e.code() {
         "CIRCUIT_OPEN" => Some("`mainstay status` shows whether the node has a problem; otherwise try again shortly"),
         // These messages have their own advice, and a certificate would not help.
+        "UNAUTHENTICATED" if e.to_string().contains("the user is suspended") => None,
         "TLS"
             if ["the port for clients", "without certificates"].iter().any(|advice| e.to_string().contains(advice)) =>
         {

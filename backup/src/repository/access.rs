@@ -19,7 +19,7 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, P
 
 use super::directory::is_listed;
 use super::encryption::{Key, Keys, plain_size, stored_range};
-use super::failure::{full_text, kind_of, missing_rights, remedy_of};
+use super::failure::{explain_denial, full_text, kind_of, remedy_of};
 use super::patience::Patience;
 use crate::blocking::blocking;
 use crate::error::{Error, Result, StoreKind, one_line};
@@ -203,10 +203,9 @@ impl Access {
         match kind_of(e) {
             StoreKind::Frozen => self.error_text(action, object, FROZEN, StoreKind::Frozen),
             kind => {
-                let text = full_text(e);
-                let rights =
-                    missing_rights(action, &text).filter(|_| kind == StoreKind::Denied && self.url.starts_with("s3:"));
-                self.error_text(action, object, &text, kind).or_remedy(remedy_of(e).or(rights))
+                let is_denied_by_s3 = kind == StoreKind::Denied && self.url.starts_with("s3:");
+                let text = if is_denied_by_s3 { explain_denial(action, full_text(e)) } else { full_text(e) };
+                self.error_text(action, object, &text, kind).or_remedy(remedy_of(e))
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The clients panic at some values that they have accepted, such as an endpoint without a scheme. So those are checked here.
 
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,8 +62,8 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
         "gs" => {
             let (from_env, set) = (GoogleCloudStorageBuilder::from_env, GoogleCloudStorageBuilder::with_config);
             let (builder, variables) = configured(own, &environment, "GOOGLE_", from_env, set);
-            if let Some(endpoint) = builder.get_config_value(&GoogleConfigKey::BaseUrl) {
-                check_endpoint(&endpoint).map_err(|what| url.invalid(format!("GOOGLE_BASE_URL {what}")))?;
+            if let Some((name, endpoint)) = google_endpoint(&builder) {
+                check_endpoint(&endpoint).map_err(|what| url.invalid(format!("{name} {what}")))?;
             }
             let (options, warnings) = client_options(variables, "GOOGLE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
@@ -77,10 +77,25 @@ pub(super) fn open(url: &BucketUrl, own: &Variables) -> Result<Client> {
             let (options, warnings) = client_options(variables, "AZURE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
             let store = credentials::az(builder).and_then(MicrosoftAzureBuilder::build);
-            (prefixed(store.map_err(|e| url.invalid(redact(&e.to_string())))?, url), warnings)
+            (prefixed(store.map_err(|e| url.invalid(credentials::explain_az(&e)))?, url), warnings)
         }
     };
     Ok(Client { store, warnings })
+}
+
+/// Returns the name and the value of the setting that replaces the endpoint of Google Cloud Storage, if there is one.
+#[expect(clippy::disallowed_methods, reason = "the operator's file, not one of the store")]
+fn google_endpoint(builder: &GoogleCloudStorageBuilder) -> Option<(&'static str, String)> {
+    let value = |key| builder.get_config_value(&key);
+    if let Some(endpoint) = value(GoogleConfigKey::BaseUrl) {
+        return Some(("GOOGLE_BASE_URL", endpoint));
+    }
+    // The client reports a key that cannot be read.
+    let key: serde_json::Value = match value(GoogleConfigKey::ServiceAccount) {
+        Some(path) => serde_json::from_reader(BufReader::new(std::fs::File::open(path).ok()?)).ok()?,
+        None => serde_json::from_str(&value(GoogleConfigKey::ServiceAccountKey)?).ok()?,
+    };
+    Some(("gcs_base_url in the key of the service account", key.get("gcs_base_url")?.as_str()?.to_owned()))
 }
 
 /// Checks the variables that make up the address of a container in Azure.

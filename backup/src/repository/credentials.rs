@@ -27,6 +27,9 @@ const BYTES_MAX: usize = 64 << 10;
 const SAS_BYTES_MAX: usize = 16 << 10;
 /// The start of the message about a malformed variable.
 pub(super) const MALFORMED: &str = "a variable for the credentials is malformed";
+/// The remedy for a malformed credential. The providers of the client cannot be told to forget one.
+const KEPT: &str =
+    "correct its source, and start the program again, because it keeps this credential until that expires";
 
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 type Cause = Box<dyn std::error::Error + Send + Sync>;
@@ -121,9 +124,10 @@ impl<T: Credential> CredentialProvider for Explained<T> {
 
     async fn get_credential(&self) -> Result<Arc<T>> {
         self.variables.as_ref().map_err(|what| error(format!("{MALFORMED}: {what}")))?;
-        let found = self.provider.get_credential().await;
-        let checked = found.and_then(|credential| credential.check().map(|()| credential).map_err(error));
-        checked.map_err(|source| error(NoCredentials { looked_for: self.looked_for, remedy: self.remedy, source }))
+        let none = |remedy, source| error(NoCredentials { looked_for: self.looked_for, remedy, source });
+        let credential = self.provider.get_credential().await.map_err(|source| none(self.remedy, source))?;
+        credential.check().map_err(|what| none(KEPT, error(what)))?;
+        Ok(credential)
     }
 }
 
@@ -231,6 +235,15 @@ pub(super) fn az(builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder
     ];
     let variables = of_chosen(&provider, checks);
     Ok(builder.with_credentials(Arc::new(Explained { provider, variables, looked_for, remedy })))
+}
+
+/// Says why a client of Azure cannot be built.
+pub(super) fn explain_az(e: &object_store::Error) -> String {
+    match redact(&e.to_string()) {
+        text if text.contains("Invalid Access Key") => "AZURE_STORAGE_ACCOUNT_KEY must be in base64".to_owned(),
+        text if text.contains(" SAS ") => "AZURE_STORAGE_SAS_KEY must have the form sv=…&sig=…".to_owned(),
+        text => text,
+    }
 }
 
 #[cfg(test)]

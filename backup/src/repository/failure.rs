@@ -23,7 +23,7 @@ const FROZEN: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 const FULL: [&str; 4] = ["no space left", "quota", "insufficient storage", "cap exceeded"];
 
 /// Parts of messages that show a wrong setup, and the remedy. The first one that matches counts.
-const MISCONFIGURED: [(&[&str], &str); 10] = [
+const MISCONFIGURED: [(&[&str], &str); 11] = [
     (&[MALFORMED], "correct it, and start the program again"),
     (
         &["CaUsedAsEndEntity"],
@@ -51,6 +51,10 @@ const MISCONFIGURED: [(&[&str], &str); 10] = [
             "AuthorizationHeaderMalformed",
         ],
         "the bucket is in another region; set AWS_REGION, or add the option `region` to the URL",
+    ),
+    (
+        &["URL scheme is not allowed"],
+        "write the endpoint with https://, or allow http:// with GOOGLE_ALLOW_HTTP=true or AZURE_ALLOW_HTTP=true",
     ),
     (&["ExpiredToken"], "the temporary credentials have expired; put new ones into the environment"),
     (&["RequestTimeTooSkewed"], "the clock of this machine differs too much from that of the store; synchronize it"),
@@ -86,13 +90,13 @@ pub(super) fn remedy_of(e: &object_store::Error) -> Option<&'static str> {
     misconfigured(e).or_else(|| chain(e).find_map(|c| c.downcast_ref::<NoCredentials>()).map(|none| none.remedy))
 }
 
-/// Names the rights that S3 may lack if it has denied this action, and has given no other reason.
-pub(super) fn missing_rights(action: &str, text: &str) -> Option<&'static str> {
+/// Adds a likely cause to the message with which S3 has denied an action, unless it has another one.
+pub(super) fn explain_denial(action: &str, text: String) -> String {
     // The answer to a lookup has no body, and so no reason.
-    (action == "look up" || matches!(action, "read" | "list") && text.contains("AccessDenied")).then_some(
-        "check that the credentials are valid, and have s3:GetObject and s3:ListBucket; without the second, S3 answers 403 for an \
-         object that does not exist",
-    )
+    match action == "look up" || matches!(action, "read" | "list") && text.contains("AccessDenied") {
+        true => format!("{text}; without s3:ListBucket, S3 answers 403 to listings and for objects that do not exist"),
+        false => text,
+    }
 }
 
 /// Classifies an error of the store.

@@ -336,7 +336,9 @@ impl Repository {
             let failed_local = |action| move |e: std::io::Error| failed(action, e.to_string(), kind_of_local(&e));
             if write {
                 env.fs.create_dir_all(&dir).map_err(failed_local("create"))?;
-            } else if !env.fs.exists(&dir).map_err(failed_local("look up"))? {
+            } else if !env.fs.exists(&dir).map_err(failed_local("look up"))?
+                && mount::is_root_missing(&dir).map_err(failed_local("look up"))?
+            {
                 return Err(Error::NoRepository(url));
             }
             let directory = Directory::open(&env, &dir).map_err(|e| failed("open", full_text(&e), kind_of(&e)))?;

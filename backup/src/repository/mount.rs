@@ -50,6 +50,17 @@ pub(super) fn is_missing(root: &Path, below: &Path) -> io::Result<bool> {
     Err(hidden(&path))
 }
 
+/// The same for the directory of a repository. Its user need not have the right to read those above it.
+pub(super) fn is_root_missing(root: &Path) -> io::Result<bool> {
+    let above = root.ancestors().find(|dir| dir.exists()).unwrap_or(root);
+    match is_missing(above, root.strip_prefix(above).unwrap_or(root)) {
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(true),
+        // A link to a disk that is not mounted hides nothing.
+        _ if root.ancestors().any(|dir| dir.is_symlink() && !dir.exists()) => Ok(true),
+        is_missing => is_missing,
+    }
+}
+
 /// A mount that can hide the writes of other machines.
 #[derive(Debug, thiserror::Error)]
 #[error("{found}; {fix}")]

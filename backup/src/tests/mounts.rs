@@ -11,7 +11,7 @@ use tempfile::{TempDir, tempdir};
 use crate::names::{Listing, ObjectName};
 use crate::owner::fence::is_newest;
 use crate::repository::access::Access;
-use crate::{Backups, Repository};
+use crate::{Backups, Error, Repository};
 
 /// A view of a directory, as another machine has it with NFS.
 struct Mount(TempDir);
@@ -79,6 +79,20 @@ async fn what_another_machine_has_created_never_counts_as_missing() {
             "{found:?}"
         );
     }
+}
+
+#[tokio::test]
+#[ignore = "needs bindfs and root"]
+async fn a_repository_that_the_cache_hides_does_not_count_as_gone() {
+    let dir = tempdir().unwrap();
+    let mount = Mount::of(dir.path());
+    let open = async |path| Repository::open(&format!("{}/{path}", url(&mount.0))).unwrap().stored(false).await;
+    std::os::unix::fs::symlink("unmounted", dir.path().join("link")).unwrap();
+    for path in ["a/b", "link", "link/b"] {
+        assert!(matches!(open(path).await, Err(Error::NoRepository(_))), "{path}");
+    }
+    std::fs::create_dir_all(dir.path().join("a/b")).unwrap();
+    assert!(open("a/b").await.err().is_none_or(|e| e.is_transient() && e.to_string().contains("lookupcache")));
 }
 
 #[test]

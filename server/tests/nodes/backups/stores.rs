@@ -106,6 +106,13 @@ fn variables_reach_the_client_and_are_checked() {
     let file = scratch.join("federation.json");
     std::fs::write(&file, r#"{"type": "external_account"}"#).unwrap();
     says("gs://bucket", &[("GOOGLE_APPLICATION_CREDENTIALS", file.to_str().unwrap())], 2, &["federation"]);
+    let key =
+        r#"{"gcs_base_url":"127.0.0.1:1","disable_oauth":true,"client_email":"","private_key":"","private_key_id":""}"#;
+    std::fs::write(&file, key).unwrap();
+    for variable in [("GOOGLE_SERVICE_ACCOUNT", file.to_str().unwrap()), ("GOOGLE_SERVICE_ACCOUNT_KEY", key)] {
+        says("gs://bucket", &[variable], 2, &["gcs_base_url", "must be a URL"]);
+    }
+    says("gs://bucket", &[("GOOGLE_BASE_URL", &endpoint), ("GOOGLE_BEARER_TOKEN", "a")], 1, &["GOOGLE_ALLOW_HTTP"]);
 }
 
 #[test]
@@ -183,6 +190,8 @@ fn a_malformed_variable_is_named_if_it_is_used_and_harmless_if_not() {
         ("gs", "GOOGLE_BEARER_TOKEN=a", "GOOGLE_BASE_URL", "127.0.0.1:1", 2),
         ("az", "", "AZURE_STORAGE_TOKEN", TEXT, 1),
         ("az", "", "IDENTITY_ENDPOINT", "127.0.0.1:1/token", 1),
+        ("az", "", "AZURE_STORAGE_ACCOUNT_KEY", TEXT, 2),
+        ("az", "", "AZURE_STORAGE_SAS_KEY", TEXT, 2),
         ("az", "", "IDENTITY_HEADER", TEXT, 1),
         ("az", client, "AZURE_TENANT_ID", "<your tenant>", 1),
         (
@@ -220,7 +229,12 @@ fn a_malformed_token_from_the_metadata_service_of_google_or_azure_is_an_error() 
     for (scheme, name, value) in
         [("gs", "GCE_METADATA_HOST", &endpoint["http://".len()..]), ("az", "IDENTITY_ENDPOINT", &endpoint)]
     {
-        check_refusal(&list_with_only(&bucket, scheme, "", name, value), name, 1, &["the token must"]);
+        check_refusal(
+            &list_with_only(&bucket, scheme, "", name, value),
+            name,
+            1,
+            &["the token must", "start the program again"],
+        );
     }
 }
 
