@@ -2,7 +2,9 @@
 //!
 //! Reads and listings are those of [`LocalFileSystem`]. Files are written here, for two reasons: they contain all data, so
 //! only their owner may read them. And they are synced little by little, because one large sync delays those of all other
-//! processes that use the disk, such as the log of a node. Before anything counts as missing, [`mount`] confirms that.
+//! processes that use the disk, such as the log of a node.
+//!
+//! Before an object or the prefix of a listing counts as missing, [`mount`] confirms that. It does not check the entries of a listing.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
