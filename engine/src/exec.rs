@@ -1,6 +1,9 @@
 //! Background threads: a worker does its work in bounded steps, and this module runs the loop around them.
 //!
-//! Tests and simulations call `step` directly instead of starting threads.
+//! Tests call `step` directly. A simulation takes over the workers that the product starts, through the module `sim`.
+
+#[cfg(feature = "sim")]
+pub mod sim;
 
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -43,6 +46,9 @@ struct SignalState {
     /// Number of blocked threads. Without one, a wake-up needs no system call.
     waits: usize,
     stop: bool,
+    /// The task that waits in place of a thread.
+    #[cfg(feature = "sim")]
+    task: Option<std::task::Waker>,
 }
 
 /// Wakes a worker. Clones wake the same worker.
@@ -66,6 +72,10 @@ impl Wake {
     pub fn wake(&self) {
         let mut s = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let must_notify = !std::mem::replace(&mut s.woken, true) && s.waits > 0;
+        #[cfg(feature = "sim")]
+        if let Some(task) = s.task.take() {
+            task.wake();
+        }
         // The worker needs the lock as soon as it runs.
         drop(s);
         if must_notify {
@@ -111,7 +121,14 @@ const IDLE: i32 = 15;
 #[derive(Debug)]
 pub struct WorkerThread {
     wake: Wake,
-    thread: Option<std::thread::JoinHandle<()>>,
+    thread: Option<Thread>,
+}
+
+#[derive(Debug)]
+enum Thread {
+    Real(std::thread::JoinHandle<()>),
+    #[cfg(feature = "sim")]
+    Simulated(sim::Owner),
 }
 
 impl WorkerThread {
@@ -141,6 +158,10 @@ impl WorkerThread {
 
     #[expect(clippy::disallowed_methods, reason = "this is the execution seam")]
     fn spawn_at(name: &str, wake: Wake, nice: i32, mut worker: impl Worker + 'static) -> std::io::Result<Self> {
+        #[cfg(feature = "sim")]
+        if let Some(start) = sim::START.get() {
+            return Ok(Self { thread: Some(Thread::Simulated(sim::Owner::new(&wake, worker, start))), wake });
+        }
         let signal = wake.clone();
         // The handle may have been used by a worker that was stopped.
         signal.begin();
@@ -158,18 +179,22 @@ impl WorkerThread {
                 }
             }
         })?;
-        Ok(Self { wake, thread: Some(thread) })
+        Ok(Self { wake, thread: Some(Thread::Real(thread)) })
     }
 }
 
 impl Drop for WorkerThread {
     fn drop(&mut self) {
         self.wake.stop();
-        if let Some(t) = self.thread.take() {
+        match self.thread.take() {
             // The worker itself may drop this handle, and must not wait for itself.
-            if t.thread().id() != std::thread::current().id() {
-                let _ = t.join();
+            Some(Thread::Real(t)) if t.thread().id() != std::thread::current().id() => drop(t.join()),
+            #[cfg(feature = "sim")]
+            Some(Thread::Simulated(owner)) => {
+                drop(owner);
+                self.wake.wake();
             }
+            _ => {}
         }
     }
 }
